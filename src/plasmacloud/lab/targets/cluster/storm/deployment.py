@@ -22,6 +22,7 @@ from plasmacloud.sandbox.cloud.plan import (
     roles,
 )
 from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
+from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
@@ -95,6 +96,8 @@ class Deployment:
         forwarded = {name: {port: _PORTS[role] for role, port in own.items()} for name, own in self.ports.items()}
         self.machines = Machines(self.names, self.directory, forwarded)
         self.power_cuts = PowerCuts(self.directory)
+        self.dropped: list[tuple[str, Dropped]] = []
+        """The machine and the effect of each power cut."""
         # Settings in the environment also apply after `plasma cluster join` has written a new configuration.
         environment = {
             **timers,
@@ -188,12 +191,11 @@ class Deployment:
         """Cut the power of machines at the same instant, drop their unsynced writes, and return the proof."""
         async with self.wiring:
             proofs = await self.cloud.power_off(*names)
+        dropped = {name: await self.power_cuts.drop_unsynced(name) for name in names}
+        self.dropped += dropped.items()
         return "; ".join(
-            [
-                f"{proof.left} of {proof.processes} processes are left on {proof.host}, and "
-                + describe(await self.power_cuts.drop_unsynced(proof.host))
-                for proof in proofs
-            ]
+            f"{proof.left} of {proof.processes} processes are left on {proof.host}, and {describe(dropped[proof.host])}"
+            for proof in proofs
         )
 
     async def power_on(self, name: str, *command: str | Path) -> None:
