@@ -42,6 +42,8 @@ async def break_system_disk(action: SyncAction, storm: Storm, step: Step, machin
         await supervisor.request(machine, action, directory=str(pool.parent), spared=str(pool))
         yield f"writes to the data directory, except for the pool, are intercepted: {action}"
         await supervisor.request(machine, SyncAction.PASS)
+    if storm.deployment.servers[machine].problems():  # A store that could not write would stay down for a minute.
+        await storm.plasma("server", "--reload", on=machine)
     storm.deployment.restart_exited_supervisor(machine)
 
 
