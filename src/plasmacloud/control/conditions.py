@@ -24,7 +24,7 @@ class Effect(StrEnum):
     WARN = "warn"  # The verdict is at least a warning.
     AVOID = "avoid"  # The host gets a VM only if no healthy host fits.
     MIGRATE = "migrate"  # Its VMs are live-migrated to healthy hosts.
-    EVACUATE = "evacuate"  # It cannot serve guests, so VMs that cannot migrate are restarted on healthy hosts.
+    EVACUATE = "evacuate"  # Its guests that are stalled or unmanaged are restarted on healthy hosts.
 
     def includes(self, other: "Effect") -> bool:
         return _SEVERITY[self] >= _SEVERITY[other]

@@ -13,7 +13,7 @@ from plasmacloud.vmc.controller.probation import STABLE_S
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.host.checks.system_disk import HUNG
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED, Plugged
+from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED, Devices, Plugged
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY, SUSPENSION_KEY, LeaseSetting, Suspension
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved
@@ -88,18 +88,23 @@ def test_a_lasting_condition_migrates_vms_and_a_brief_one_does_not():
 def test_a_vm_that_cannot_migrate_restarts_only_if_it_must_and_may(condition, spec, host):
     cluster = Hosts(alike=False, **spec)
     cluster.report("h1", condition)
-    cluster.run_for(14)
-    assert cluster.reason("web") == f"h1 {condition.summary}"
     cluster.run_for(40)
+    assert cluster.reason("web") == f"h1 {condition.summary}"
+    cluster.put(records.REPORTS + "web", replace(cluster.vm("web").report, state=records.RunState.BLOCKED))
+    cluster.settle()
     assert cluster.where() == {"web": f"running {host}"}
 
 
-def test_a_migration_that_never_begins_gives_way_to_a_restart():
+def test_a_migration_is_aborted_if_the_target_waits_and_the_source_never_begins():
     cluster = Hosts()
     cluster.report("h1", HUNG)
     cluster.dead.add("h1")
-    cluster.run_for(18)
-    assert cluster.last_move() == ("host unhealthy", "h2", "boot")
+    cluster.run_for(20)
+    assert cluster.owner("web").next_host == "h2"
+    ready = records.MigrationTarget(uuid=cluster.owner("web").uuid, generation=2, host="h2", address="h2:1")
+    cluster.put(records.ARRIVALS + "web", ready)
+    cluster.decide()
+    assert cluster.moves("web")[1].problem == "h1 has a system disk that hangs"
 
 
 @pytest.mark.parametrize("condition", [QEMU, UPLINK, HUNG])
@@ -145,6 +150,8 @@ def test_the_vms_of_a_silent_agent_restart_after_a_delay(lease_s):
         cluster.put(LEASE_KEY, LeaseSetting(lease_s=lease_s))
     cluster.silence("h1")
     cluster.settle(3600)  # The controller itself did not run.
+    cluster.put(records.EXPORTS + "web", replace(cluster.vm("web").export, volume_problem="no space"))
+    assert cluster.state("web") == "unreachable"
     cluster.run_for(26 + lease_s)
     assert cluster.owner("web").generation == 1
     cluster.run_for(2)
@@ -264,7 +271,8 @@ def test_a_dead_firmware_state_process_is_a_warning():
 
 
 def test_no_remedy_names_a_host_that_lacks_what_the_vm_needs():
-    cluster = Hosts(segment="bridge:br0")
-    cluster.register("h2", bridges=())
-    cluster.register("h3", bridges=())
+    cluster = Hosts(devices=Devices(firmware="uefi"))
+    cluster.register("h1", features=("uefi",))
+    cluster.settle()
+    assert "none provides the firmware uefi (OVMF): install that" in cluster.overview.advice[0].says
     assert find_remedy(cluster.inventory) == ("", "")

@@ -20,7 +20,7 @@ from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
-from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
+from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities
 from plasmacloud.vmc.controller.migration import can_migrate
 from plasmacloud.vmc.controller.placement import HostCapacity, fits
 from plasmacloud.vmc.model.inventory import Inventory, Vm
@@ -153,7 +153,9 @@ def find_remedy(inventory: Inventory) -> tuple[str, str]:
 
 def _can_take(room: HostCapacity, vm: Vm, inventory: Inventory) -> bool:
     assert vm.owner is not None
-    return room.host != vm.owner.host and vm.spec is not None and fits(demand_of_running(inventory, vm), room)
+    if vm.spec is None or room.host == vm.owner.host:
+        return False
+    return all(fits(demand, room) for demand in (demand_of_running(inventory, vm), *demands(inventory, {vm.name: ""})))
 
 
 def _moved(inventory: Inventory, vm: Vm, to: str) -> Inventory:
@@ -190,8 +192,10 @@ def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
     step, command = find_remedy(inventory)
     lost = [host.name for host in inventory.hosts.values() if host.lease is None]
     step = step or (f"bring back {join_names(lost)}, or add a host" if lost else "add a host, or free up capacity")
+    losses = MachineLosses(inventory, None, None)
     for danger in dangers[:_SAID]:
-        says = f"must not die, {danger.why}: {step}"
+        needs_software = not command and losses.missing_features(danger.vms, danger.machine)
+        says = f"must not die, {danger.why}: {'install that on the other hosts' if needs_software else step}"
         look = command or f"plasma host what-if {quote(danger.machine)}"
         yield Advice(
             subject=danger.machine, says=says, command=look, cures=bool(command), runbook="no-failover-capacity"

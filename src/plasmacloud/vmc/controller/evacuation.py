@@ -1,8 +1,8 @@
 """Move VMs off hosts that are alive but unhealthy. No I/O.
 
 A VM moves only to a host that is better for it, so a condition that all hosts share moves nothing. Live migration
-comes first, and is retried for as long as the condition lasts. A restart is the last resort, for conditions with
-`Effect.EVACUATE`. It does not rely on the unhealthy host: as in a failover, the next generation fences the disk.
+comes first, and is retried for as long as the condition lasts. Under `Effect.EVACUATE`, a guest that is stalled or
+unmanaged is restarted. That does not rely on the unhealthy host: as in a failover, the next generation fences the disk.
 """
 
 from collections import Counter
@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.control.conditions import Condition, Effect
-from plasmacloud.control.reconciler import View
 from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reasons_to_leave
 from plasmacloud.vmc.controller.migration import guest_incompatibility, transfer, was_booted
 from plasmacloud.vmc.controller.next_step import Change, NeedHost, Rules
@@ -20,10 +19,10 @@ from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
 from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, place
 from plasmacloud.vmc.controller.start_order import held_back
-from plasmacloud.vmc.model.host_health import AGENT, HISTORIES, Interruption, affecting
+from plasmacloud.vmc.model.host_health import AGENT, affecting
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
-from plasmacloud.vmc.model.records import EXPORTS, Phase
+from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.transactions import Edit
 
 MIGRATIONS_PER_HOST: Final = 2
@@ -60,7 +59,7 @@ class Evacuations:
         return [_TICK_S if counting else _IDLE_TICK_S] if present else []
 
     def next_edit(
-        self, view: View, inventory: Inventory, settled: Mapping[str, float], editor: OwnerEditor, now: Moment
+        self, inventory: Inventory, settled: Mapping[str, float], editor: OwnerEditor, now: Moment
     ) -> Edit | None:
         """Return one step, so that the next accounts for it. ``settled`` has each idle VM's time in its phase."""
         leaving = list(self._leaving(inventory, settled)) if self._ages_s else []
@@ -78,14 +77,11 @@ class Evacuations:
                     abort = Change(event=Event.STAYED, failures=owner.failures, reason=reasons[0].sentence)
                     return editor.change(vm, abort, since=now, host_lost=False)
                 continue
-            live = _live_target(vm, inventory, targets)
-            must_restart = (live is None or owner.evacuation_targets) and self._may_restart(
-                view, inventory, vm, reasons
-            )
+            must_restart = self._must_restart(inventory, vm, reasons)
             if must_restart and (choice := self._restart_target(vm, inventory, targets)):
                 need = NeedHost(cause=Cause.HOST_UNHEALTHY, failures=owner.failures)
                 return editor.begin(vm, need, _explained(choice, reasons), since=now, host_lost=False)
-            if live is not None and migrating[host.name] < MIGRATIONS_PER_HOST:
+            if migrating[host.name] < MIGRATIONS_PER_HOST and (live := _live_target(vm, inventory, targets)):
                 failures = len(owner.evacuation_targets) if live.host in owner.evacuation_targets else 0
                 if settled[vm.name] >= min(failures * self._rules.evacuation_retry_s, _LONGEST_RETRY_S):
                     return editor.migrate(vm, _explained(live, reasons), Cause.HOST_UNHEALTHY)
@@ -105,7 +101,7 @@ class Evacuations:
             if spec.uuid == owner.uuid and spec.running and not spec.deleted:
                 yield vm, reasons
 
-    def _may_restart(self, view: View, inventory: Inventory, vm: Vm, reasons: list[Condition]) -> bool:
+    def _must_restart(self, inventory: Inventory, vm: Vm, reasons: list[Condition]) -> bool:
         assert vm.spec is not None
         assert vm.owner is not None
         reasons = [it for it in reasons if it.effect is Effect.EVACUATE and not _is_widespread(it.kind, inventory)]
@@ -113,11 +109,13 @@ class Evacuations:
             return bool(reasons)  # The guest has not booted yet, so nothing is lost.
         if vm.spec.require_live_migration or vm.spec.paused:
             return False
-        unmanaged_s = 0.0 if _has_lost_its_disk(view, inventory.hosts[vm.owner.host], vm) else self._rules.unmanaged_s
-        return any(
-            self._age_s(each) >= (unmanaged_s if each.kind == AGENT else self._rules.restart_after_s)
-            for each in reasons
-        )
+        if any(each.kind == AGENT for each in reasons):
+            delay_s = 0.0 if _has_lost_its_disk(inventory.hosts[vm.owner.host], vm) else self._rules.unmanaged_s
+            return any(
+                self._age_s(each) >= (delay_s if each.kind == AGENT else self._rules.restart_after_s)
+                for each in reasons
+            )
+        return not vm.matches_spec and any(self._age_s(each) >= self._rules.restart_after_s for each in reasons)
 
     def _restart_target(self, vm: Vm, inventory: Inventory, targets: list[HostCapacity]) -> Choice | None:
         choices = place(demands(inventory, {vm.name: ""}), targets)
@@ -164,10 +162,10 @@ def _is_stuck(vm: Vm, reasons: list[Condition], age_s: float) -> bool:
     assert vm.owner is not None
     if any(each.kind == AGENT for each in reasons):
         return True
-    departure = transfer(vm.owner, vm.arrival, vm.departure).departure
-    has_begun = departure is not None and departure.copied_bytes > 0
+    state = transfer(vm.owner, vm.arrival, vm.departure)
+    target_waits = state.arrival is not None and not (state.departure and state.departure.copied_bytes)
     urgent = any(each.effect is Effect.EVACUATE for each in reasons)
-    return urgent and not has_begun and age_s >= _MIGRATION_BEGINS_WITHIN_S
+    return urgent and target_waits and age_s >= _MIGRATION_BEGINS_WITHIN_S
 
 
 def _is_widespread(kind: str, inventory: Inventory) -> bool:
@@ -176,11 +174,12 @@ def _is_widespread(kind: str, inventory: Inventory) -> bool:
     return 2 * sum(any(each.kind == kind for each in host.conditions) for host in hosts) > len(hosts)
 
 
-def _has_lost_its_disk(view: View, host: Host, vm: Vm) -> bool:
-    """Return whether a VM's export has changed since its agent fell silent. Only the agent can reconnect the guest."""
-    if host.history is None or host.history.current is not Interruption.SILENT or vm.current_export is None:
+def _has_lost_its_disk(host: Host, vm: Vm) -> bool:
+    """Return whether a VM's disk has moved since its agent fell silent. Only the agent can reconnect the guest."""
+    export = vm.current_export
+    if host.history is None or export is None:
         return False
-    return view[EXPORTS + vm.name].mod_revision > view[HISTORIES + host.name].mod_revision
+    return host.history.disk_addresses.get(export.uuid, export.address) != export.address
 
 
 def _explained(choice: Choice, reasons: list[Condition]) -> Choice:

@@ -36,7 +36,7 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     evacuation_retry_s: float = 10.0
     """Once every target has been tried, each failed migration adds this to the delay before the next."""
     restart_after_s: float = 15.0
-    """How long a host is unable to serve guests before those that could not migrate are restarted elsewhere."""
+    """How long a host is unable to serve guests before those that are stalled are restarted elsewhere."""
     unmanaged_s: float = 30.0
     """The same for a host whose agent is silent. The keeper replaces a hung agent well within this time."""
 

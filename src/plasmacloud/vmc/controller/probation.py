@@ -46,6 +46,7 @@ class HostHistories:
         for name, host in inventory.hosts.items():
             history = _next_history(host, name in lost, name in failed_starts, excused or host.closed)
             if history is not None and history != host.history:
+                history = replace(history, disk_addresses=_disk_addresses(inventory, host, history))
                 write = put(HISTORIES + name, msgspec.json.encode(history))
                 edits.append(Edit(compares=(), ops=(write,), why=f"host {name}: {history.current or 'in service'}"))
             elif history is not None and not history.current:
@@ -74,6 +75,13 @@ def _next_history(host: Host, lost: bool, failed_start: bool, excused: bool) -> 
         failed_over=(lost and not excused) or (history.failed_over and not restarted),
         failed_start=history.failed_start or (failed_start and not excused),
     )
+
+
+def _disk_addresses(inventory: Inventory, host: Host, history: HostHistory) -> dict[str, str]:
+    if history.current is not Interruption.SILENT:
+        return {}
+    exports = (vm.current_export for vm in inventory.vms.values() if vm.owner and vm.owner.host == host.name)
+    return history.disk_addresses or {export.uuid: export.address for export in exports if export is not None}
 
 
 def _interruption(host: Host) -> Interruption:

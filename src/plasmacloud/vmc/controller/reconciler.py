@@ -156,7 +156,7 @@ class Controller:
         placed = list(_place(needs, inventory, editor, lost, now, self._rules.starts_at_once))
         edits += placed
         if not placed and len(lost) == len(missing):  # VMs without a host take precedence over drains
-            evacuation = self._evacuations.next_edit(view, inventory, settled, editor, now) if idle else None
+            evacuation = self._evacuations.next_edit(inventory, settled, editor, now) if idle else None
             edits += [evacuation] if evacuation else _drain(inventory, settled, editor, now)
         return Decision(tuple(transactions(edits)), min(again, default=None))
 

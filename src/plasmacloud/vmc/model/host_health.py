@@ -42,6 +42,8 @@ class HostHistory(msgspec.Struct, frozen=True, kw_only=True):
     current: Interruption = Interruption.NONE
     failed_over: bool = False  # This incarnation was declared lost while it had VMs.
     failed_start: bool = False  # It could not start a VM that another host then started.
+    disk_addresses: dict[str, str] = {}
+    """While its agent is silent: the storage server that each guest was using when that began, by the VM's UUID."""
 
     def probation_reason(self, incarnation: str) -> str:
         """Return why the host is on probation if it is alive in this incarnation, or an empty string."""

@@ -96,8 +96,18 @@ class MachineLosses:
             found.append(Risk(kind=Kind.DISKS, machine=machine, vms=tuple(stuck), why=why))
         if homeless := [vm for vm, choice in plan.items() if not choice.host]:
             why = f"{join_names(homeless)} would not fit on another host"
+            if missing := self.missing_features(homeless, machine):
+                why += f", because none provides {missing}"
             found.append(Risk(kind=Kind.HOST, machine=machine, vms=tuple(homeless), why=why))
         return found
+
+    def missing_features(self, vms: Sequence[str], machine: str) -> str:
+        """Name the firmware and TPM support that these VMs need and that no other host has."""
+        others = [it.record for it in self.inventory.hosts.values() if it.name != machine and it.ready and it.record]
+        needed = {each for vm in vms if (spec := self.inventory.vms[vm].spec) for each in spec.devices.features}
+        missing = sorted(needed.difference(*(record.features for record in others))) if others else []
+        names = ["a TPM (swtpm)" if each == "tpm" else f"the firmware {each} (OVMF)" for each in missing]
+        return join_names(names)
 
     def joint_loss(self, lost: Set[str]) -> tuple[Mapping[str, Choice], list[str]]:
         """Return where the VMs of several machines would go if all died at once, and why they must not."""

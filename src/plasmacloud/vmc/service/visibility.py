@@ -18,7 +18,7 @@ from plasmacloud.common.network_model import records as network_records
 from plasmacloud.common.network_model.visibility import visible_network_record
 from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES
+from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostHistory
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
@@ -128,7 +128,7 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
 
     if key.startswith(_BY_VM):
         return if_vm(key.removeprefix(records.PREFIX).split("/")[1])
-    if key.startswith((*_SHARED, HISTORIES)) or (key.startswith(CONDITIONS) and key.endswith(f"/{HEARTBEAT_SOURCE}")):
+    if key.startswith(_SHARED) or (key.startswith(CONDITIONS) and key.endswith(f"/{HEARTBEAT_SOURCE}")):
         return value
     if key.startswith(records.SEEDS):
         return value if actor.may("vm.read-cloud-init", key.removeprefix(records.SEEDS)) else None
@@ -145,6 +145,8 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
             return rewritten(PoolRecord, lambda pool: visible_pool(pool, actor, project))
         if key.startswith(records.SERVERS):
             return rewritten(DiskServer, lambda server: _visible_server(server, sees_disk, actor, project))
+        if key.startswith(HISTORIES):
+            return rewritten(HostHistory, lambda history: msgspec.structs.replace(history, disk_addresses={}))
         if key.startswith(REBALANCES):
             return rewritten(Rebalance, lambda rebalance: _visible_rebalance(rebalance, sees_disk))
     except msgspec.MsgspecError:

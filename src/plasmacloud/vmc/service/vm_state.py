@@ -35,6 +35,8 @@ def state_of(vm: Vm, inventory: Inventory) -> str:
         host = inventory.hosts.get(vm.owner.host)
         if host is None or host.lease is None or host.lease.incarnation != vm.owner.incarnation:
             return Phase.WAITING.value if vm.owner.reason else "unreachable"
+        if host.agent_is_silent:  # The VM's report expires with the heartbeat of the agent that wrote it.
+            return "unreachable"
         report = vm.current_report
         if (
             vm.owner.phase is Phase.RUNNING

@@ -38,6 +38,8 @@ def check_system_disk(directory: Path) -> list[Condition]:
                 file.write(page)
                 os.fdatasync(file)
     except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+            raise  # This says nothing about the disk.
         problem = _PROBLEMS.get(error.errno or 0, f"cannot be written ({error.strerror})")
         message = f"has a system disk that {problem}: check the file system of {directory}"
         return [Condition(kind=_KIND, message=message, effect=Effect.MIGRATE, blocks_starts=True)]

@@ -96,9 +96,9 @@ class UplinkCheck:
         problems = {(BRIDGE, name): f"has lost the bridge {name}" for name in in_use - bridges.keys()}
         for name, bridge in bridges.items():
             uplinks = [link for link in links if link.master == bridge.number and link.kind != "tun"]
-            if uplinks:
+            if any(link.kind != "veth" for link in uplinks):  # The ports of containers come and go.
                 self._had_uplink.add(name)
-            if name in self._had_uplink and (problem := _problem(bridge, uplinks)):
+            if (uplinks or name in self._had_uplink) and (problem := _problem(bridge, uplinks)):
                 problems[UPLINK, name] = f"has no working uplink on the bridge {name}: {problem}"
         return [
             Condition(kind=kind, subject=name, message=message, effect=Effect.MIGRATE)
