@@ -6,6 +6,8 @@ from plasmacloud.sim.vms.walks import MUTANTS, walks
 from support.cli import invoke
 
 FIRST_SEED = {
+    "forgets-drains": 35,
+    "ignores-recovery": 65,
     "adds-a-replica-during-a-grant": 2668,
     "forgets-its-writes-on-restart": 14236,
     "does-not-note-that-it-may-be-replaced": 5458,

@@ -85,6 +85,8 @@ def _of_ownership(rng: random.Random, mutant: Callable[[], Reconciler] | None) -
     second = rng.choice((controllers.patient, controllers.impatient))
     if rng.random() < 0.3:  # Few migrations get far when all other faults are enabled.
         world, second = ownership.new_world(ownership.Faults(migrations=30, lost_leases=10)), controllers.patient
+    elif rng.random() < 0.2:  # The same holds for evacuations.
+        world = ownership.new_world(ownership.Faults(conditions=60, copies=5, guests=5))
     deciding, scheduler = ownership.Controllers(mutant or controllers.patient, mutant or second), _Scheduler(rng)
     for _ in range(_STEPS):
         before, world = world, scheduler.choose(world, ownership.steps(world, deciding))
