@@ -14,6 +14,7 @@ from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Dr
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.storage.replication import membership
 from plasmacloud.vmc.storage.replication.disk_peers import DiskPeers
+from plasmacloud.vmc.storage.replication.hangs import LOCAL, HangDetector
 from plasmacloud.vmc.storage.replication.packet_loss import LossMeter, Segments
 from plasmacloud.vmc.storage.replication.peer_probe import Observation, Response
 from plasmacloud.vmc.storage.replication.peers import Peers, Remedy
@@ -114,6 +115,12 @@ def test_only_heavy_and_lasting_loss_makes_a_link_lossy(losses, is_lossy):
     for lost in losses:
         meter.observe(Segments(8 + lost, lost))
     assert meter.is_lossy == is_lossy
+
+
+def test_silence_pauses_the_detection_of_a_hung_drive_but_does_not_restart_it():
+    detector, waiting_s = HangDetector(), {LOCAL: 0, "s2": 60}
+    assert not any(detector.observe(waiting_s, ["s2"]) for _ in range(100))
+    assert any(detector.observe(waiting_s, ["s2"] * (tick % 2)) for tick in range(40))
 
 
 def waits_s(peers, candidates=("s1", "s3")):

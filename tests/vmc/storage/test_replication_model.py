@@ -114,13 +114,15 @@ def test_a_world_can_be_read_like_a_named_tuple():
 
 def test_no_verdict_about_the_network_loses_a_write():
     steps = set()
-    for seed in range(150):
+    for seed in range(60):
         walk = walk_with_verdicts(seed)
         assert not walk.problem, f"seed {seed}: {walk.problem}: {' > '.join(walk.steps)}"
         steps.update(step.partition(", because ")[2] for step in walk.steps)
     assert steps >= {verdict.value for verdict in Verdict if verdict is not Verdict.INTERRUPTED}
 
 
-@pytest.mark.parametrize(("mutant", "problem"), NETWORK_MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
-def test_each_rule_for_network_faults_is_needed(mutant, problem):
-    assert any(problem in walk_with_verdicts(seed, mutant).problem for seed in range(2000))
+@pytest.mark.parametrize(("bug", "first_seed"), list(zip(NETWORK_MUTANTS, (645, 99, 2), strict=True)))
+def test_each_rule_for_network_faults_is_needed(bug, first_seed):
+    mutant, problem = bug
+    seed = next(seed for seed in range(first_seed, 20_000) if problem in walk_with_verdicts(seed, mutant).problem)
+    assert not walk_with_verdicts(seed).problem

@@ -5,7 +5,7 @@ replica of the same disk keeps up. If all are slow, none is dropped, because tha
 observations, so a server that was itself frozen accuses no peer.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 LOCAL: Final = ""
@@ -19,9 +19,12 @@ class HangDetector:
     def __init__(self) -> None:
         self._ticks: dict[str, int] = {}
 
-    def observe(self, waiting_s: Mapping[str, float]) -> frozenset[str]:
-        """Return the replicas that hang, given the age of each one's oldest request. Call it every `TICK_S`."""
+    def observe(self, waiting_s: Mapping[str, float], silent: Collection[str] = ()) -> frozenset[str]:
+        """Return the replicas that hang, given the age of each one's oldest request. Call it every `TICK_S`.
+
+        No time is counted for a replica while its server is ``silent``, because the network may be the cause.
+        """
         slow = {name for name, age_s in waiting_s.items() if age_s >= SLOW_S}
         has_reference = len(slow) < len(waiting_s) or len(waiting_s) == 1
-        self._ticks = {name: self._ticks.get(name, 0) + 1 for name in slow if has_reference}
+        self._ticks = {name: self._ticks.get(name, 0) + (name not in silent) for name in slow if has_reference}
         return frozenset(name for name, ticks in self._ticks.items() if SLOW_S + ticks * TICK_S >= HUNG_S)

@@ -6,7 +6,6 @@ which side is cut off, so an outage is *confirmed* only if it lasts while the st
 
 import asyncio
 import contextlib
-import errno
 import itertools
 import ssl
 import time
@@ -29,7 +28,6 @@ _EVERY_S: Final = 0.25
 _LARGE_EVERY_S: Final = 1.0
 _TICK_S: Final = 0.25
 _GRACE_S: Final = 0.05
-_NO_ROUTE: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.EHOSTDOWN)
 
 log = get_logger("pool")
 
@@ -108,12 +106,13 @@ class PeerProbes:
             await cancel_all(*(task for _, task in probes.values()))
 
     async def _tick(self) -> None:
+        began = time.monotonic()
         await asyncio.sleep(_TICK_S)
         down = [seen for seen in self.observations.values() if seen.is_down]
         has_store = all(seen.is_confirmed_down for seen in down) or await self._store_answers()
         for seen in down:
             if seen.is_down:
-                seen.down_s += _TICK_S
+                seen.down_s += min(time.monotonic() - began, 2 * _TICK_S)
                 seen.witnessed_s = seen.witnessed_s + _TICK_S if has_store or seen.is_confirmed_down else 0.0
         self._changed()
 
@@ -162,8 +161,8 @@ class _Probe:
                 self._established, self.seen.interrupted_at = None, time.monotonic()
                 self._fail(Response.SILENT, error)  # The next connection shows whether the server has ended.
             elif self.seen.response is not Response.ANSWERS:
-                is_silent = isinstance(error, TimeoutError) or getattr(error, "errno", 0) in _NO_ROUTE
-                self._fail(Response.SILENT if is_silent else Response.REFUSES, error)
+                is_refusal = isinstance(error, ConnectionRefusedError | TlsMissing | ssl.SSLError)
+                self._fail(Response.REFUSES if is_refusal else Response.SILENT, error)
         finally:
             attempted.set()
 

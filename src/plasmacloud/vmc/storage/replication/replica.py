@@ -103,17 +103,13 @@ class Replica:
 
     def watch_for_hangs(self, silent: Collection[str] = ()) -> None:
         """Compare the progress of the replicas, except those on ``silent`` servers. Call this every `hangs.TICK_S`."""
-        working = {
-            name: each
-            for name, each in self.mirrors.items()
-            if each.state is not MirrorState.BROKEN and name not in silent
-        }
+        working = {name: each for name, each in self.mirrors.items() if each.state is not MirrorState.BROKEN}
         waiting_s = {LOCAL: self.files.group.activity.oldest_s()} | {n: it.oldest_s() for n, it in working.items()}
         if max(waiting_s.values()) >= SLOW_S:  # Give the others the same work, in case all disks are slow.
             self.sync_in_background()
             for mirror in working.values():
                 mirror.probe()
-        hung = self._detector.observe(waiting_s)
+        hung = self._detector.observe(waiting_s, silent)
         for name in hung & working.keys():
             working[name].break_off(f"its disk has not responded for {HUNG_S:g} s")
         if self._hangs != (LOCAL in hung):
