@@ -82,6 +82,32 @@ def init_authority(directory: Path, *, name: str = "PlasmaCloud", days: int = DE
     return read_certificate(certificate_file)
 
 
+def extend_authority(directory: Path, *, days: int = DEFAULT_AUTHORITY_DAYS) -> Certificate:
+    """Make the CA valid for ``days`` from now, even if it has expired. Raises `ConfigError`.
+
+    The name and the key stay, so the old and the new ``ca.crt`` verify the same certificates. Further CAs in the file
+    are kept.
+    """
+    _check_days(days)
+    file = _files(directory, AUTHORITY)[0]
+    authority, key = _load_authority(directory)
+    if authority.issuer != authority.subject:
+        raise ConfigError(f"{file} was issued by another CA", hint="have that CA renew it")
+    builder = _builder(authority.subject, authority.subject, key.public_key(), days, _describe(file, authority))
+    for extension in authority.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
+    with _writing(directory):
+        bundle = [builder.sign(key, hashes.SHA256()), *x509.load_pem_x509_certificates(file.read_bytes())[1:]]
+        _write(file, b"".join(each.public_bytes(serialization.Encoding.PEM) for each in bundle), secret=False)
+    return read_certificate(file)
+
+
+def default_days(directory: Path) -> int:
+    """Return `DEFAULT_DAYS`, or fewer in the CA's last year. Raises `ConfigError`."""
+    days_left = read_certificate(_files(directory, AUTHORITY)[0]).days_left(datetime.now(UTC))
+    return max(1, min(DEFAULT_DAYS, int(days_left)))
+
+
 def issue(
     directory: Path,
     name: str,
@@ -175,18 +201,18 @@ def sign_request(
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise ConfigError("the signing request is not for an ECDSA key")
     previous = _describe(Path(), x509.load_der_x509_certificate(replaces)) if replaces else None
-    made = _sign(directory, read_request(request).name, key, hosts, days=days, previous=previous)
+    made = _sign(directory, read_request(request).name, key, hosts, days=days, shorten=True, previous=previous)
     return made.public_bytes(serialization.Encoding.PEM)
 
 
-def renew(directory: Path, file: Path) -> Certificate:
+def renew(directory: Path, file: Path, more_hosts: Sequence[str] = ()) -> Certificate:
     """Renew the server certificate in ``file``, even if it has expired. It keeps its key. Raises `ConfigError`."""
     previous, key = read_certificate(file), _load_certificate(file).public_key()
     if previous.is_authority or not previous.server or not isinstance(key, ec.EllipticCurvePublicKey):
         raise ConfigError(f"{file} is not the certificate of a machine", hint="use `plasma pki issue --renew`")
     if not verify_issued(directory, previous):
         raise ConfigError(f"{file} was not issued by the CA in {directory}", hint="use `plasma pki issue --renew`")
-    renewed = _sign(directory, previous.name, key, (), days=DEFAULT_DAYS, previous=previous)
+    renewed = _sign(directory, previous.name, key, more_hosts, days=DEFAULT_DAYS, shorten=True, previous=previous)
     with _writing(file.parent):
         _write(file, renewed.public_bytes(serialization.Encoding.PEM), secret=False)
     return read_certificate(file)
@@ -233,25 +259,33 @@ def _sign(
     *,
     days: int,
     client_only: bool = False,
+    shorten: bool = False,
     previous: Certificate | None = None,
 ) -> x509.Certificate:
     """Issue a certificate from the CA in ``directory``.
 
     It is valid for every host and at every time that ``previous`` is, so a renewal under a wrong clock does no harm.
+    With ``shorten``, a certificate that would outlive the CA ends with it, instead of being refused.
     """
     hosts = [*hosts, *(previous.hosts if previous else ())]
     authority, authority_key = _load_authority(directory)
-    if datetime.now(UTC) + timedelta(days=days) > authority.not_valid_after_utc:
+    now, end = datetime.now(UTC), authority.not_valid_after_utc
+    extend = f"plasma pki extend-ca --dir {shlex.quote(str(directory))}"
+    if now >= end:
+        raise ConfigError(f"the CA expired on {end:%F}. If this machine's clock is right, run `{extend}`")
+    if now + timedelta(days=days) > end and not shorten:
         raise ConfigError(
-            f"a certificate for {days} days would outlive the CA (valid until {authority.not_valid_after_utc:%F})",
-            hint="use fewer --days, or create a new CA in another directory",
+            f"a certificate for {days} days would outlive the CA (valid until {end:%F})",
+            hint=f"use fewer --days, or run: {extend}",
         )
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH] if client_only else [
         ExtendedKeyUsageOID.SERVER_AUTH,
         ExtendedKeyUsageOID.CLIENT_AUTH,
     ]  # fmt: skip
     builder = (
-        _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), authority.subject, key, days, previous)
+        _builder(
+            x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), authority.subject, key, days, previous, end
+        )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(digital_signature=True), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -346,9 +380,11 @@ def _builder(
     key: ec.EllipticCurvePublicKey,
     days: int,
     previous: Certificate | None = None,
+    latest: datetime | None = None,
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
     not_before, not_after = now - _BACKDATED, now + timedelta(days=days)
+    not_after = min(not_after, latest or not_after)
     if previous is not None:
         not_before, not_after = min(not_before, previous.not_before), max(not_after, previous.not_after)
     return (

@@ -94,6 +94,21 @@ def renew(file: Path, directory: Path) -> None:
     click.echo(f"{renewed.path}: {', '.join(renewed.hosts)}, valid until {renewed.not_after:%F}")
 
 
+@pki.command(name="extend-ca", epilog=examples("plasma pki extend-ca --dir /etc/plasma/pki"))
+@click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory with ca.crt and ca.key.")
+@click.option("--days", type=int, default=3650, show_default=True, help="Validity of the CA in days, from now.")
+def extend_ca(directory: Path, days: int) -> None:
+    """Extend the validity of the CA, even if it has expired.
+
+    The CA keeps its key, so all certificates stay valid. Join tokens must be created again.
+    """
+    from plasmacloud.base.pki import extend_authority
+
+    extended = extend_authority(directory, days=days)
+    click.echo(f"{extended.path}: {extended.name}, valid until {extended.not_after:%F}")
+    click.echo("next: copy this file over ca.crt on all other machines and clients", err=True)
+
+
 @pki.command(name="list", epilog=examples("plasma pki list --dir pki", "plasma pki list --dir pki -o json"))
 @click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory of `plasma pki init`.")
 @click.option("-o", "--output", type=click.Choice(["table", "json", "yaml"]), help="Output format.")
