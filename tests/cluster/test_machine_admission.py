@@ -62,7 +62,7 @@ def test_a_repeated_join_request_gets_the_same_answer() -> None:
         (request(name="n1"), [machine(1)], NEW, "machine n1 already exists, at 10.0.0.1"),
         (request(address="10.0.0.1"), [machine(1)], NEW, "10.0.0.1 is the address of n1"),
         (request(name="old"), [], NEW, "the store already has a member named old"),
-        (request(protocol=3), [], NEW, "an incompatible PlasmaCloud release"),
+        (request(protocol=99), [], NEW, "an incompatible PlasmaCloud release"),
     ],
 )
 def test_an_invalid_join_request_is_refused_with_its_reason(

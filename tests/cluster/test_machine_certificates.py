@@ -13,12 +13,14 @@ from click.testing import CliRunner
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.cli.cluster.pki import renew
+from plasmacloud.cli.cluster.pki import extend_ca, renew
 from plasmacloud.cluster.certificate_renewal import check_replacement, renew_if_due, repair_at_startup
 from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.roles import KINDS
 from plasmacloud.common.http_api.data_server import serve_data
 from plasmacloud.common.http_api.http_client import client_tls
+from plasmacloud.operations.health.doctor_checks import DoctorInputs, run_checks
 
 HOSTS = ("n1.example", "127.0.0.1", "10.9.0.1")
 
@@ -70,6 +72,45 @@ def test_a_machine_without_the_ca_key_names_the_command_that_renews_its_expired_
         asyncio.run(renew_if_due(None, tmp_path, "n1", datetime.now(UTC)))
     assert CliRunner().invoke(renew, [str(before.path), "--dir", str(tmp_path / "store")]).exit_code == 0
     assert_renewed(before, key)
+
+
+def test_certificates_end_with_a_ca_in_its_last_year_and_renew_fully_once_it_is_extended(tmp_path):
+    authority = pki.init_authority(tmp_path, days=100)
+    with clock_ahead(-300):
+        before = pki.issue(tmp_path, "n1", HOSTS)
+    key, now = pki.key_digest(before.path), datetime.now(UTC)
+    asyncio.run(renew_if_due(None, tmp_path, "n1", now))
+    shortened = pki.read_certificate(before.path)
+    joined = pki.parse_certificate(pki.sign_request(tmp_path, pki.request_certificate(tmp_path, "n2"), HOSTS))
+    assert shortened.not_after == joined.not_after == authority.not_after
+    asyncio.run(renew_if_due(None, tmp_path, "n1", now))
+    assert pki.read_certificate(before.path) == shortened
+
+    def warns():
+        status = Machine(name="n1", url="", run_dir=tmp_path, pki=tmp_path).status()
+        findings = run_checks(DoctorInputs(now_s=now.timestamp(), machines=(status,)))
+        return any("extend-ca" in finding.command for finding in findings)
+
+    assert warns()
+    (outdated := tmp_path / "outdated.pem").write_bytes(authority.path.read_bytes())
+    assert CliRunner().invoke(extend_ca, ["--dir", str(tmp_path)]).exit_code == 0
+    assert not warns()
+    asyncio.run(renew_if_due(None, tmp_path, "n1", now))
+    assert_renewed(shortened, key)
+
+    async def connect(trusted):
+        async with asyncio.timeout(60), serving(TlsFiles.of(tmp_path, "n1")) as port:
+            (await asyncio.open_connection("127.0.0.1", port, ssl=client_tls(ca=trusted)))[1].close()
+
+    asyncio.run(connect(outdated))
+    asyncio.run(connect(authority.path))
+
+
+def test_a_clock_beyond_the_end_of_the_ca_changes_nothing_and_names_the_command(tmp_path):
+    before = issue(tmp_path)
+    with clock_ahead(4000) as now, pytest.raises(ConfigError, match="plasma pki extend-ca"):
+        asyncio.run(renew_if_due(None, tmp_path, "n1", now))
+    assert pki.read_certificate(before.path) == before
 
 
 def test_only_machine_certificates_of_the_same_ca_are_renewed(tmp_path):

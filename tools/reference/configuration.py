@@ -20,7 +20,9 @@ explains the file and its top-level settings. Each key is also a flag of the rol
 *Derived* means that `plasma server` computes the value from the machine's name, address, certificates and data
 directory. You can override such a key, but rarely need to.
 """
-_MACHINE = MachineConfig(name="n1", address="10.0.0.1", pki="/etc/plasma/pki")
+_MACHINE = MachineConfig(
+    name="n1", address="10.0.0.1", second_address="10.0.1.1", storage_address="10.0.2.1", pki="/etc/plasma/pki"
+)
 _SHARED = {
     "output",
     "no-color",

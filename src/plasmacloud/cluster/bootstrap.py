@@ -34,7 +34,7 @@ def bootstrap_machine(machine: MachineConfig, roles: Sequence[str], file: Path, 
     if not (directory / "ca.crt").exists():
         pki.init_authority(directory)
     record = describe(machine, roles)
-    pki.issue(directory, machine.name, hosts_of(record), replace=True)
+    pki.issue(directory, machine.name, hosts_of(record), days=pki.default_days(directory), replace=True)
     store = {"join": list(machine.endpoints)} if is_being_restored(machine) else {"bootstrap": True}
     flags = {role: {**(tables or {}).get(role, {}), **(store if role == "store" else {})} for role in roles}
     save_roster(TlsFiles.of(directory, machine.name), machine.name, {})
@@ -45,7 +45,13 @@ def describe(machine: MachineConfig, roles: Sequence[str]) -> MachineRecord:
     """Build the machine's record for the store."""
     key = pki.read_request(pki.request_certificate(Path(machine.pki), machine.name)).key
     return MachineRecord(
-        name=machine.name, address=machine.address, key=key, roles=tuple(roles), since_ns=time.time_ns()
+        name=machine.name,
+        address=machine.address,
+        second_address=machine.second_address,
+        storage_address=machine.storage_address,
+        key=key,
+        roles=tuple(roles),
+        since_ns=time.time_ns(),
     )
 
 
@@ -89,7 +95,7 @@ def disable_bootstrap(machine: MachineConfig, file: Path) -> None:
         write_machine(file, _FOUNDS.sub(f"join = {msgspec.json.encode(machine.endpoints).decode()}", text))
 
 
-def own_address() -> str:
+def own_address(besides: Sequence[str] = ()) -> str:
     """Return this machine's only external IPv4 address. Raises `ConfigError` if it has none or several."""
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -101,6 +107,7 @@ def own_address() -> str:
             except OSError:
                 continue
             found.append(socket.inet_ntoa(answer[20:24]))
+    found = [address for address in found if address not in besides]
     if len(found) == 1:
         return found[0]
     what = f"several addresses: {', '.join(found)}" if found else "no address that others could reach"

@@ -4,8 +4,11 @@ The local clock only decides when to renew. A renewed certificate is valid whene
 cannot lock the machine out.
 """
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+
+import msgspec
 
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError, PlasmaError
@@ -13,7 +16,10 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.cluster import records
+from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.supervisor.readiness import ask
+
+_REQUEST_S = 30
 
 log = get_logger("cluster")
 
@@ -34,11 +40,38 @@ async def renew_if_due(client: Client, directory: Path, name: str, now: datetime
     lifetime = min(current.not_after - current.not_before, timedelta(days=pki.DEFAULT_DAYS))
     if current.not_before <= now < current.not_after - lifetime / 3:
         return
-    if (directory / "ca.key").exists() or not current.not_before <= now < current.not_after:
+    is_valid = current.not_before <= now < current.not_after
+    if is_valid and current.not_after >= pki.read_certificate(directory / "ca.crt").not_after:
+        return  # No certificate outlives the CA. `plasma doctor` asks the operator to extend it.
+    if (directory / "ca.key").exists() or not is_valid:
         _renew_locally(directory, current)
         return
     renewed = pki.install(directory, name, await _request_renewal(client, directory, name, current, now))
     log.info("certificate renewed", until=f"{renewed.not_after:%F}")
+
+
+def check_addresses(machine: MachineConfig) -> None:
+    """Raise `ConfigError` if the machine has a certificate that lacks its storage address."""
+    file, address = Path(machine.pki, f"{machine.name}.crt"), machine.storage_address
+    if machine.pki and address and file.exists() and address not in pki.read_certificate(file).hosts:
+        raise ConfigError(
+            f"{file} is not valid for {address}", hint=f"run: plasma cluster set-address --storage-address {address}"
+        )
+
+
+async def add_hosts(client: Client, directory: Path, name: str, hosts: Sequence[str]) -> None:
+    """Make the certificate valid for further addresses, and keep its key. Raises `PlasmaError`."""
+    current = pki.read_certificate(directory / f"{name}.crt")
+    if not (missing := [host for host in hosts if host not in current.hosts]):
+        return
+    if (directory / "ca.key").exists():
+        pki.renew(directory, current.path, missing)
+        return
+    key = records.NEW_ADDRESSES + name
+    async with client.lease(_REQUEST_S) as lease:
+        await client.put(key, msgspec.json.encode(missing), lease=lease.id)
+        wanted = current._replace(hosts=(*current.hosts, *missing))
+        pki.install(directory, name, await _request_renewal(client, directory, name, wanted, datetime.now(UTC)))
 
 
 def _renew_locally(directory: Path, current: pki.Certificate) -> None:

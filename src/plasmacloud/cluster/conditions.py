@@ -123,7 +123,10 @@ class MachineChecks:
         while True:
             self._local = roles.poll(read_state(machine.run_dir))
             if machine.pki is not None:
-                self._local += check_certificate(machine.pki / f"{machine.name}.crt", datetime.now(UTC))
+                problems = check_certificate(machine.pki / f"{machine.name}.crt", datetime.now(UTC))
+                self._local += problems
+                if machine.links is not None:
+                    machine.links.announce_certificate(invalid=bool(problems))
             await asyncio.sleep(_POLL_S)
 
     async def _compare_clocks(self) -> None:

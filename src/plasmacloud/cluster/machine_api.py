@@ -30,6 +30,7 @@ from plasmacloud.cluster.registration import (
     keep_certificate,
     keep_endpoints,
     keep_leader_off_witness,
+    keep_link_peers,
     keep_registered,
     keep_releasing_replicas,
     keep_roster,
@@ -199,6 +200,8 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
     """Serve the machine API and keep the machine registered until a stop signal. Raises `ConfigError`."""
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))
+        if machine.links is not None:
+            stack.enter_context(machine.links.running())
         verifier = await stack.enter_async_context(open_verifier_at_once(client)) if machine.pki else None
         http = HttpServer(make_app(client, machine, access, insecure=insecure, verifier=verifier), access.tls)
         stop_on_signals(http.stop, log=log)
@@ -208,6 +211,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
             asyncio.create_task(MachineChecks(client, machine).run()),
             asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints")),
             asyncio.create_task(keep_leader_off_witness(client, machine)),
+            asyncio.create_task(keep_link_peers(client, machine)),
             asyncio.create_task(keep_roster(client, machine)),
             asyncio.create_task(keep_releasing_replicas(client, machine)),
             asyncio.create_task(keep_certificate(client, machine)),

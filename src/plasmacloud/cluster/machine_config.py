@@ -27,6 +27,7 @@ from plasmacloud.base.files.machine_roster import roster_file
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import parse_size
+from plasmacloud.cluster.links.model import Network, address_mistakes, addresses_by_network
 from plasmacloud.cluster.toml_lines import line_numbers
 
 DEFAULT_FILE: Final = Path("/etc/plasma/server.toml")
@@ -42,6 +43,10 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The machine's name, unique in the cluster."""
     address: str = "127.0.0.1"
     """The host name or IP address that other machines connect to, without a port."""
+    second_address: str = ""
+    """The IPv4 address on a second link, which carries the traffic of a link that has failed."""
+    storage_address: str = ""
+    """The IPv4 address for VM disks, images and migrations. By default they use ``address``."""
     data_dir: str = DEFAULT_DATA
     """The directory for all persistent data."""
     pki: str = ""
@@ -53,6 +58,10 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     logs: Literal["auto", "journal", "files"] = "auto"
     log_size: str = "50MiB"
     """The size limit for each role's log files."""
+
+    @property
+    def addresses(self) -> dict[Network, str]:
+        return addresses_by_network(self.address, self.second_address, self.storage_address)
 
     @property
     def directory(self) -> Path:
@@ -164,6 +173,8 @@ def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[Mistake]:
         )
     elif machine.address in ("0.0.0.0", "::"):
         mistakes.append(Mistake(("address",), "address: must be reachable by other machines, not a wildcard"))
+    for key, what in address_mistakes(machine.address, machine.second_address, machine.storage_address):
+        mistakes.append(Mistake((key,), f"{key}: {what}"))
     for key, value in (("data-dir", machine.data_dir), ("pki", machine.pki)):
         if key in given and not Path(value).is_absolute():
             mistakes.append(Mistake((key,), f"{key}: {value!r} must be an absolute path"))

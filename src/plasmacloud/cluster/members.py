@@ -5,6 +5,7 @@ import msgspec
 from plasmacloud.base.address import parse_address
 from plasmacloud.client import Client, RangeResult, Txn, get
 from plasmacloud.cluster import records
+from plasmacloud.cluster.links.model import Network, addresses_by_network
 from plasmacloud.cluster.records import MachineRecord, MachineStatus
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.control.zone_records import ZONES, decode_zones
@@ -20,6 +21,12 @@ class ListedMachine(msgspec.Struct, frozen=True, kw_only=True):
     status: MachineStatus | None = None
     zone: str = ""
     witness: bool = False
+    second_address: str = ""
+    storage_address: str = ""
+
+    @property
+    def addresses(self) -> dict[Network, str]:
+        return addresses_by_network(self.address, self.second_address, self.storage_address)
 
 
 async def list_machines(client: Client) -> list[ListedMachine]:
@@ -52,6 +59,8 @@ def merge(
                 status=status,
                 zone=(zones or {}).get(name, ""),
                 witness=record is not None and record.witness,
+                second_address=record.second_address if record else "",
+                storage_address=record.storage_address if record else "",
             )
         )
     return found

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
+from plasmacloud.cluster.links.model import LinkReport, Network, addresses_by_network
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
 
 PREFIX = "/plasmacloud/cluster/v1/"
@@ -23,6 +24,8 @@ ALIVE = PREFIX + "alive/"
 TOKENS = PREFIX + "tokens/"
 DRILLS = PREFIX + "drills/"
 REJECTED = PREFIX + "rejected/"
+NEW_ADDRESSES = PREFIX + "new-addresses/"
+"""By machine and under a lease, the list of addresses that `plasma cluster set-address` needs in its certificate."""
 MAINTENANCE = PREFIX + "maintenance"
 """The lock held while a machine is deliberately taken down."""
 CLOSED = PREFIX + "closed"
@@ -44,6 +47,12 @@ class MachineRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     since_ns: int = 0
     witness: bool = False
     """Whether its store member only breaks ties; see `witness`."""
+    second_address: str = ""
+    storage_address: str = ""
+
+    @property
+    def addresses(self) -> dict[Network, str]:
+        return addresses_by_network(self.address, self.second_address, self.storage_address)
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +74,10 @@ class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the machine has a roster, so that its ports need credentials."""
     without_iam: tuple[str, ...] = ()
     """The roles that could check IAM roles, but run without doing so."""
+    links: LinkReport | None = None
+    """What the machine's probes find. It is None on a loopback address, and before 0.4.0."""
+    authority_until_ns: int = 0
+    """The expiry time of the machine's copy of the CA certificate, or 0 if it is unknown."""
 
 
 class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -24,6 +24,7 @@ from plasmacloud.cluster.certificate_renewal import renew_if_due
 from plasmacloud.cluster.closing import SIGN_IN_ROLES, follow_roster
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
 from plasmacloud.cluster.join.server import endpoints_of
+from plasmacloud.cluster.links.service import LinkService
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.supervisor.machine_state import read_state
@@ -44,6 +45,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     run_dir: Path
     pki: Path | None
+    links: LinkService | None = None
 
     @property
     def tls(self) -> TlsFiles | None:
@@ -67,6 +69,8 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
             certificate_until_ns=until_ns,
             roles=roles,
             key=key,
+            links=None if self.links is None else self.links.report(),
+            authority_until_ns=0 if self.pki is None else _describe(self.pki / "ca.crt")[0],
             closed=self.tls is not None and self.tls.roster.closed,
             without_iam=tuple(role.name for role in roles if role.name in SIGN_IN_ROLES and _lacks_iam(role.pid)),
         )
@@ -128,6 +132,12 @@ async def keep_endpoints(client: Client, file: Path) -> None:
             log.info("store endpoints updated", endpoints=",".join(found))
 
     await _persist("cannot list the members of the store", once, _LOOK_S)
+
+
+async def keep_link_peers(client: Client, machine: Machine) -> None:
+    """Tell the link prober which machines the cluster has, until cancelled."""
+    if (links := machine.links) is not None and links.is_running:
+        await _persist("cannot update the peers of the link probes", lambda: links.follow_machines(client), _LOOK_S)
 
 
 async def keep_leader_off_witness(client: Client, machine: Machine) -> None:

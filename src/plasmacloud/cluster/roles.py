@@ -88,6 +88,8 @@ def _cluster(machine: MachineConfig, _given: Flags) -> Flags:
         "name": machine.name,
         "run-dir": machine.run_dir,
         "listen": address_of(machine, CLUSTER_PORT),
+        **({"second-address": machine.second_address} if machine.second_address else {}),
+        **({"storage-address": machine.storage_address} if machine.storage_address else {}),
         "insecure": machine.insecure,
         **({"pki": machine.pki} if machine.pki else {}),
         **_as_client(machine),
@@ -97,7 +99,7 @@ def _cluster(machine: MachineConfig, _given: Flags) -> Flags:
 def _pool(machine: MachineConfig, _given: Flags) -> Flags:
     return {
         "data-dir": machine.directory / "pool",
-        "listen": address_of(machine, DISK_PORT),
+        "listen": str(Address(machine.storage_address or machine.address, DISK_PORT)),
         "host": machine.name,
         "image-port": IMAGE_PORT,
         "insecure": machine.insecure,
@@ -115,6 +117,7 @@ def _host(machine: MachineConfig, _given: Flags) -> Flags:
         "name": machine.name,
         "data-dir": machine.directory / "host",
         "listen": address_of(machine, HOST_PORT),
+        **({"migration-address": machine.storage_address} if machine.storage_address else {}),
         "insecure": machine.insecure,
         **_as_client(machine),
     }

@@ -13,6 +13,8 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "join": Lazy("plasmacloud.cli.cluster.join:join", "Join this machine to a cluster."),
         "token": Lazy("plasmacloud.cli.cluster.token:token", "Create a single-use join token."),
         "members": Lazy("plasmacloud.cli.cluster.members:members", "List the machines and their roles."),
+        "links": Lazy("plasmacloud.cli.cluster.links:links", "List the machines' networks and their faults."),
+        "set-address": Lazy("plasmacloud.cli.cluster.set_address:set_address", "Change this machine's addresses."),
         "zone": Lazy("plasmacloud.cli.cluster.zone:zone", "Assign machines to racks or rooms."),
         "close": Lazy("plasmacloud.cli.cluster.close:close", "Require credentials on every port of an older cluster."),
         "monitoring": Lazy("plasmacloud.cli.cluster.monitoring:monitoring", "Write files for Prometheus and Grafana."),

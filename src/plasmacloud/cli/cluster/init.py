@@ -10,8 +10,10 @@ from plasmacloud.cli.backup.options import CREDENTIALS, KEY
 from plasmacloud.cli.cluster.administrator import FirstAdministrator, administrator_options
 from plasmacloud.cli.cluster.startup import (
     check_machine,
+    check_same_networks,
     connect,
     machine_options,
+    network_options,
     own_name,
     parse_roles,
     start,
@@ -30,10 +32,12 @@ _LIFETIME_S = 86_400.0
 @click.command(
     epilog=examples(
         "plasma cluster init --address 10.0.0.1 --systemd",
+        "plasma cluster init --address 10.0.0.1 --second-address 10.0.1.1 --systemd",
         "plasma cluster init --address 10.0.0.1                # in the foreground, until Ctrl-C",
     )
 )
 @machine_options
+@network_options
 @zone_option
 @administrator_options
 @click.option(
@@ -71,6 +75,8 @@ def init(
     key_file: Path | None,
     s3_credentials: Path | None,
     zone: str = "",
+    second_address: str = "",
+    storage_address: str = "",
 ) -> None:
     """Create a cluster with this machine as its first member, and start it.
 
@@ -91,6 +97,7 @@ def init(
         register,
     )
     from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
+    from plasmacloud.cluster.links.interfaces import check_networks
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.roles import STORE_PORT
     from plasmacloud.cluster.supervisor.machine_state import running_supervisor
@@ -111,6 +118,7 @@ def init(
                 f"nothing was restored, because {config} already configures this machine",
                 hint="to restore, first move it away, with pki/ and the store's data; otherwise omit --from-backup",
             )
+        check_same_networks(machine, second_address, storage_address)
         chosen = tuple(given)
     else:
         name, files, settings, tables = name or own_name(), dict[str, bytes](), dict[str, Any](), None
@@ -124,10 +132,13 @@ def init(
         if STORE not in chosen:
             raise ConfigError("the first machine must have the store role", hint="add store to --roles")
         check_machine(chosen, (config.parent, data_dir), systemd=systemd)
-        address = address or own_address()
+        address = address or own_address(besides=(second_address, storage_address))
+        check_networks(address, second_address, storage_address)
         machine = MachineConfig(
             name=name,
             address=address,
+            second_address=second_address,
+            storage_address=storage_address,
             data_dir=str(data_dir.absolute()),
             pki=str(config.absolute().parent / "pki"),
             endpoints=(str(Address(address, STORE_PORT)),),
@@ -157,6 +168,9 @@ def init(
         await _invite(machine, systemd=systemd)
         if zone:
             click.echo("Add --zone ZONE to each join command, or --witness on a machine that only breaks ties.")
+        for flag, own in (("--second-address", machine.second_address), ("--storage-address", machine.storage_address)):
+            if own:
+                click.echo(f"Add {flag} to each join command, with that machine's address in the network of {own}.")
 
     start(config, when_ready, systemd=systemd)
 

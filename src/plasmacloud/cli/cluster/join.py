@@ -8,7 +8,16 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY
-from plasmacloud.cli.cluster.startup import check_machine, machine_options, own_name, parse_roles, start, zone_option
+from plasmacloud.cli.cluster.startup import (
+    check_machine,
+    check_same_networks,
+    machine_options,
+    network_options,
+    own_name,
+    parse_roles,
+    start,
+    zone_option,
+)
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 
@@ -27,6 +36,7 @@ if TYPE_CHECKING:
 )
 @click.argument("token")
 @machine_options
+@network_options
 @zone_option
 @click.option(
     "--witness",
@@ -50,6 +60,8 @@ def join(
     s3_credentials: Path | None,
     zone: str = "",
     witness: bool = False,
+    second_address: str = "",
+    storage_address: str = "",
 ) -> None:
     """Join this machine to the cluster that issued TOKEN, and start it.
 
@@ -63,7 +75,7 @@ def join(
     from plasmacloud.cluster.join.admission import STORE, STORES, check_witness_roles
     from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
     from plasmacloud.cluster.join.token import decode_token
-    from plasmacloud.cluster.machine_config import MachineConfig
+    from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.machine_file import render, write_machine
     from plasmacloud.cluster.roles import PORTS, WITNESS_PORTS
 
@@ -71,6 +83,7 @@ def join(
     if config.exists():
         if pki.fingerprint((directory / "ca.crt").read_bytes()) != known.authority:
             raise ConfigError("this machine belongs to another cluster", hint="first run: plasma cluster leave")
+        check_same_networks(read_machine(config, lambda _roles: ())[0], second_address, storage_address)
         if zone or witness:
             say("this machine has already joined, so its zone and roles stay; see: plasma cluster zone --help")
     else:
@@ -92,12 +105,22 @@ def join(
             check_witness_roles(wanted)
         check_machine(wanted, (config.parent, data_dir), systemd=systemd)
         newcomer = JoiningMachine(
-            own, address or "", WITNESS_PORTS if witness else PORTS, directory, wanted, zone, witness
+            own,
+            address or "",
+            WITNESS_PORTS if witness else PORTS,
+            directory,
+            wanted,
+            zone,
+            witness,
+            second_address,
+            storage_address,
         )
         answer, found = asyncio.run(ask_to_join(known, newcomer))
         machine = MachineConfig(
             name=own,
             address=found,
+            second_address=second_address,
+            storage_address=storage_address,
             data_dir=str(data_dir.absolute()),
             pki=str(directory),
             endpoints=answer.endpoints,

@@ -45,8 +45,10 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
     own = read_machine(config, lambda _roles: ())[0] if config.exists() else None
     if own is not None and name in (None, own.name):
         from plasmacloud.cluster.leave import archive_config
+        from plasmacloud.cluster.links.service import remove_detours
 
         _leave_and_stop(settings, own)
+        remove_detours(own.run_dir)
         archive_config(own, config)
         say(f"this machine's data remains in {own.data_dir}; remove it before joining again")
         _done(settings, own.name)
@@ -101,7 +103,11 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
     if vms:
         raise PlasmaError(f"{machine.name} still has VMs: {', '.join(vms)}", hint=f"plasma host drain {machine.name}")
     places = await read_replica_status(client)
-    here = {server.name for server in places.servers.values() if parse_address(server.address).host == machine.address}
+    here = {
+        server.name
+        for server in places.servers.values()
+        if parse_address(server.address).host in (machine.address, machine.storage_address)
+    }
     alone = [disk for disk, copies in places.copies.items() if copies.server in here and not places.is_safe(copies)]
     if alone:
         raise PlasmaError(

@@ -15,6 +15,8 @@ _DIRECTORY = click.Path(path_type=Path, file_okay=False)
 @click.option("--run-dir", type=_DIRECTORY, required=True, help="Directory with the state of `plasma server`.")
 @click.option("--listen", required=True, metavar="HOST:PORT", help="HTTP address, reachable by the other machines.")
 @click.option("--advertise", metavar="HOST:PORT", help="Address for other machines, if it differs from --listen.")
+@click.option("--second-address", default="", metavar="IP", help="Address on the second cluster link.")
+@click.option("--storage-address", default="", metavar="IP", help="Address on the storage network.")
 @click.option("--pki", type=_DIRECTORY, help="Certificate directory. If it has the CA key, this machine accepts joins.")
 @click.option("--insecure", is_flag=True, help="Treat the network between the machines as trusted.")
 @log_options
@@ -30,12 +32,15 @@ def serve(
     log_level: str,
     log_format: str,
     advertise: str | None = None,
+    second_address: str = "",
+    storage_address: str = "",
 ) -> None:
     """Serve this machine's /readyz and /metrics, accept joins, and keep the machine registered in the cluster."""
     from plasmacloud.base.address import parse_address
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.cluster import machine_api
+    from plasmacloud.cluster.links.service import LinkService
     from plasmacloud.cluster.registration import Machine
     from plasmacloud.common.http_api.access import make_access
 
@@ -45,5 +50,8 @@ def serve(
         listen=listen, tls_cert=files.certificate, tls_key=files.key, client_ca=files.authority, insecure=insecure
     )
     address = parse_address(advertise, what="--advertise") if advertise else access.listen
-    machine = Machine(name=name, url=address.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki)
+    links = LinkService(name, run_dir, address.host, second_address, storage_address)
+    machine = Machine(
+        name=name, url=address.url_with("https" if pki else "http"), run_dir=run_dir, pki=pki, links=links
+    )
     settings.run(lambda client: machine_api.serve(client, machine, access, insecure=insecure), service=True)

@@ -19,6 +19,8 @@ EXAMPLE = """\
 
 name = "n1"                     # unique machine name; default: the host name
 address = "10.0.0.1"            # where the other machines reach it
+second-address = ""             # optional: a second link, which takes over if another link fails
+storage-address = ""            # optional: a separate network for VM disks and migrations
 data-dir = "/var/lib/plasma"    # all persistent data
 pki = "/etc/plasma/pki"         # ca.crt, n1.crt and n1.key: enables TLS on all servers
 insecure = false                # true: disk and guest traffic is unencrypted; trusted networks only
@@ -103,6 +105,10 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     if not check:
         _become_accepted_release(file)
     machine, roles = read_server(file)
+    if check or reload:
+        from plasmacloud.cluster.certificate_renewal import check_addresses
+
+        check_addresses(machine)
     if check:
         click.echo(
             f"{file} is valid: {machine.name} at {machine.address} runs {', '.join(role.name for role in roles)}"

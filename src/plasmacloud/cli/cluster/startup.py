@@ -35,6 +35,22 @@ zone_option = click.option(
 )
 
 
+def network_options(command: Command) -> Command:
+    """Add the options ``second_address`` and ``storage_address`` to a command."""
+    second = "This machine's address on a second link, which takes over if another link fails."
+    storage = "This machine's address on a separate network for VM disks and migrations."
+    command = click.option("--storage-address", default="", metavar="IP", help=storage)(command)
+    return click.option("--second-address", default="", metavar="IP", help=second)(command)
+
+
+def check_same_networks(machine: "MachineConfig", second: str, storage: str) -> None:
+    """Raise `ConfigError` if a repeated `init` or `join` names addresses that the machine is not configured with."""
+    if second not in ("", machine.second_address) or storage not in ("", machine.storage_address):
+        raise ConfigError(
+            "this machine is already configured with other networks", hint="see: plasma cluster set-address --help"
+        )
+
+
 def machine_options(command: Command) -> Command:
     """Add the options ``config``, ``data_dir``, ``name``, ``address``, ``roles`` and ``systemd`` to a command."""
     from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE

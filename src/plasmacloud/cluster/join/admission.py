@@ -4,27 +4,33 @@ A token admits one machine, identified by its key. That machine may retry with t
 its certificate, so an interrupted join is completed by repeating the command.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated
 
 import msgspec
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.base.zones import crowding
+from plasmacloud.cluster.links.model import addresses_by_network
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
 
 PROTOCOL = 1
 ZONE_PROTOCOL = 2
 """Sent with a zone or by a witness. Older releases refuse it, rather than ignore that and hand out the CA key."""
+NETWORKS_PROTOCOL = 3
+"""Sent with a second or storage address, which older releases would leave out of the certificate."""
 MAX_CLOCK_S = 60.0
 """The maximum clock skew of a joining machine. Certificates are backdated by five minutes."""
+_MAX_PORTS = 20
 STORE = "store"
 STORES = 3
 """The default number of store members: one may fail, and writes wait for two."""
 USUAL_ROLES = ("pool", "host", "api", "identity", "console")
 ALL_ROLES = (STORE, *USUAL_ROLES, "backup")
 """The default roles of a machine that runs a store member."""
+_USE_STORAGE = frozenset({"pool", "host"})
 WITNESS_ROLES = (STORE, "network", "metrics")
 """The roles that a witness may have: those that need a majority."""
 
@@ -44,6 +50,14 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     can_close: bool = False  # whether its release supports closed clusters
     zone: str = ""
     witness: bool = False
+    second_address: str = ""
+    storage_address: str = ""
+
+    @property
+    def call_backs(self) -> list[Address]:
+        """Where the machine answers with `proof`. All networks need all ports, since each backs up the others."""
+        hosts = addresses_by_network(self.address, self.second_address, self.storage_address).values()
+        return [Address(host, port) for host in hosts for port in self.ports[:_MAX_PORTS]]
 
     def __repr__(self) -> str:
         return f"JoinRequest({self.name} at {self.address})"
@@ -84,7 +98,7 @@ def decide(
     ``key`` identifies the public key in its signing request. ``members`` are the names of the store's members.
     ``zones`` has the recorded zone of each machine.
     """
-    if asked.protocol not in (PROTOCOL, ZONE_PROTOCOL) or (closed and not asked.can_close):
+    if asked.protocol not in (PROTOCOL, ZONE_PROTOCOL, NETWORKS_PROTOCOL) or (closed and not asked.can_close):
         raise Refused("this machine runs an incompatible PlasmaCloud release", hint="install the cluster's release")
     if token is None:
         raise Refused("join token has expired or is unknown", hint="create a new one with: plasma cluster token")
@@ -105,11 +119,8 @@ def decide(
             f"machine {asked.name} already exists, at {before.address}",
             hint=f"choose another --name, or remove a permanently lost machine with: plasma cluster leave {asked.name}",
         )
-    for other in machines.values():
-        if other.address == asked.address and other.name != asked.name:
-            raise Refused(
-                f"{asked.address} is the address of {other.name}", hint="pass this machine's own address as --address"
-            )
+    others = [other for other in machines.values() if other.name != asked.name]
+    check_unused((asked.address, asked.second_address, asked.storage_address), others)
     zones = zones or {}
     witness = asked.witness or (before is not None and before.witness)
     default = (STORE,) if witness else _usual(machines, asked.zone or zones.get(asked.name, ""), zones)
@@ -118,10 +129,36 @@ def decide(
         check_witness_roles(roles)
     if before is None and STORE in roles and asked.name in members:
         raise Refused(f"the store already has a member named {asked.name}", hint="choose another --name")
+    storing = [other for other in others if _USE_STORAGE.intersection(other.roles)]
+    if (
+        _USE_STORAGE.intersection(roles)
+        and not asked.storage_address
+        and storing
+        and all(each.storage_address for each in storing)
+    ):
+        raise Refused(
+            f"the cluster has a storage network, on which {storing[0].name} is {storing[0].storage_address}",
+            hint="pass this machine's address on that network as --storage-address",
+        )
     since_ns = before.since_ns if before else int(now_s * 1e9)
     return MachineRecord(
-        name=asked.name, address=asked.address, key=key, roles=roles, since_ns=since_ns, witness=witness
+        name=asked.name,
+        address=asked.address,
+        key=key,
+        roles=roles,
+        since_ns=since_ns,
+        witness=witness,
+        second_address=asked.second_address,
+        storage_address=asked.storage_address,
     )
+
+
+def check_unused(addresses: Sequence[str], others: Iterable[MachineRecord]) -> None:
+    """Raise `Refused` if another machine has one of these addresses."""
+    for other in others:
+        for address in addresses:
+            if address in other.addresses.values():
+                raise Refused(f"{address} is the address of {other.name}", hint="pass this machine's own address")
 
 
 def check_witness_roles(roles: Sequence[str]) -> None:

@@ -23,8 +23,16 @@ from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cluster.closing import save_roster
-from plasmacloud.cluster.join.admission import PROTOCOL, ZONE_PROTOCOL, JoinAnswer, JoinRequest, Refused
+from plasmacloud.cluster.join.admission import (
+    NETWORKS_PROTOCOL,
+    PROTOCOL,
+    ZONE_PROTOCOL,
+    JoinAnswer,
+    JoinRequest,
+    Refused,
+)
 from plasmacloud.cluster.join.token import JoinToken
+from plasmacloud.cluster.links.interfaces import check_networks
 from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
 
 _ASK_S: Final = 5.0
@@ -45,6 +53,15 @@ class JoiningMachine(NamedTuple):
     roles: tuple[str, ...]
     zone: str = ""
     witness: bool = False
+    second_address: str = ""
+    storage_address: str = ""
+
+    @property
+    def protocol(self) -> int:
+        """The oldest version of the protocol that can express the request."""
+        if self.second_address or self.storage_address:
+            return NETWORKS_PROTOCOL
+        return ZONE_PROTOCOL if self.zone or self.witness else PROTOCOL
 
 
 async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinAnswer, str]:
@@ -61,6 +78,7 @@ async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinA
     for place in token.ask:
         try:
             address = newcomer.address or await asyncio.to_thread(_own_address, parse_address(place))
+            check_networks(address, newcomer.second_address, newcomer.storage_address)
             answer = await _ask(place, token, newcomer._replace(address=address))
         except HttpFailed as error:
             problems.append(str(error))
@@ -84,7 +102,7 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
     trusted = pki.install(newcomer.pki, "ca", authority).path
     proof = secrets.token_hex(16)
     asked = JoinRequest(
-        protocol=ZONE_PROTOCOL if newcomer.zone or newcomer.witness else PROTOCOL,
+        protocol=newcomer.protocol,
         secret=token.secret.hex(),
         name=newcomer.name,
         address=newcomer.address,
@@ -96,8 +114,10 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
         can_close=True,
         zone=newcomer.zone,
         witness=newcomer.witness,
+        second_address=newcomer.second_address,
+        storage_address=newcomer.storage_address,
     )
-    async with _answering(newcomer, proof):
+    async with _answering(asked.call_backs, proof):
         url, body = parse_url(f"https://{place}/v1/join"), msgspec.json.encode(asked)
         answer = await fetch("POST", url, body=body, timeout_s=_JOIN_S, tls=client_tls(ca=trusted))
     if answer.status == 200:
@@ -139,7 +159,7 @@ def _own_address(place: Address) -> str:
 
 
 @asynccontextmanager
-async def _answering(newcomer: JoiningMachine, proof: str) -> AsyncIterator[None]:
+async def _answering(addresses: list[Address], proof: str) -> AsyncIterator[None]:
     """Answer the cluster's call-backs with ``proof`` on all ports. Raises `Refused` if a port cannot be bound."""
 
     def called(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -147,8 +167,7 @@ async def _answering(newcomer: JoiningMachine, proof: str) -> AsyncIterator[None
         writer.close()
 
     async with AsyncExitStack() as stack:
-        for port in newcomer.ports:
-            address = Address(newcomer.address, port)
+        for address in addresses:
             try:
                 await stack.enter_async_context(await asyncio.start_server(called, *address))
             except OSError as error:

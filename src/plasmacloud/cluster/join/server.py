@@ -8,6 +8,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
@@ -22,7 +24,6 @@ from plasmacloud.control.zone_records import ZONES, encode_zone, read_zones
 
 CALL_BACK_S: Final = 3.0
 _ATTEMPTS: Final = 20
-_MAX_PORTS: Final = 20
 
 log = get_logger("cluster")
 
@@ -97,6 +98,8 @@ class JoinService:
         if found is None or pki.read_request(request).name != name:
             raise Refused(f"{name!r} is not a cluster machine, or the signing request is for another name")
         hosts = hosts_of(records.decode(found.value, MachineRecord))
+        if (announced := (await self._client.get(records.NEW_ADDRESSES + name)).first) is not None:
+            hosts += msgspec.json.decode(announced.value, type=list[str])
         return pki.sign_request(self._directory, request, hosts, replaces=replaces)
 
     def _answer(
@@ -117,7 +120,7 @@ class JoinService:
 
 def hosts_of(machine: MachineRecord) -> list[str]:
     """Return the addresses and host names for a machine's certificate."""
-    return [machine.address, *([machine.name] if "_" not in machine.name else [])]
+    return [*machine.addresses.values(), *([machine.name] if "_" not in machine.name else [])]
 
 
 def endpoints_of(members: Sequence[Member], witnesses: Collection[str] = ()) -> tuple[str, ...]:
@@ -129,7 +132,7 @@ def endpoints_of(members: Sequence[Member], witnesses: Collection[str] = ()) -> 
 
 async def call_back(asked: JoinRequest) -> None:
     """Check that the requesting machine is reachable at its claimed address and ports. Raises `Refused`."""
-    called = (_call(asked, Address(asked.address, port)) for port in asked.ports[:_MAX_PORTS])
+    called = (_call(asked, address) for address in asked.call_backs)
     problems = [problem for problem in await asyncio.gather(*called) if problem]
     if problems:
         raise Refused(

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.operations.health.links import find_link_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.storage_links import storage_link_conditions
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED
@@ -35,6 +36,7 @@ _FINDERS: Final[tuple[Callable[[Snapshot], Iterable[Condition]], ...]] = (
     _reported,
     _failed_devices,
     storage_link_conditions,
+    find_link_conditions,
 )
 
 

@@ -23,6 +23,7 @@ CLOCK_S: Final = 3.0
 """The clock offset that is reported. Clocks are read from HTTP Date headers, which have one-second resolution."""
 CERTIFICATE_DAYS: Final = 30
 """The remaining validity that is reported. Renewal is due much earlier, with a third of the lifetime left."""
+AUTHORITY_DAYS: Final = 365
 FULL: Final = 0.8
 LEAST_FREE: Final = 10 * 2**30
 BACKUP_DAYS: Final = 7
@@ -68,6 +69,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_machines(facts),
         *_of_emulation(facts),
         *_of_clocks(facts),
+        *_of_authority(facts),
         *_of_certificates(facts),
         *_of_releases(facts),
         *_of_access_keys(facts),
@@ -177,6 +179,18 @@ def _of_clocks(facts: DoctorInputs) -> Iterator[Advice]:
             off = f"{format_duration(abs(ahead_s))} {'ahead' if ahead_s > 0 else 'behind'}"
             says = f"has a clock that is {off}, which can invalidate tokens and certificates. On that machine, run:"
             yield Advice(subject=name, says=says, command="timedatectl set-ntp true", cures=True, runbook="clock-skew")
+
+
+def _of_authority(facts: DoctorInputs) -> Iterator[Advice]:
+    limit_ns = (facts.now_s + AUTHORITY_DAYS * DAY_S) * 1e9
+    if ends := {it.name: it.authority_until_ns for it in facts.machines if 0 < it.authority_until_ns < limit_ns}:
+        days = max(0, int((min(ends.values()) / 1e9 - facts.now_s) // DAY_S))
+        yield Advice(
+            subject=f"the CA certificate on {join_names(sorted(ends))}",
+            says=f"expires in {days} days: extend it on one store machine, and copy ca.crt to all machines and clients",
+            command="plasma pki extend-ca --dir /etc/plasma/pki",
+            runbook="ca-expiring",
+        )
 
 
 def _of_certificates(facts: DoctorInputs) -> Iterator[Advice]:

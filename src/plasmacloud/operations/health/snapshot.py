@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from plasmacloud.cluster.records import DRILLS, MACHINES, DrillRecord
+from plasmacloud.cluster.records import ALIVE, DRILLS, MACHINES, DrillRecord, MachineStatus
 from plasmacloud.common.network_model.records import PREFIX as NETWORKS
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.control.silence import SILENT
@@ -42,6 +42,7 @@ PREFIXES: Final = (
     SILENT,
     DRILLS,
     MACHINES,
+    ALIVE,
     OBJECTS,
     METRICS,
     NETWORKS,
@@ -54,6 +55,7 @@ _KINDS: Final[Mapping[str, type[Any]]] = {
     REBALANCES: Rebalance,
     REPORTS: Report,
     DRILLS: DrillRecord,
+    ALIVE: MachineStatus,
 }
 
 
@@ -80,6 +82,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     metrics: RegionMap = RegionMap({})
     networks: NetworkState = NetworkState({})
     machines: int = 0
+    statuses: tuple[MachineStatus, ...] = ()
 
 
 class SnapshotReader:
@@ -100,6 +103,7 @@ class SnapshotReader:
         rebalances: dict[str, Rebalance] = {}
         backups: list[Report] = []
         drills: list[DrillRecord] = []
+        statuses: list[MachineStatus] = []
         for key, kv in view.items():
             kind = _KINDS.get(key[: key.find("/", key.find("/v1/") + len("/v1/")) + 1])
             if kind is None:
@@ -121,6 +125,8 @@ class SnapshotReader:
                     backups.append(report)
                 case DrillRecord() as drill:
                     drills.append(drill)
+                case MachineStatus() as status:
+                    statuses.append(status)
         of_data = {key: kv for key, kv in view.items() if key.startswith((OBJECTS, METRICS))}
         return Snapshot(
             inventory=self._inventory.read(view),
@@ -135,6 +141,7 @@ class SnapshotReader:
             failover_suspended=SUSPENSION_KEY in view,
             silent=SILENT in view,
             machines=sum(key.startswith(MACHINES) for key in view),
+            statuses=tuple(statuses),
             backups=tuple(backups),
             coverage=Coverage.of(view),
             drills=tuple(sorted(drills, key=lambda drill: drill.at_ns, reverse=True)),

@@ -246,12 +246,17 @@ class NamespaceNetwork(Network):
         words = ("nsenter", "--target", str(self._pid(name)), *user, *(("--net",) if net else ()), "--")
         return words if len(words) > 4 else ()
 
-    def _run(self, name: str, script: str) -> None:
+    def run_in_network(self, name: str, script: str) -> str:
+        """Run a shell script in the network namespace of a host or of `SWITCH`, and return its output."""
+        return self._run(name, script)
+
+    def _run(self, name: str, script: str) -> str:
         """Run a shell script on a host. Raises `ConfigError` if it fails."""
         command = [*self._enter(name), "sh", "-e", "-c", script]
         done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, env=environment())
         if done.returncode != 0:
             raise ConfigError(f"{script.split(';')[0]}: {done.stderr.strip() or f'status {done.returncode}'}")
+        return done.stdout
 
     async def _nft(self, *words: str, script: str = "") -> bytes:
         """Run nft on the switch; a script is applied atomically. Raises `ConfigError` if it fails."""

@@ -4,7 +4,7 @@ import asyncio
 import re
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -101,12 +101,21 @@ class ClusterRig(OperatorRig):
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
 
-    async def init_and_join(self, everywhere: Sequence[str | Path], first: Sequence[str | Path] = ()) -> None:
-        """Run `plasma cluster init` and `join` with the flags ``everywhere``, and init also with ``first``."""
-        self._servers["h1"].start("cluster", "init", *self._identity("h1"), *everywhere, *first)
+    async def init_and_join(
+        self,
+        everywhere: Sequence[str | Path],
+        first: Sequence[str | Path] = (),
+        own: Mapping[str, Sequence[str]] | None = None,
+    ) -> None:
+        """Run `plasma cluster init` and `join` with the flags ``everywhere``, init also with ``first``.
+
+        ``own`` has further flags for each machine.
+        """
+        own = own or dict.fromkeys(NAMES, ())
+        self._servers["h1"].start("cluster", "init", *self._identity("h1"), *everywhere, *own["h1"], *first)
         tokens = re.findall(r"plasma cluster join (\S+)", await self._until_logged("h1", "nothing is protected"))
         for host, token in zip(NAMES[1:], tokens, strict=True):
-            self._servers[host].start("cluster", "join", token, *self._identity(host), *everywhere)
+            self._servers[host].start("cluster", "join", token, *self._identity(host), *everywhere, *own[host])
         for host in NAMES[1:]:  # Releases word the rest of this message differently.
             await self._until_logged(host, f"{host} at {self.machines.address(host)} ")
 

@@ -14,6 +14,7 @@ from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.engine.suite import AnyRig, Suite, WriteCounts
 from plasmacloud.lab.targets.chainfire.target import ChainFire
+from plasmacloud.lab.targets.cluster.link_steps import drive_links
 from plasmacloud.lab.targets.cluster.operator_rig import MEASUREMENTS, Measurements
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
 from plasmacloud.lab.targets.cluster.releases import why_no_history
@@ -144,7 +145,19 @@ class ClusterUpgrade(_ClusterSuite):
         await drive_upgrade(rig)
 
 
-CLUSTER_SUITES = (ClusterShutdown(), DisasterRecovery(), ClusterUpgrade())
+class ClusterLinks(_ClusterSuite):
+    name = "cluster-links"
+    must_hold = (
+        "with a second link and a storage network, no fault of one network restarts a guest, the status names each "
+        "fault within 15 s, and a store member can change its address"
+    )
+    checks = ("no-restart", "fault-named", "storage-network", "address-changed", "data")
+
+    async def steps(self, rig: ClusterRig) -> None:
+        await drive_links(rig)
+
+
+CLUSTER_SUITES = (ClusterShutdown(), DisasterRecovery(), ClusterUpgrade(), ClusterLinks())
 
 
 def _measurements(directory: Path) -> Measurements:

@@ -1,0 +1,79 @@
+"""A machine's further addresses: their validation, their use by the roles, and changing them in the file."""
+
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.base import pki
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.cluster.roles import read_server
+from plasmacloud.cluster.address_edit import with_addresses
+from plasmacloud.cluster.certificate_renewal import check_addresses
+from plasmacloud.cluster.join.admission import NETWORKS_PROTOCOL, JoinRequest, Refused, decide
+from plasmacloud.cluster.join.server import hosts_of
+from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.records import MachineRecord, TokenRecord
+from plasmacloud.cluster.roles import KINDS
+
+MACHINE = MachineConfig(name="n1", address="10.0.0.1", storage_address="10.0.2.1")
+FILE = """\
+name = "n1"
+address = "10.0.0.1"  # rack 4
+storage-address = "10.0.2.1"
+endpoints = ["10.0.0.1:2379", "10.0.0.11:2379", "110.0.0.1:2379"]
+
+[pool]
+listen = "10.0.2.1:10900"
+"""
+
+
+def test_disks_and_migrations_use_the_storage_address():
+    assert KINDS["pool"].flags(MACHINE, {})["listen"] == "10.0.2.1:10809"
+    host = KINDS["host"].flags(MACHINE, {})
+    assert (host["listen"], host["migration-address"]) == ("10.0.0.1:7390", "10.0.2.1")
+
+
+@pytest.mark.parametrize("value", ["10.0.2.1/24", "10.0.2.1:1", "0.0.0.0", "fd00::1", "n1", "10.0.0.1"])
+def test_an_unusable_address_is_reported_with_its_line(tmp_path, value):
+    (file := tmp_path / "server.toml").write_text(FILE.replace('"10.0.2.1"', f'"{value}"'))
+    with pytest.raises(ConfigError, match=r"server\.toml:3: storage-address: "):
+        read_server(file)
+
+
+def test_an_address_that_the_certificate_lacks_is_reported(tmp_path):
+    pki.init_authority(tmp_path)
+    certificate = pki.issue(tmp_path, "n1", ["10.0.0.1"])
+    with pytest.raises(ConfigError, match=r"not valid for 10\.0\.2\.1"):
+        check_addresses(replace(MACHINE, pki=str(tmp_path)))
+    pki.renew(tmp_path, certificate.path, ["10.0.2.1"])
+    check_addresses(replace(MACHINE, pki=str(tmp_path)))
+
+
+def test_a_change_of_address_keeps_comments_and_other_machines():
+    new = MachineConfig(name="n1", address="10.0.7.1", second_address="10.0.1.1")
+    assert with_addresses(FILE, MACHINE, new).splitlines() == [
+        'name = "n1"',
+        'address = "10.0.7.1"  # rack 4',
+        'second-address = "10.0.1.1"',
+        'endpoints = ["10.0.7.1:2379", "10.0.0.11:2379", "110.0.0.1:2379"]',
+        "",
+        "[pool]",
+        'listen = "10.0.7.1:10900"',
+    ]
+
+
+def test_a_host_joins_a_cluster_with_a_storage_network_only_with_an_address_of_its_own_there():
+    first = MachineRecord(name="n1", address="10.0.0.1", storage_address="10.0.2.1", key="1", roles=("store", "pool"))
+    request = JoinRequest(
+        protocol=NETWORKS_PROTOCOL, secret="", name="n2", address="10.0.0.2", ports=(), proof="", now_s=0, request=""
+    )
+
+    def join(**fields):
+        asked = replace(request, **fields)
+        return decide(asked, key="2", token=TokenRecord(), machines={"n1": first}, members=["n1"], now_s=0)
+
+    with pytest.raises(Refused, match="has a storage network"):
+        join()
+    with pytest.raises(Refused, match="is the address of n1"):
+        join(storage_address="10.0.2.1")
+    assert hosts_of(join(storage_address="10.0.2.2")) == ["10.0.0.2", "10.0.2.2", "n2"]
+    assert join(witness=True).witness
