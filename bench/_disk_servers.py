@@ -12,11 +12,12 @@ from typing import Final
 
 from bench.harness import HOST, BenchError, tail
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, decode_record, encode_record
 
-_UUID: Final = "0123456789abcdef"
+UUID: Final = "0123456789abcdef"
 _WITHIN_S: Final = 120.0
 _CEPH_CONFIG: Final = """[global]
 fsid = {fsid}
@@ -24,10 +25,14 @@ mon host = v2:{host}:{port}
 public addr = {host}
 cluster addr = {host}
 ms bind msgr1 = false
-ms mon client mode = crc
-auth cluster required = none
-auth service required = none
-auth client required = none
+ms mon client mode = {mode}
+ms client mode = {mode}
+ms cluster mode = {mode}
+ms service mode = {mode}
+auth cluster required = {auth}
+auth service required = {auth}
+auth client required = {auth}
+keyring = {here}/keyring
 run dir = {here}
 crash dir = {here}
 admin socket =
@@ -39,7 +44,7 @@ mon allow pool size one = true
 osd data = {here}/osd$id
 osd objectstore = bluestore
 bluestore block create = true
-bluestore block size = 4294967296
+bluestore block size = 8589934592
 osd pool default size = {replicas}
 osd pool default pg autoscale mode = off
 osd crush chooseleaf type = 0
@@ -49,21 +54,31 @@ public addr = v2:{host}:{port}
 
 
 class Pool:
-    """A one-member store and ``count`` storage servers with their defaults, apart from ``flags``."""
+    """A one-member store and ``count`` storage servers with their defaults, apart from ``flags``.
 
-    def __init__(self, directory: Path, count: int, *flags: str) -> None:
+    With ``pki``, all use its certificate ``n1``. With ``one_primary``, the first server is on the host of all VMs.
+    """
+
+    def __init__(
+        self, directory: Path, count: int, *flags: str, pki: Path | None = None, one_primary: bool = False
+    ) -> None:
         client, peer, *ports = (f"{HOST}:{port}" for port in free_ports(2 + count, HOST))
         self.endpoint = client
         plasma = [sys.executable, "-m", "plasmacloud"]
         store = ["chainfire", "serve", "--name", "n1", "--data-dir", str(directory / "store")]
         store += ["--initial-cluster", f"n1={peer}", "--listen-client", client, "--listen-peer", peer]
+        self._tls = None if pki is None else ClientTls(TlsFiles.of(pki, "n1"))
+        if pki is not None:
+            store += ["--tls", str(pki)]
+            flags += ("--cacert", str(pki / "ca.crt"), "--cert", str(pki / "n1.crt"), "--key", str(pki / "n1.key"))
+        hosts = {port: ["--host", f"bench{number or ''}"] if one_primary else [] for number, port in enumerate(ports)}
         self._store = ManagedProcess("store", [*plasma, *store], log_path=directory / "store.log")
         serve = [*plasma, "pool", "serve", "--endpoints", client, "--replicas", str(count), *flags]
         self.logs = {port: directory / f"pool{number}.log" for number, port in enumerate(ports)}
         self.servers = {
             port: ManagedProcess(
                 "pool",
-                [*serve, "--listen", port, "--data-dir", str(log.with_suffix(""))],
+                [*serve, *hosts[port], "--listen", port, "--data-dir", str(log.with_suffix(""))],
                 log_path=log,
             )
             for port, log in self.logs.items()
@@ -77,10 +92,16 @@ class Pool:
                 stack.callback(process.stop)
             yield self
 
+    def wait_for_servers(self) -> None:
+        async def have_registered(client: Client) -> bool:
+            return len(await client.get(records.SERVERS, prefix=True)) == len(self.servers)
+
+        self._until(have_registered)
+
     def create(self, name: str, size_bytes: int) -> Export:
         """Create a blank disk as the controller would, and return its export once all replicas are in sync."""
-        spec = VmSpec(name=name, uuid=_UUID, image="", disk_bytes=size_bytes)
-        owner = Owner(uuid=_UUID, generation=1, phase=Phase.RUNNING, host="bench")
+        spec = VmSpec(name=name, uuid=UUID, image="", disk_bytes=size_bytes)
+        owner = Owner(uuid=UUID, generation=1, phase=Phase.RUNNING, host="bench")
 
         async def put(client: Client) -> bool:
             await client.put(records.VMS + name, encode_record(spec))
@@ -95,7 +116,7 @@ class Pool:
         exports: list[Export] = []
 
         async def look(client: Client) -> bool:
-            copies = (await client.get(records.COPIES + records.disk_name(name, _UUID))).first
+            copies = (await client.get(records.COPIES + records.disk_name(name, UUID))).first
             export = (await client.get(records.EXPORTS + name)).first
             exports[:] = [] if export is None else [decode_record(export.value, Export)]
             return bool(copies and exports and exports[0].name and condition(decode_record(copies.value, Copies)))
@@ -106,7 +127,7 @@ class Pool:
     def _until(self, attempt: Callable[[Client], Coroutine[None, None, bool]]) -> None:
         async def repeat() -> None:
             deadline = time.monotonic() + _WITHIN_S
-            async with Client([self.endpoint]) as client:
+            async with Client([self.endpoint], tls=self._tls) as client:
                 while time.monotonic() < deadline:
                     with contextlib.suppress(ClientError):
                         if await attempt(client):
@@ -117,34 +138,45 @@ class Pool:
         asyncio.run(repeat())
 
 
-@contextlib.contextmanager
-def ceph_image(directory: Path, replicas: int, size_bytes: int) -> Iterator[tuple[str, list[int]]]:
-    """Run a monitor and one BlueStore OSD per replica. Yield QEMU's name for an RBD image, and the daemons' PIDs."""
-    directory.mkdir()
-    config, daemons = directory / "ceph.conf", []
-    settings = {"fsid": uuid.uuid4(), "host": HOST, "port": free_ports(1, HOST)[0], "replicas": replicas}
-    config.write_text(_CEPH_CONFIG.format(here=directory, **settings))
+class CephCluster:
+    """A monitor and one BlueStore OSD per replica, with the pool ``rbd``."""
 
-    def run(line: str) -> None:
-        done = subprocess.run([*line.split(), "-c", str(config)], capture_output=True, text=True, timeout=_WITHIN_S)
+    def __init__(self, directory: Path, replicas: int, *, encrypted: bool) -> None:
+        self.config = directory / "ceph.conf"
+        self.daemons: list[ManagedProcess] = []
+        self._directory, self._replicas = directory, replicas
+        settings = {"fsid": uuid.uuid4(), "host": HOST, "port": free_ports(1, HOST)[0], "replicas": replicas}
+        settings |= {"mode": "secure", "auth": "cephx"} if encrypted else {"mode": "crc", "auth": "none"}
+        self.config.write_text(_CEPH_CONFIG.format(here=directory, **settings))
+
+    def run(self, line: str, *words: str) -> None:
+        argv = [*line.split(), *words, "-c", str(self.config)]
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=_WITHIN_S)
         if done.returncode:
             raise BenchError(f"`{line}` failed", hint=done.stderr[-500:])
 
-    def start(line: str) -> None:
-        daemons.append(ManagedProcess(line, [*line.split(), "-f", "-c", str(config)], log_path=directory / "log"))
-        daemons[-1].start()
+    @contextlib.contextmanager
+    def running(self) -> Iterator["CephCluster"]:
+        keyring = str(self._directory / "keyring")
+        capabilities = [word for service in ("mon", "osd", "mgr") for word in ("--cap", service, "allow *")]
+        try:
+            self.run("ceph-authtool --create-keyring", keyring)
+            for name in ("mon.", "client.admin", *(f"osd.{number}" for number in range(self._replicas))):
+                self.run(f"ceph-authtool --gen-key -n {name}", keyring, *capabilities)
+            self.run("ceph-mon -i a --mkfs")
+            self._start("ceph-mon -i a")
+            for number in range(self._replicas):
+                (self._directory / f"osd{number}").mkdir()
+                self.run(f"ceph osd create {(osd := uuid.uuid4())}")
+                self.run(f"ceph-osd -i {number} --mkfs --osd-uuid {osd}")
+                self._start(f"ceph-osd -i {number}")
+            self.run("ceph osd pool create rbd 16")
+            yield self
+        finally:
+            for daemon in self.daemons:
+                daemon.kill()
 
-    try:
-        run("ceph-mon -i a --mkfs")
-        start("ceph-mon -i a")
-        for number in range(replicas):
-            (directory / f"osd{number}").mkdir()
-            run(f"ceph osd create {(osd := uuid.uuid4())}")
-            run(f"ceph-osd -i {number} --mkfs --osd-uuid {osd}")
-            start(f"ceph-osd -i {number}")
-        run("ceph osd pool create rbd 16")
-        run(f"rbd create disk --size {size_bytes >> 20}")
-        yield f"rbd:rbd/disk:conf={config}", [daemon.pid for daemon in daemons]
-    finally:
-        for daemon in daemons:
-            daemon.kill()
+    def _start(self, line: str) -> None:
+        argv = [*line.split(), "-f", "-c", str(self.config)]
+        self.daemons.append(ManagedProcess(line, argv, log_path=self._directory / "log"))
+        self.daemons[-1].start()

@@ -1,0 +1,154 @@
+"""The systems of the disk benchmark, each of which creates disks and opens them in QEMU."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench._disk_servers import UUID, CephCluster, Pool
+from bench.harness import HOST, BenchError, memory_of, tail
+from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.vmc import local_disk_socket
+
+_START_S: Final = 60.0
+
+
+class Disk(NamedTuple):
+    uri: str
+    size_bytes: int
+    qemu_pid: int
+
+
+def make_certificates(pki: Path) -> Path:
+    """Create a CA and the certificate ``n1``, also under the file names that QEMU and nbdkit expect."""
+    for words in (["init", str(pki)], ["issue", "n1", "--dir", str(pki), "--host", HOST]):
+        command = [sys.executable, "-m", "plasmacloud", "pki", *words]
+        subprocess.run(command, check=True, capture_output=True, timeout=_START_S)
+    shutil.copy(pki / "ca.crt", pki / "ca-cert.pem")
+    for side in ("client", "server"):
+        shutil.copy(pki / "n1.crt", pki / f"{side}-cert.pem")
+        shutil.copy(pki / "n1.key", pki / f"{side}-key.pem")
+    return pki
+
+
+class System:
+    """Local files, and the base of the other systems. ``stack`` stops all processes."""
+
+    def __init__(self, stack: contextlib.ExitStack, directory: Path, pki: Path | None, replicas: int) -> None:
+        self._stack, self._directory, self._pki = stack, directory, pki
+        self._disks: list[Disk] = []
+        self._servers = self._start(replicas)
+
+    def _start(self, replicas: int) -> list[ManagedProcess]:
+        return []
+
+    def _create(self, name: str, size_bytes: int) -> str:
+        """Create a disk, and return QEMU's options for it."""
+        with (self._directory / f"{name}.raw").open("wb") as file:
+            file.truncate(size_bytes)
+        return f"driver=file,filename={file.name}"
+
+    def server_pids(self) -> list[int]:
+        return [server.pid for server in self._servers]
+
+    def disks(self, count: int, size_bytes: int) -> tuple[list[Disk], list[Disk]]:
+        """Return this many disks of a size, and those among them that had to be created."""
+        existing = [disk for disk in self._disks if disk.size_bytes == size_bytes][:count]
+        new = [self._attach(size_bytes) for _ in range(count - len(existing))]
+        return existing + new, new
+
+    def sync(self) -> None:
+        """Write back what earlier loads have left in the page cache."""
+        for path in self._directory.rglob("*.raw"):
+            with path.open("rb") as file:
+                os.fdatasync(file.fileno())
+
+    def drop_caches(self) -> None:
+        for path in self._directory.rglob("*.raw"):
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+    def describe_memory(self) -> str:
+        sizes = ", ".join(f"{memory_of(pid).resident:.0f} MiB" for pid in self.server_pids())
+        return f"memory of the servers with {len(self._disks)} idle disks: {sizes or 'none'}"
+
+    def _attach(self, size_bytes: int) -> Disk:
+        name = f"d{len(self._disks)}"
+        socket, pid_file = self._directory / f"{name}.sock", self._directory / f"{name}.pid"
+        argv = ["qemu-nbd", "--persistent", "--shared=4", "--cache=writeback", "-k", str(socket)]
+        argv += ["--object", f"tls-creds-x509,id=tls,endpoint=client,dir={self._pki}"] if self._pki else []
+        argv += [f"--pid-file={pid_file}", "--image-opts", self._create(name, size_bytes)]
+        self._disks.append(Disk(f"nbd+unix:///?socket={socket}", size_bytes, self._run(argv, pid_file).pid))
+        return self._disks[-1]
+
+    def _run(self, argv: list[str], pid_file: Path) -> ManagedProcess:
+        """Start a server, and wait for the PID file that it writes once it listens."""
+        log = pid_file.with_suffix(".log")
+        process = ManagedProcess(argv[0], argv, log_path=log)
+        process.start()
+        self._stack.callback(process.kill)
+        deadline = time.monotonic() + _START_S
+        while not pid_file.exists():
+            if time.monotonic() > deadline or not process.running:
+                raise BenchError(f"{argv[0]} did not start", hint=tail(log))
+            time.sleep(0.02)
+        return process
+
+    def _nbd_options(self, address: str, export: str) -> str:
+        host, _, port = address.rpartition(":")
+        return f"driver=nbd,host={host},port={port},export={export}{',tls-creds=tls' if self._pki else ''}"
+
+
+class RemotePool(System):
+    def _start(self, replicas: int) -> list[ManagedProcess]:
+        local_disk_socket.create_directory(self._directory)
+        flags = "--overcommit", "1000", "--host-data-dir", str(self._directory)
+        pool = Pool(self._directory, replicas, *flags, pki=self._pki, one_primary=True)
+        self._pool = self._stack.enter_context(pool.running())
+        pool.wait_for_servers()
+        return list(pool.servers.values())
+
+    def _create(self, name: str, size_bytes: int) -> str:
+        export = self._pool.create(name, size_bytes)
+        return self._nbd_options(export.address, export.name)
+
+
+class LocalPool(RemotePool):
+    def _nbd_options(self, address: str, export: str) -> str:
+        socket = local_disk_socket.admit_guest(self._directory, address, "bench.g1", os.getuid(), UUID)
+        if not socket:
+            raise BenchError("the storage server does not listen on its Unix socket")
+        return f"driver=nbd,path={self._directory / socket},export={export}"
+
+
+class Nbdkit(System):
+    def _start(self, replicas: int) -> list[ManagedProcess]:
+        self._port, pid_file = free_ports(1, HOST)[0], self._directory / "nbdkit.pid"
+        argv = ["nbdkit", "-f", "-i", HOST, "-p", str(self._port), "-P", str(pid_file)]
+        argv += ["--tls=require", f"--tls-certificates={self._pki}"] if self._pki else []
+        return [self._run([*argv, "file", f"dir={self._directory}"], pid_file)]
+
+    def _create(self, name: str, size_bytes: int) -> str:
+        super()._create(name, size_bytes)
+        return self._nbd_options(f"{HOST}:{self._port}", f"{name}.raw")
+
+
+class Ceph(System):
+    def _start(self, replicas: int) -> list[ManagedProcess]:
+        cluster = CephCluster(self._directory, replicas, encrypted=self._pki is not None)
+        self._cluster = self._stack.enter_context(cluster.running())
+        return cluster.daemons
+
+    def _create(self, name: str, size_bytes: int) -> str:
+        self._cluster.run(f"rbd create {name} --size {size_bytes >> 20}")
+        return f"driver=rbd,pool=rbd,image={name},conf={self._cluster.config},cache.direct=on"
+
+    def drop_caches(self) -> None:
+        self._cluster.run("ceph tell osd.* cache drop")
+
+
+SYSTEMS: Final = {"pool": RemotePool, "local": LocalPool, "nbdkit": Nbdkit, "ceph": Ceph, "file": System}
