@@ -15,6 +15,7 @@ from plasmacloud.vmc.storage.engine.backlog import WriteCosts
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.link import dial
+from plasmacloud.vmc.storage.engine.pacing import GuestLoad
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -141,6 +142,15 @@ def test_listing_a_large_volume_visits_only_its_data(tmp_path, monkeypatch):
         seeks = spy(monkeypatch, os, "lseek")
         assert list(moment.extents("")) == [(0, CHUNK_BYTES), (1 << 39, CHUNK_BYTES)]
     assert seeks.call_count < 30
+
+
+def test_background_work_rests_only_while_guests_are_busy():
+    load = GuestLoad()
+    for now in range(100):
+        load.count(5, now)
+    assert load.pause_s(99, 99.25) == 0
+    load.count(500, 100)
+    assert [load.pause_s(100, 100.25), load.pause_s(0, 100.25), load.pause_s(101, 102)] == [0.25, 0.5, 0]
 
 
 def test_a_seek_counts_less_only_while_large_syncs_are_fast():

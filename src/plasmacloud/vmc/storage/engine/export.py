@@ -11,6 +11,7 @@ from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import BATCH_BYTES, Channel
 from plasmacloud.vmc.storage.engine.chunks import Buffer
 from plasmacloud.vmc.storage.engine.group import VolumeGroup, error_code
+from plasmacloud.vmc.storage.engine.pacing import GUEST_LOAD
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import spawn
 
@@ -147,7 +148,7 @@ class Connection:
     def _serve_pass(self, arrived: memoryview) -> int:
         """Handle the complete requests. Return the bytes that the next pass needs, or 0 to end the connection."""
         position, size, needed_bytes = 0, len(arrived), _HEADER_BYTES
-        limit = self._received + _BATCH_REQUESTS
+        first, limit = self._received, self._received + _BATCH_REQUESTS
         while position + _HEADER_BYTES <= size and self._received < limit:
             magic, flags, command, handle, offset, length = wire.REQUEST.unpack_from(arrived, position)
             has_payload = command in _WITH_PAYLOAD
@@ -176,6 +177,8 @@ class Connection:
             else:
                 self._collect_write(command, flags, handle, offset, length, data)
         self._channel.consume(position)
+        if self._export.guest is not None or self.volume.was_identical:
+            GUEST_LOAD.count(self._received - first, time.monotonic())
         self._submit()
         return needed_bytes
 

@@ -13,6 +13,7 @@ import mmap
 import struct
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -37,6 +38,7 @@ from plasmacloud.vmc.storage.engine.chunks import (
     sparse_parts,
     write_at,
 )
+from plasmacloud.vmc.storage.engine.pacing import yield_to_guests
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.integrity.checksum_file import SNAPSHOT_IDENTITY, SUFFIX, UNKNOWN, ChecksumFile
 
@@ -144,7 +146,9 @@ class VolumeView:
                 to_copy = self._clone_into(target.fileno(), chunks) if has_reflinks else chunks
                 report(done, total)
                 for offset, length in runs(to_copy, self.size_bytes):
+                    began = time.monotonic()
                     self._copy_into(target.fileno(), offset, length, digests)
+                    yield_to_guests(began)
                     done = min(total, done + length)
                     report(done, total)
                 checksums.write(region, self.size_bytes, digests)
@@ -236,7 +240,10 @@ class Moment:
         self._views = views
 
     def read(self, volume: str, offset: int, length: int) -> bytes:
-        return self._views[volume].read(offset, length)
+        began = time.monotonic()
+        data = self._views[volume].read(offset, length)
+        yield_to_guests(began)
+        return data
 
     def extents(self, volume: str) -> Iterator[Range]:
         """Yield, in ascending order, the ranges of at most 1 MiB outside which the volume is zero."""

@@ -21,6 +21,7 @@ from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS, digest, runs
 from plasmacloud.vmc.storage.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.engine.link import Answer, Link
+from plasmacloud.vmc.storage.engine.pacing import yield_to_guests
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.integrity.volume_repair import yield_to_secondaries
 
@@ -72,6 +73,7 @@ class VolumeResync:
         self._group, self._volume, self._link = group, volume, link
         self._limit, self._progress = limit, progress
         self._unanswered: collections.deque[Answer] = collections.deque()
+        self._rested_at = 0.0
         self._checkpoint, regions = 0, list(range(-(-volume.size_bytes // REGION_BYTES)))
         if not link.legacy:
             surveyed = _decode(link.control(wire.Survey(volume.checkpoints())), wire.Surveyed)
@@ -83,11 +85,12 @@ class VolumeResync:
 
     def run(self) -> None:
         for region, planned in self._plan.items():
-            done = self._progress.done_bytes
+            done, self._rested_at = self._progress.done_bytes, time.monotonic()
             differing = self._everything(region) if self._link.legacy else self._differing(region)
             for offset, length in runs(differing, self._volume.size_bytes):
                 self._send(offset, length)
             self._progress.done_bytes = done + planned * CHUNK_BYTES
+            self._rest(0)
         self._wait(0)
 
     def _differing(self, region: int) -> Iterator[int]:
@@ -118,11 +121,19 @@ class VolumeResync:
         return iter(range(region * REGION_CHUNKS, (region + 1) * REGION_CHUNKS))
 
     def _send(self, offset: int, length: int) -> None:
+        sent_bytes = 0
         for answer, count in self._group.copy(self._volume, self._link, offset, length):
             self._unanswered.append(answer)
-            self._progress.sent_bytes += count
-            self._limit.spend(count)
+            sent_bytes += count
+        self._progress.sent_bytes += sent_bytes
         self._wait(_WINDOW)
+        self._rest(sent_bytes)
+
+    def _rest(self, sent_bytes: int) -> None:
+        if not self._link.strict:  # Otherwise the guest's reads are slow until the resync has ended.
+            yield_to_guests(self._rested_at)
+        self._limit.spend(sent_bytes)
+        self._rested_at = time.monotonic()
 
     def _wait(self, left: int) -> None:
         while len(self._unanswered) > left:

@@ -14,6 +14,7 @@ from typing import Final
 
 from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.engine.pacing import pause_s
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
@@ -121,8 +122,8 @@ class Checksummer:
                 self._errors.failed(str(error))
         if read_bytes is None:
             del self._jobs[key]
-        elif self._rate:
-            await asyncio.sleep(began + read_bytes / self._rate - time.monotonic())
+        else:
+            await asyncio.sleep(pause_s(began, read_bytes, self._rate))
 
 
 def _is_being_compared(disk: Disk) -> bool:

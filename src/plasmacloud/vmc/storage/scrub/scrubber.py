@@ -33,6 +33,7 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.disk import Disk
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.engine.pacing import pause_s
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
@@ -265,8 +266,7 @@ class Scrubber:
                 self._state.region = region
             if began > self._saved_at + _SAVE_S:
                 await self._save()
-            if rate:
-                await asyncio.sleep(began + read_bytes / rate - time.monotonic())
+            await asyncio.sleep(pause_s(began, read_bytes, rate))
         self._set_damage(subject, _summarise(subject, damage))
 
     def _set_damage(self, subject: ScrubSubject, damage: DataDamage | None) -> None:

@@ -1,0 +1,47 @@
+"""Makes resyncs, scrubs and backups yield to the guests of this server.
+
+While guests are busy, background work rests after each step for as long as the step took. That adapts to the drive, the
+network and the processor, whichever is the bottleneck, and the work still finishes in about twice its usual time.
+"""
+
+import time
+from typing import Final
+
+_WINDOW_S: Final = 1.0
+_BUSY_REQUESTS: Final = 50
+"""Guests are busy with this many requests in a window. Even a hard disk serves that many beside background work."""
+_LONGEST_PAUSE_S: Final = 0.5
+
+
+class GuestLoad:
+    """Any thread may use this without a lock, because a count that is lost now and then does no harm."""
+
+    def __init__(self) -> None:
+        self._requests = 0
+        self._window_ends = 0.0
+        self._busy_until = 0.0
+
+    def count(self, requests: int, now: float) -> None:
+        if now > self._window_ends:
+            self._requests, self._window_ends = 0, now + _WINDOW_S
+        self._requests += requests
+        if self._requests >= _BUSY_REQUESTS:
+            self._busy_until = now + _WINDOW_S
+
+    def pause_s(self, began: float, now: float) -> float:
+        return min(now - began, _LONGEST_PAUSE_S) if now < self._busy_until else 0.0
+
+
+GUEST_LOAD: Final = GuestLoad()
+
+
+def pause_s(began: float, size_bytes: int = 0, rate: int = 0) -> float:
+    """Return how long to rest after a step that began at this monotonic time, within ``rate`` bytes a second if set."""
+    now = time.monotonic()
+    return max(GUEST_LOAD.pause_s(began, now), began + size_bytes / rate - now if rate else 0.0)
+
+
+def yield_to_guests(began: float) -> None:
+    """Rest after a step. The caller must hold no lock that a guest's request needs."""
+    if seconds := pause_s(began):
+        time.sleep(seconds)
