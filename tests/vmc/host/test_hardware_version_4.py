@@ -15,7 +15,7 @@ from plasmacloud.vmc.host.qemu.nic_options import TapMode, tap_mode
 from plasmacloud.vmc.host.qemu.platform_options import generation_id, processor_option
 from plasmacloud.vmc.model.devices import DISK_SLOTS, NIC_SLOTS, Devices, Disk, Nic, TapFeatures, for_clone, hot_plugged
 from plasmacloud.vmc.model.hardware_changes import keep_nic_address
-from plasmacloud.vmc.model.records import EXPORTS, Export, Phase, RunState, VmSpec, encode_record
+from plasmacloud.vmc.model.records import EXPORTS, VMS, Export, Phase, RunState, VmSpec, encode_record
 from support.wait import wait_until
 
 UUID = "0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"
@@ -108,21 +108,50 @@ def test_an_smbios_uuid_is_validated_and_not_cloned() -> None:
         addresses(replace(SPEC, devices=Devices(smbios_uuid=f"{UUID},x")))
 
 
+def disk_limits(world: World) -> list[tuple[int, int]]:
+    media = [block["inserted"] for block in world.ask_qemu("query-block") if "inserted" in block]
+    return [(medium["iops"], medium["bps"]) for medium in media]
+
+
+def test_disk_limits_change_while_the_guest_runs_and_survive_a_reconnection(world: World) -> None:
+    def limit(iops: int, mibps: int) -> None:
+        spec = replace(world.read(VMS + world.vm, VmSpec), devices=Devices(disk_iops=iops, disk_mibps=mibps))
+        world.client.put(VMS + world.vm, encode_record(spec))
+        wait_until(lambda: disk_limits(world) == [(iops, mibps << 20)], "QEMU has the limits")
+
+    def connections() -> set[str]:
+        return {node["node-name"] for node in world.ask_qemu("query-named-block-nodes") if node["drv"] == "nbd"}
+
+    world.launch(hardware=4)
+    world.wait_until(RunState.RUNNING)
+    world.set_phase(Phase.RUNNING)
+    world.wait_for_ticks()
+    limit(10, 3)
+    before, export = connections(), world.read(EXPORTS + world.vm, Export)
+    world.client.put(EXPORTS + world.vm, encode_record(replace(export, opened_ns=1)))
+    wait_until(lambda: not before & connections(), "the old connection is gone")
+    world.wait_for_ticks()
+    assert disk_limits(world) == [(10, 3 << 20)]
+    limit(0, 0)
+
+
 def test_a_guest_with_windows_hardware_keeps_writing_while_its_scsi_disk_is_reconnected(world: World) -> None:
     def nodes() -> set[str]:
         return {node["node-name"] for node in world.ask_qemu("query-named-block-nodes")} - {"disk"}
 
-    world.launch(hardware=4, devices=replace(WINDOWS, disk_bus="scsi", smbios_uuid=OTHER_UUID))
+    world.launch(hardware=4, devices=replace(WINDOWS, disk_bus="scsi", smbios_uuid=OTHER_UUID, disk_iops=500))
     report = world.wait_until(RunState.RUNNING)
     world.set_phase(Phase.RUNNING)
     world.wait_for_ticks()
     assert world.ask_qemu("query-uuid")["UUID"] == OTHER_UUID
     assert world.ask_qemu("query-vm-generation-id")["guid"] == str(generation_id(replace(SPEC, uuid=world.uuid)))
+    wait_until(lambda: disk_limits(world) == [(500, 0)], "the disk is limited")
     for opened_ns in (1, 2):
         before, export = nodes(), world.read(EXPORTS + world.vm, Export)
         world.client.put(EXPORTS + world.vm, encode_record(replace(export, opened_ns=opened_ns)))
         wait_until(lambda before=before: not before & nodes(), "the old connection is gone")
         world.wait_for_ticks()
     assert world.wait_until(RunState.RUNNING).pid == report.pid
+    assert disk_limits(world) == [(500, 0)]
     assert find_flaws(read_disk(world.pool.disk)) == ()
     assert b"disk failed" not in next(world.host.data_dir.glob("vms/*.console")).read_bytes()

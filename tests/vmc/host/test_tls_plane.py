@@ -58,8 +58,10 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
             name, "host", "run", "--name", name, "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}"
         )
 
-    def pool(name: str, port: int) -> ManagedProcess:
-        return program(name, "pool", "serve", "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}")
+    def pool(name: str, port: int, *flags: str) -> ManagedProcess:
+        return program(
+            name, "pool", "serve", "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}", *flags
+        )
 
     def plasma(*arguments: str, exit_code: int | None = 0) -> str:
         result = invoke("--timeout", "60s", *arguments, env=environment(pki, "operator", store))
@@ -75,7 +77,7 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
         state = read_disk(disks[0]).state if disks else None
         return 0 if state is None else state.counter
 
-    first, second = pool("a", ports[0]), pool("b", ports[1])
+    first, second = pool("a", ports[0], "--host-data-dir", str(tmp_path / "h2")), pool("b", ports[1])
     hosts = {name: host(name, port) for name, port in zip(("h1", "h2", "h3"), ports[2:], strict=True)}
     with chainfire, running(first, *hosts.values()):
         wait_until(lambda: "ticker" in plasma("pool", "list", exit_code=None), "the pool is there")
@@ -110,6 +112,9 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
         plasma("vm", "migrate", "clock")
         before = counter("a")
         wait_until(lambda: counter("a") > before + 5, "it ticks elsewhere")
+        local = tmp_path / "h2" / "local-disks"  # It exists if guests have their own user IDs.
+        assert here == "h1"
+        assert bool(list(local.glob("clock-*"))) == local.exists(), "next to its server, it uses the Unix socket"
 
         host_keys = {(pki / f"{name}.key").read_bytes() for name in ("h1", "h2")}
         guest_keys = {key.read_bytes() for key in tmp_path.glob("h?/guest-tls/*/*-key.pem")}

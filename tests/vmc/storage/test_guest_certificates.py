@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import stat
 from unittest.mock import AsyncMock
 
@@ -14,6 +15,7 @@ from plasmacloud.base.files.machine_roster import roster_file, write_roster
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import GuestAuthority
 from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run, open_authority
 from plasmacloud.vmc.host.data_dir import DataDir
@@ -21,10 +23,13 @@ from plasmacloud.vmc.host.guest_files import remove_leftovers
 from plasmacloud.vmc.host.qemu.confinement import guest_user
 from plasmacloud.vmc.model.records import Export, MigrationTarget
 from plasmacloud.vmc.sandbox import can_become
+from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.channel import Channel
 from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.link import dial
 from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.engine.server_tls import DiskTls
+from support.wait import DEADLINE_S, wait_until
 
 WEB, DB = Run("web", "a" * 32, 1), Run("db", "b" * 32, 1)
 EXPORT = Export(uuid="", generation=1, name="x", tls=True, guest_certificates=True)
@@ -68,6 +73,37 @@ def test_a_guest_opens_only_its_own_export_and_only_while_its_host_is_known(tmp_
         assert [opens(machine, name) for name in listener.exports] == [not closed] * 3
         listener.trust_guests_of([other_host])
         assert not opens(web, "web.g1")
+
+
+def test_on_the_unix_socket_a_user_opens_only_the_exports_of_its_own_vm(tmp_path, machine, monkeypatch):
+    address = Address("127.0.0.1", free_ports(1)[0])
+    monkeypatch.chdir(tmp_path)
+
+    def admit(run, other_user=False):
+        return local_disk_socket.admit_guest(tmp_path, str(address), f"{run.vm}.g1", os.getuid() + other_user, run.uuid)
+
+    def opens(export):
+        with socket.socket(socket.AF_UNIX) as client, contextlib.suppress(ConnectionError):
+            client.connect(local_disk_socket.socket_path(str(address)))
+            channel = Channel(client, DEADLINE_S)
+            channel.read(wire.GREETING.size)
+            option = wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(export))
+            channel.send(wire.FIXED_NEWSTYLE.to_bytes(4), option, export.encode())
+            return bool(channel.read(8))
+        return False
+
+    local_disk_socket.create_directory(tmp_path)
+    with contextlib.closing(NbdListener(address, DiskTls(machine))) as listener:
+        group, _ = opened(tmp_path)
+        for name, guest in (("web.g1", WEB.uuid), ("db.g1", DB.uuid), ("web.c1", None)):
+            listener.exports[name] = DiskExport(name, group, guest=guest)
+        listener.serve_local_guests(tmp_path, str(address))
+        wait_until(lambda: admit(DB, other_user=True), "the server listens")
+        assert not any(map(opens, listener.exports))
+        assert admit(WEB)
+        assert not admit(DB), "a second VM with the same user ID uses the network"
+        assert list(filter(opens, listener.exports)) == ["web.g1"]
+    wait_until(lambda: not admit(WEB), "the socket of a stopped server is not used")
 
 
 def test_only_a_server_of_the_previous_release_makes_a_guest_get_the_hosts_key(tmp_path, machine):

@@ -75,6 +75,12 @@ pool.add_command(scrub)
 )
 @click.option("--host", default="", metavar="NAME", help="The VM host on this machine; draining it also moves disks.")
 @click.option(
+    "--host-data-dir",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="The --data-dir of the VM host on this machine. Its guests then use a Unix socket instead of TCP and TLS.",
+)
+@click.option(
     "--shared",
     is_flag=True,
     help="The directory is shared with other servers (NFSv4, CephFS): one is active, the others stand by.",
@@ -135,6 +141,7 @@ def serve(
     resync_rate: int,
     scrub_rate: int,
     scrub_interval: float,
+    host_data_dir: Path | None = None,
 ) -> None:
     """Run a storage server, which creates disks from images and exports them over NBD.
 
@@ -165,6 +172,7 @@ def serve(
             resync_rate=resync_rate,
             scrub_rate=scrub_rate,
             scrub_interval_s=scrub_interval,
+            host_data_dir=host_data_dir,
         ),
     )
     settings.run(lambda client: run(config, client), service=True)

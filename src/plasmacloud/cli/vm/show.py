@@ -184,7 +184,9 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         "TPM 2.0": devices.tpm,
         "watchdog": devices.watchdog,
     }
+    limits = {"IOPS": devices.disk_iops, "MiB/s": devices.disk_mibps}
     rows += [
+        ("disk limits", ", ".join(f"{value} {unit}" for unit, value in limits.items() if value)),
         ("cdrom", settings.cdrom or ""),
         ("driver cd", settings.driver_cdrom or ""),
         ("guest type", devices.guest_type if devices.guest_type != "generic" else ""),

@@ -7,6 +7,7 @@
     guests/VM-UUID.gN.lock       locked while the process that writes those volumes runs
     guests/VM-UUID.gN.log        the output of that process
     guest-tls/VM-UUID.gN.tls-*/  its TLS credentials; see `agent.tls`
+    local-disks/VM-UUID.gN.*     its identity for a storage server on this machine; see `vmc.local_disk_socket`
     vms/VM-UUID.gN.mon           the monitor of `agent.guest_watch`
     vms/VM-UUID.gN.qga           the channel to the guest agent
     vms/VM-UUID.gN.vars          the socket for its UEFI variables
@@ -21,6 +22,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.host.data_dir import DataDir
 
 CREDENTIALS: Final = "guest-tls"
@@ -47,6 +49,7 @@ def remove_leftovers(data_dir: DataDir, here: Collection[str], starting: tuple[s
     for directory, pattern in (
         (private_directory(data_dir), _PRIVATE),
         (credentials, _PRIVATE),
+        (data_dir.path / local_disk_socket.DIRECTORY, _PRIVATE),
         (data_dir.vms, _IN_VMS),
     ):
         for file in directory.glob("*"):

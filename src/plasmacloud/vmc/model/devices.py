@@ -106,6 +106,8 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     smbios_uuid: str = ""  # the UUID that the guest sees; empty: `VmSpec.uuid`
     nic_address: int = DEFAULT_NIC_ADDRESS  # the PCI slot of the first NIC, from hardware version 4 on
     nic_names: tuple[str, ...] = ()  # by slot: what a Linux guest calls the NIC; see `nic_names`
+    disk_iops: int = 0  # the limit on each disk's requests per second; 0: none
+    disk_mibps: int = 0  # the limit on each disk's MiB per second; 0: none
 
     def first_nic(self, network: str) -> Nic:
         """Return the NIC in slot 0 for a VM on this network."""
@@ -129,6 +131,7 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             f"the guest type {self.guest_type}": self.guest_type != "generic",
             "a NIC name": bool(self.nic_names),
             "an SMBIOS UUID": bool(self.smbios_uuid),
+            "a disk limit": bool(self.disk_iops or self.disk_mibps),
         }
         return tuple(setting for setting, used in in_use.items() if used)
 
@@ -190,6 +193,8 @@ def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], ha
     nics = tuple(by_slot[slot] for slot in sorted(by_slot))
     cdrom = wanted.cdrom if wanted.cdrom in exported else ""
     drivers = wanted.driver_cdrom if wanted.driver_cdrom in exported and running.guest_type == "windows" else ""
+    if hardware >= FIRST_FOR_SERVERS:
+        running = msgspec.structs.replace(running, disk_iops=wanted.disk_iops, disk_mibps=wanted.disk_mibps)
     return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, driver_cdrom=drivers, nics=nics)
 
 

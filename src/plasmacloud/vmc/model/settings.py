@@ -26,6 +26,7 @@ from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
 Memory = Annotated[int, Meta(ge=1)]
 DiskSize = Annotated[int, Meta(ge=0, description="0: unchanged, or as large as the image.")]
 Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's setting.")]
+DiskLimit = Annotated[int, Meta(ge=0, le=10_000_000, description="0: no limit.")]
 Vlan = Annotated[int, Meta(ge=0, le=MAX_VLAN, description="0: untagged.")]
 
 _MAX_TAGS: Final = 32
@@ -87,6 +88,22 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     disks: Annotated[
         dict[str, WantedDisk] | None,
         Setting("Disks", "Further disks by name. One that is left out is detached.", see="#disks"),
+    ] = None
+    disk_iops: Annotated[
+        DiskLimit | None,
+        Setting(
+            "Disk IOPS limit",
+            "The most reads and writes per second on each disk. 0 means no limit.",
+            see="../how-to/add-disks-and-nics.md#limit-iops-and-bandwidth",
+        ),
+    ] = None
+    disk_mibps: Annotated[
+        DiskLimit | None,
+        Setting(
+            "Disk bandwidth limit (MiB/s)",
+            "The most MiB per second that each disk reads and writes. 0 means no limit.",
+            see="../how-to/add-disks-and-nics.md#limit-iops-and-bandwidth",
+        ),
     ] = None
     cdrom: Annotated[
         str | None,

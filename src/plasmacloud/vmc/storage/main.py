@@ -144,6 +144,8 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu) -> None:
         server_tls = ServerTls(config.files, require_client=True, protocols=()) if config.tls and config.files else None
         disk_tls = DiskTls(config.files) if config.tls and config.files else None
         listener = stack.enter_context(contextlib.closing(NbdListener(config.listen, disk_tls)))
+        if config.settings.host_data_dir is not None:
+            listener.serve_local_guests(config.settings.host_data_dir, str(config.advertise))
         server = PoolServer(
             client, config.name, str(config.advertise), files, qemu, listener, tls, config.host, config.settings
         )

@@ -1,5 +1,6 @@
 """The settings of a storage server that an operator chooses."""
 
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -23,3 +24,5 @@ class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The limit on the bytes per second that a scrub reads, and separately on those read for new checksums."""
     scrub_interval_s: float = DEFAULT_SCRUB_INTERVAL_S
     """The time from the end of one scrub to the start of the next. 0 turns the schedule off."""
+    host_data_dir: Path | None = None
+    """The data directory of the VM host on this machine, in which the server offers a Unix socket."""

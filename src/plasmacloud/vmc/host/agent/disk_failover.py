@@ -77,10 +77,11 @@ class DiskFollower:
         plugged = self._plugged.of(guest)
         self._firmware.locate(stem_of(guest), plugged.devices, export)
         credentials = await self._tls.add_for_disk(monitor, guest, export)
+        local_socket = self._tls.local_socket(guest, export)
         nodes = await nbd_connection.node_sizes(monitor)
         # A CD that has left the export is about to be ejected, and a disk without nodes has just been unplugged.
         wanted = {
-            drive: nbd_connection.nbd_node(export, drive, credentials)
+            drive: nbd_connection.nbd_node(export, drive, credentials, local_socket)
             for drive in drives(plugged.devices)
             if (drive.volume in export.volumes or not drive.read_only)
             and nbd_connection.connections_of(drive.volume, nodes)

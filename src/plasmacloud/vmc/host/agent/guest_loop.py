@@ -396,9 +396,12 @@ class GuestLoop:
                 self._wait(vm, _VOLUME_RETRY_S)
                 return
             spec = msgspec.structs.replace(spec, devices=devices)
-            credentials = self._tls.for_disk(Run(vm, spec.uuid, wanted.owner.generation), wanted.export)
+            run = Run(vm, spec.uuid, wanted.owner.generation)
+            credentials, socket = self._tls.for_disk(run, wanted.export), self._tls.local_socket(run, wanted.export)
             taps = tap_features(spec, self._program.accelerator)
-            argv = qemu_command(self._program, spec, wanted.export, credentials=credentials, taps=taps)
+            argv = qemu_command(
+                self._program, spec, wanted.export, credentials=credentials, local_socket=socket, taps=taps
+            )
             create_tap(self._data_dir.vms, spec, taps)
             await prepare_seed(self._client, self._data_dir.vms, spec, wanted.owner.generation)
             write_slot_table(self._data_dir.vms, spec, wanted.owner.generation)

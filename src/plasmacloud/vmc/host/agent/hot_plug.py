@@ -31,6 +31,7 @@ from plasmacloud.vmc.host.qemu.device_options import (
     cd_drive,
     disk_drive,
 )
+from plasmacloud.vmc.host.qemu.disk_limits import apply_disk_limits
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
 from plasmacloud.vmc.host.qemu.nic_options import TapMode, nic_device, tap_mode
@@ -93,7 +94,8 @@ class HotPlug:
         again_s = attempt.again_s = time.monotonic() + _AGAIN_S
         async with connect(self._monitor_path(guest)) as monitor:
             credentials = await self._tls.add_for_disk(monitor, guest, export)
-            work = _Pass(monitor, guest, export, credentials, self._plugged, self._vms)
+            socket = self._tls.local_socket(guest, export)
+            work = _Pass(monitor, guest, export, credentials, self._plugged, self._vms, socket)
             await work.run(attempt.target)
         problems = work.problems
         if work.awaited and time.monotonic() > attempt.began_s + RELEASE_WITHIN_S:
@@ -116,11 +118,13 @@ class _Pass:
         credentials: str,
         plugged: PluggedDevices,
         vms: Path,
+        local_socket: str = "",
     ) -> None:
         self._monitor = monitor
         self._guest = guest
         self._export = export
         self._credentials = credentials
+        self._local_socket = local_socket
         self._plugged = plugged
         self._vms = vms
         self._present: set[str] = set()
@@ -149,6 +153,7 @@ class _Pass:
                 (f"disk {volume}", self._disk(volume, disks.get(volume)))
                 for volume in sorted({*volumes, *disks, *(disk.volume for disk in self._devices.disks)})
             ),
+            ("the disk limits", self._limits(target)),
             *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
             ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
             ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
@@ -182,6 +187,11 @@ class _Pass:
                 await self._monitor.execute("device_add", device)
             log.info("plugged in a disk", vm=self._guest.vm, disk=volume)
             await self._record(disks=in_order([*others, wanted]))
+
+    async def _limits(self, target: Devices) -> None:
+        limits = {"disk_iops": target.disk_iops, "disk_mibps": target.disk_mibps}
+        await apply_disk_limits(self._monitor, msgspec.structs.replace(self._devices, **limits))
+        await self._record(**limits)
 
     async def _nic(self, slot: int, wanted: Nic | None) -> None:
         guest, name = self._guest, f"nic{slot}"
@@ -234,7 +244,7 @@ class _Pass:
         await self._record(**{field: wanted})
 
     async def _open(self, drive: Drive) -> None:
-        node = nbd_connection.nbd_node(self._export, drive, self._credentials)
+        node = nbd_connection.nbd_node(self._export, drive, self._credentials, self._local_socket)
         await nbd_connection.open_drive(self._monitor, drive, node)
 
     async def _request_release(self, device: str, what: str) -> None:

@@ -8,6 +8,7 @@ QEMU reads a directory with fixed file names, once, when a credentials object is
 therefore has its own directory and object ID, both named after a digest of what the set depends on.
 """
 
+import contextlib
 import hashlib
 import os
 import shutil
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import GuestAuthority, KeyPair, distinguished_name, host_name
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
@@ -62,6 +64,17 @@ class HostTls:
         self._directory = data_dir / CREDENTIALS
         self._own_users = own_users
         self._authority = open_authority(files, data_dir)
+        self._data_dir = data_dir
+        if own_users:
+            with contextlib.suppress(OSError):  # Guests then use the network.
+                local_disk_socket.create_directory(data_dir)
+
+    def local_socket(self, run: "Run | GuestView", export: Export) -> str:
+        """Return the Unix socket at which the guest's user ID replaces its certificate, or "" if there is none."""
+        if not self._own_users:
+            return ""
+        stem = run_stem(run.vm, run.uuid, run.generation)
+        return local_disk_socket.admit_guest(self._data_dir, export.address, stem, guest_user(stem), run.uuid)
 
     def stamp(self, export: Export) -> object:
         """Return a value that changes when a guest needs new credentials for this export."""

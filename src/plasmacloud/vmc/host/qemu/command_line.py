@@ -64,6 +64,7 @@ def qemu_command(
     export: Export,
     *,
     credentials: Mapping[str, object] | None = None,
+    local_socket: str = "",
     arrives: bool = False,
     sizes: Mapping[str, int] = MappingProxyType({}),
     taps: TapFeatures = _PLAIN_TAPS,
@@ -92,7 +93,11 @@ def qemu_command(
         *("-cpu", processor_option(spec, program.accelerator)),
         *("-smp", str(spec.cpus), "-m", f"size={spec.memory_mib}M"),
         *(("-object", msgspec.json.encode(credentials).decode()) if credentials else ()),
-        *(word for drive in drives(devices) for word in _nodes(drive, export, tls_id, sizes, arrives=arrives)),
+        *(
+            word
+            for drive in drives(devices)
+            for word in _nodes(drive, export, tls_id, local_socket, sizes, arrives=arrives)
+        ),
         *(word for device in root_devices(devices, hardware) for word in as_option(device)),
         *_seed(spec, hardware, run),
         *slot_options(devices, run),
@@ -131,11 +136,13 @@ def _seed(spec: VmSpec, hardware: Hardware, run: str) -> tuple[str, ...]:
     return (*_blockdev(node), "-device", device + _address(hardware, RootSlot.SEED))
 
 
-def _nodes(drive: Drive, export: Export, tls_id: str, sizes: Mapping[str, int], *, arrives: bool) -> tuple[str, ...]:
+def _nodes(
+    drive: Drive, export: Export, tls_id: str, local_socket: str, sizes: Mapping[str, int], *, arrives: bool
+) -> tuple[str, ...]:
     if arrives:
         below = nbd_connection.placeholder_node(drive, sizes.get(drive.volume, 0))
     else:
-        below = nbd_connection.nbd_node(export, drive, tls_id)
+        below = nbd_connection.nbd_node(export, drive, tls_id, local_socket)
     return (*_blockdev(below), *_blockdev(nbd_connection.drive_node(drive, below)))
 
 

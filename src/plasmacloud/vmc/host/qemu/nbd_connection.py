@@ -35,23 +35,25 @@ def node_prefix(export: Export) -> str:
     return f"{_NODE_PREFIX}{zlib.crc32(f'{export.address}/{export.name}'.encode()):08x}"
 
 
-def nbd_node(export: Export, drive: Drive, credentials: str = "") -> Node:
+def nbd_node(export: Export, drive: Drive, credentials: str = "", local_socket: str = "") -> Node:
     """Return the NBD block node for a drive. ``credentials`` is the ID of QEMU's TLS object, if any.
 
     The node's name changes with everything that needs a new connection. NBD tells the size only when connecting, and
-    QEMU's own attempts to reach an export that was reopened come up to 16 seconds apart.
+    QEMU's own attempts to reach an export that was reopened come up to 16 seconds apart. A ``local_socket`` replaces
+    TCP and TLS, but is no reason to give up a working connection.
     """
     server = parse_address(export.address, what="address of the pool")
     version = zlib.crc32(repr((credentials, export.opened_ns, export.volumes.get(drive.volume))).encode())
+    network = {"type": "inet", "host": server.host, "port": str(server.port), "keep-alive": True}
     return {
         "driver": "nbd",
         "node-name": f"{node_prefix(export)}.{version:08x}{volume_suffix(drive.volume)}",
-        "server": {"type": "inet", "host": server.host, "port": str(server.port), "keep-alive": True},
+        "server": {"type": "unix", "path": local_socket} if local_socket else network,
         "export": volume_export_name(export.name, drive.volume),
         "reconnect-delay": RECONNECT_S,
         "open-timeout": CONNECT_S,
         **_access(drive),
-        **({"tls-creds": credentials} if credentials else {}),
+        **({"tls-creds": credentials} if credentials and not local_socket else {}),
     }
 
 

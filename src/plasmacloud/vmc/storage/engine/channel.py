@@ -1,4 +1,4 @@
-"""A blocking TCP connection, with optional TLS, that one thread reads and any thread writes."""
+"""A blocking connection, with optional TLS, that one thread reads and any thread writes."""
 
 import contextlib
 import itertools
@@ -26,8 +26,11 @@ class Channel:
         self.has_queries = False
         """Whether the dialled server has acknowledged `wire.OPT_QUERIES`."""
         self._socket = connection
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if connection.family == socket.AF_UNIX:  # Unlike that of TCP, its buffer does not grow by itself.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * BATCH_BYTES)
+        else:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.settimeout(handshake_s)
         self._tls: _Tls | None = None
         self._buffer = self._standard_buffer = _lazy_buffer()

@@ -1,17 +1,20 @@
 """Accepts NBD connections, negotiates TLS and an export, and hands each connection to its export."""
 
 import contextlib
+import functools
 import itertools
 import socket
 import struct
 import threading
 import time
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.address import Address, is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import guest_of
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.engine import wire
@@ -29,6 +32,7 @@ _MAX_OPTIONS: Final = 32
 _OPTIONS_PER_EXPORT: Final = 4
 """A client that has listed the exports may go on to ask about each."""
 _MAX_OPTION_BYTES: Final = 64 << 10
+_LOCAL_RETRY_S: Final = 1.0
 _PULSE_BYTES: Final = 64 << 10
 
 log = get_logger("pool")
@@ -49,10 +53,27 @@ class NbdListener:
         self._closed = False
         try:
             family, _, _, _, place = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)[0]
-            self._socket = socket.create_server(place, family=family, backlog=socket.SOMAXCONN)
+            server = socket.create_server(place, family=family, backlog=socket.SOMAXCONN)
         except OSError as error:
             raise ConfigError(f"cannot serve disks on {address}: {error.strerror or error}") from error
-        spawn(self._accept)
+        self._servers = [server]
+        spawn(functools.partial(self._accept, server, None))
+
+    def serve_local_guests(self, host_data_dir: Path, address: str) -> None:
+        """Also listen on the `local_disk_socket` for this advertised address, once the host has made its directory."""
+
+        def listen() -> None:
+            while not self._closed:
+                try:
+                    server = local_disk_socket.listen(host_data_dir, address)
+                except OSError:  # Meanwhile, guests use the network.
+                    time.sleep(_LOCAL_RETRY_S)
+                else:
+                    log.info("serving this machine's guests on a Unix socket", directory=str(host_data_dir))
+                    self._servers.append(server)
+                    self._accept(server, host_data_dir)
+
+        spawn(listen)
 
     def trust_guests_of(self, authorities: Iterable[str]) -> None:
         """Accept the guest certificates of these CAs, in place of the previous ones."""
@@ -62,33 +83,35 @@ class NbdListener:
     def close(self) -> None:
         """Stop listening, and disconnect all clients."""
         self._closed = True
-        with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
+        for server in self._servers:
+            with contextlib.suppress(OSError):
+                server.shutdown(socket.SHUT_RDWR)
         for export in self.exports.values():
             export.cut()
         for channel in self._channels.copy():
             channel.shut_down()
 
-    def _accept(self) -> None:
-        with self._socket:
+    def _accept(self, server: socket.socket, host_data_dir: Path | None) -> None:
+        with server:
             while not self._closed:
                 try:
-                    connection, _ = self._socket.accept()
+                    connection, _ = server.accept()
                 except OSError:
                     time.sleep(0.01)  # closed, or out of descriptors
                     continue
                 if self._handshakes.acquire(blocking=False):
-                    spawn(lambda connection=connection: self._serve(connection))  # type: ignore[misc]
+                    spawn(functools.partial(self._serve, connection, host_data_dir))
                 else:
                     connection.close()
 
-    def _serve(self, connection: socket.socket) -> None:
+    def _serve(self, connection: socket.socket, host_data_dir: Path | None) -> None:
         channel = None
         try:
             try:
                 channel = Channel(connection, _HANDSHAKE_S)
                 self._channels.add(channel)
-                found = self._negotiate(channel)
+                guest = local_disk_socket.guest_of_connection(host_data_dir, connection) if host_data_dir else None
+                found = self._negotiate(channel, guest)
             finally:
                 self._handshakes.release()
             channel.end_handshake()
@@ -102,13 +125,13 @@ class NbdListener:
             self._channels.discard(channel)
             (channel or connection).close()
 
-    def _negotiate(self, channel: Channel) -> _Found | None:
+    def _negotiate(self, channel: Channel, local_guest: str | None) -> _Found | None:
         """Return the volume that the client has chosen, or None for `PULSE`. Raises ``OSError``."""
         channel.send(wire.GREETING.pack(wire.SERVER_MAGIC, wire.OPTION_MAGIC, wire.FIXED_NEWSTYLE | wire.NO_ZEROES))
         flags = int.from_bytes(channel.read(4))
         if flags & ~(wire.FIXED_NEWSTYLE | wire.NO_ZEROES):
             raise ConnectionAbortedError("the client sent unknown flags")
-        guest: str | None = None
+        guest = local_guest
         listed: list[str] = []
         for count in itertools.count():
             if count >= _MAX_OPTIONS + _OPTIONS_PER_EXPORT * len(listed):
@@ -121,11 +144,11 @@ class NbdListener:
                 _answer(channel, option, wire.REP_ACK)
                 channel.end_tls()
                 break
-            if option == wire.OPT_STARTTLS and (data or channel.is_encrypted):
+            if option == wire.OPT_STARTTLS and (data or channel.is_encrypted or local_guest):
                 _answer(channel, option, wire.ERR_INVALID)
             elif option == wire.OPT_STARTTLS:
                 guest = self._start_tls(channel)
-            elif self._tls is not None and not channel.is_encrypted:
+            elif self._tls is not None and not (channel.is_encrypted or local_guest):
                 if option == wire.OPT_EXPORT_NAME:
                     break
                 _answer(channel, option, wire.ERR_TLS_REQUIRED, b"this server requires TLS")
