@@ -38,7 +38,10 @@ def make_certificates(pki: Path) -> Path:
 class System:
     """Local files, and the base of the other systems. ``stack`` stops all processes."""
 
-    def __init__(self, stack: contextlib.ExitStack, directory: Path, pki: Path | None, replicas: int) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, directory: Path, pki: Path | None, replicas: int, *, checksums: bool
+    ) -> None:
+        self._checksums = checksums
         self._stack, self._directory, self._pki = stack, directory, pki
         self._disks: list[Disk] = []
         self._servers = self._start(replicas)
@@ -106,7 +109,8 @@ class System:
 class RemotePool(System):
     def _start(self, replicas: int) -> list[ManagedProcess]:
         local_disk_socket.create_directory(self._directory)
-        flags = "--overcommit", "1000", "--host-data-dir", str(self._directory)
+        flags = ["--overcommit", "1000", "--host-data-dir", str(self._directory)]
+        flags += [] if self._checksums else ["--scrub-rate", "1B"]
         pool = Pool(self._directory, replicas, *flags, pki=self._pki, one_primary=True)
         self._pool = self._stack.enter_context(pool.running())
         pool.wait_for_servers()

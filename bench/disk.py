@@ -10,7 +10,10 @@ fio drives it through a Unix socket. Everything runs on this machine and on one 
   file    a local file, without any server (only if --systems names it)
 
 Each cell has the requests per second, and the CPU time per request of the servers and of QEMU. Reads come from a
-cache unless the row says otherwise. A complete run takes about five minutes; --systems and --loads select a part.
+cache unless the row says otherwise. The pool computes checksums long after a write, which would be charged to later
+rows, so that work is held back unless you pass --checksums. It costs one SHA-256 of each changed 64 KiB per replica.
+
+--systems and --loads select a part of the run.
 """
 
 import argparse
@@ -56,12 +59,12 @@ LOADS: Final = {
     "bulk-read": Load("1 MiB read, depth 4", "--rw=read --bs=1m --iodepth=4"),
     "database": Load("commits beside two bulk writers", _COMMIT, bulk_writers=2),
     "uncached": Load("4 KiB uncached read, depth 32", _READ, uncached=True),
-    "sparse": Load("4 KiB write, empty disk of 4 GiB", _WRITE, size_bytes=4 << 30, sparse=True),
-    "large": Load("4 KiB write, empty disk of 1 TiB", _WRITE, size_bytes=1 << 40, sparse=True),
     "write-8": Load("4 KiB write, 8 disks in total", _WRITE, 8, _NEIGHBOUR_BYTES),
     "read-8": Load("4 KiB read, 8 disks in total", _READ, 8, _NEIGHBOUR_BYTES),
     "write-32": Load("4 KiB write, 32 disks in total", _WRITE, 32, _NEIGHBOUR_BYTES),
     "read-32": Load("4 KiB read, 32 disks in total", _READ, 32, _NEIGHBOUR_BYTES),
+    "sparse": Load("4 KiB write, empty disk of 4 GiB", _WRITE, size_bytes=4 << 30, sparse=True),
+    "large": Load("4 KiB write, empty disk of 1 TiB", _WRITE, size_bytes=1 << 40, sparse=True),
 }
 
 
@@ -110,7 +113,7 @@ def run(name: str, directory: Path, pki: Path | None, arguments: argparse.Namesp
     results = {}
     with contextlib.ExitStack() as stack:
         own_directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
-        system = SYSTEMS[name](stack, own_directory, pki, arguments.replicas)
+        system = SYSTEMS[name](stack, own_directory, pki, arguments.replicas, checksums=arguments.checksums)
         for load in (load for key, load in LOADS.items() if key in arguments.loads):
             rounds = [measure(system, load, arguments.seconds) for _ in range(arguments.rounds)]
             results[load] = Result(*map(statistics.median, zip(*rounds, strict=True)))
@@ -134,6 +137,7 @@ def main() -> None:
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["pool", "local", "nbdkit", "ceph"])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--no-ceph", action="store_true", help="leave out Ceph")
+    parser.add_argument("--checksums", action="store_true", help="let the pool compute checksums at its default rate")
     parser.add_argument("--no-tls", action="store_true", help="use no encryption in any system")
     arguments = parser.parse_args()
     names = [name for name in arguments.systems if name != "ceph" or not arguments.no_ceph]
