@@ -14,8 +14,8 @@ stamp count as written::
     8 KiB + 4 MiB for each region, a page with a 32-bit stamp for each chunk
 
 A stamp that is too new is safe, and only makes more work after a crash. So a volume with scattered writes stamps
-regions in advance, instead of syncing once for each: those written in the previous period, and empty neighbours. Data
-that is not being written is never stamped in advance, so it keeps its checksums through a crash.
+regions in advance, instead of syncing once for each: those written in the previous period, and empty neighbours. No
+other region with data is stamped in advance, so data at rest keeps its checksums through a crash.
 
 Without the log, a resync compares the whole volume and its checksums are recomputed. So on any error it is deleted.
 """
@@ -149,7 +149,10 @@ class ChangeLog:
         return [chunk for chunk, stamp in enumerate(self.stamps(region), region * REGION_CHUNKS) if stamp >= period]
 
     def stamps(self, region: int) -> "array[int]":
-        """Return, for each chunk of a region, the last period in which it may have been written."""
+        """Return, for each chunk of a region, the last period in which it may have been written.
+
+        Writes that begin during this call may be missing.
+        """
         unsaved = self._unsaved.copy()  # This comes first, because a period leaves it once its pages are written.
         page = self._read_page(region)
         for period in sorted(unsaved):

@@ -9,7 +9,7 @@ from typing import Final
 
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import BATCH_BYTES, Channel
-from plasmacloud.vmc.storage.engine.chunks import Buffer
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, Buffer
 from plasmacloud.vmc.storage.engine.group import VolumeGroup, error_code
 from plasmacloud.vmc.storage.engine.pacing import GUEST_LOAD
 from plasmacloud.vmc.storage.engine.volume import Volume
@@ -258,7 +258,8 @@ class Connection:
                     self._in_thread(self._group.read_replicated, handle, self, self.volume, offset, length)
                 return
         if uncached := self._answer_cached(reads):
-            for share in [uncached] if self.volume.has_nowait else [[read] for read in uncached]:
+            share_thread = self.volume.has_nowait and all(length <= CHUNK_BYTES for _, _, length in uncached)
+            for share in [uncached] if share_thread else [[read] for read in uncached]:
                 self._take_turn()
                 spawn(functools.partial(self._answer_uncached, share))
 
