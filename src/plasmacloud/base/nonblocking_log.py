@@ -12,9 +12,13 @@ _MAX_WAITING = 10_000
 
 
 class NonBlockingLog:
-    """A stream wrapper for `configure_logging` that writes on a background thread."""
+    """A stream wrapper for `configure_logging` that writes on a background thread.
 
-    def __init__(self, stream: TextIO) -> None:
+    A caller waits up to ``wait_s`` for its line, which a crash then cannot lose, unless earlier lines are still queued.
+    """
+
+    def __init__(self, stream: TextIO, *, wait_s: float = 0.0) -> None:
+        self._wait_s = wait_s
         self._stream = stream
         self._waiting: queue.Queue[str | None] = queue.Queue(_MAX_WAITING)
         self._dropped = 0
@@ -23,11 +27,15 @@ class NonBlockingLog:
 
     def write(self, text: str) -> int:
         """Queue the text, or drop it if the queue is full."""
+        was_idle = not self._waiting.unfinished_tasks
         try:
             self._waiting.put_nowait(self._gap_notice() + text)
             self._dropped = 0
         except queue.Full:
             self._dropped += 1
+        if self._wait_s and was_idle:
+            with self._waiting.all_tasks_done:
+                self._waiting.all_tasks_done.wait_for(lambda: not self._waiting.unfinished_tasks, self._wait_s)
         return len(text)
 
     def flush(self) -> None:
@@ -52,3 +60,4 @@ class NonBlockingLog:
                 self._stream.flush()
             except (OSError, ValueError):
                 pass  # The reader is gone.
+            self._waiting.task_done()

@@ -61,6 +61,7 @@ def sandbox_command(
     taps: "tuple[tuple[int, str, bool], ...]" = (),
     vhosts: "tuple[int, ...]" = (),
     pairs: "tuple[tuple[int, bytes], ...]" = (),
+    memory_files: "tuple[tuple[int, str], ...]" = (),
 ) -> list[str]:
     """Return a command line that runs ``argv`` confined.
 
@@ -69,10 +70,12 @@ def sandbox_command(
     user can open the listed files although they are private to root. Each of ``taps`` is a descriptor number, the name
     of the TAP interface to open under it, and whether frames have a virtio header. An interface that is listed several
     times has that many queues. ``vhosts`` are descriptor numbers for vhost-net. Each of ``pairs`` is a descriptor
-    number and a filter; the ends of `open_filtered_pair` get that number and the next.
+    number and a filter; the ends of `open_filtered_pair` get that number and the next. Each of ``memory_files`` is
+    the descriptor number and name of an empty file in memory.
     """
     options = [f"read={path}" for path in read] + [f"write={path}" for path in write]
     options += [f"tap={number}:{int(header)}:{name}" for number, name, header in taps]
+    options += [f"memory-file={number}:{name}" for number, name in memory_files]
     options += [f"vhost={number}" for number in vhosts]
     options += [f"pair={number}:{program.hex()}" for number, program in pairs]
     options += [f"user={':'.join(map(str, user))}"] if user else []
@@ -214,6 +217,9 @@ def _launch(options: list[str], argv: list[str]) -> None:
         os.dup2(open_tap(name, vnet_header=header == "1", multiqueue=names.count(name) > 1), int(number))
     for number in values("vhost"):
         os.dup2(open_vhost(), int(number))
+    for memory_file in values("memory-file"):
+        number, name = memory_file.split(":")
+        os.dup2(os.memfd_create(name), int(number))
     for pair in values("pair"):
         number, program = pair.split(":")
         for offset, end in enumerate(open_filtered_pair(bytes.fromhex(program))):

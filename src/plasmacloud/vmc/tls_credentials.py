@@ -5,6 +5,7 @@ files only once, when a credentials object is created. This module therefore cre
 derives the object's ID from the state of the files, so that the first connection after a renewal creates a new object.
 """
 
+import contextlib
 import ipaddress
 import zlib
 from collections.abc import Awaitable, Callable, Mapping
@@ -45,6 +46,10 @@ class TlsCredentials:
         links = {"ca-cert.pem": files.authority}
         for endpoint in ("client", "server"):
             links |= {f"{endpoint}-cert.pem": files.certificate, f"{endpoint}-key.pem": files.key}
+        with contextlib.suppress(OSError):  # A restart must not need to write, because the disk may have failed.
+            linked = all((directory / name).readlink() == file.absolute() for name, file in links.items())
+            if linked and (directory / "dh-params.pem").read_bytes() == FFDHE2048.encode():
+                return
         try:
             directory.mkdir(mode=0o700, exist_ok=True)
             for name, file in links.items():

@@ -184,6 +184,7 @@ def gateway(config: str) -> None:
 @host.command("take-over", hidden=True)
 @click.argument("file", type=int)
 @click.option("--trial", is_flag=True)
+@click.option("--log-pipes", is_flag=True, expose_value=False)
 def take_over(file: int, trial: bool) -> None:
     """Adopt the guests of a keeper of another version, inside that keeper's process."""
     from plasmacloud.vmc.host.run import take_over

@@ -5,6 +5,7 @@
     lock                    held by the keeper, and by every QEMU that it started
     keeper.sock             the keeper's control socket
     incarnation             the ID of the most recent keeper
+    scaled-reserve          marks a host whose memory reserve grows by default; see `memory_reserve`
     next-keeper.log         output of a new keeper version's dry run
     agent.log               the agent's output other than its log, such as a crash traceback
     switch.log              the same for the switch
@@ -38,6 +39,7 @@ import time
 from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP
 
 _POLL_S = 0.02
@@ -48,10 +50,16 @@ class DataDir:
 
     def __init__(self, path: Path) -> None:
         self.path = path.absolute()
+        self.worker = FileWorker()
+        """Makes the changes that running guests must not wait for."""
         try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.path.chmod(self.path.stat().st_mode & _guests_may_enter(self.path) | 0o700)
-            self.vms.mkdir(mode=0o700, exist_ok=True)
+            # An agent must be able to restart on a disk that accepts no writes.
+            if not self.vms.is_dir():
+                self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self.vms.mkdir(mode=0o700, exist_ok=True)
+            mode = self.path.stat().st_mode & 0o7777
+            if mode != (private := mode & _guests_may_enter(self.path) | 0o700):
+                self.path.chmod(private)
             self._fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise ConfigError(f"cannot use the data directory {self.path}: {error.strerror}") from error

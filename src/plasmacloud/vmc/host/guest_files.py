@@ -34,7 +34,8 @@ _IN_VMS: Final = re.compile(r"(.*\.g\d+)\.(mon|qga|vars|tpm|tpm-state|nic\d\..*\
 def private_directory(data_dir: DataDir) -> Path:
     """Return the directory for the files that a guest's QEMU must not be able to change."""
     directory = data_dir.path / "guests"
-    directory.mkdir(mode=0o700, exist_ok=True)
+    if not directory.is_dir():  # On a frozen file system, mkdir blocks even if the directory exists.
+        directory.mkdir(mode=0o700, exist_ok=True)
     return directory
 
 

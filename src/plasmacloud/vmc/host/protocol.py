@@ -23,6 +23,8 @@ MAX_REPLY_BYTES = 1 << 24
 
 DEAD_STATES = ("internal-error", "guest-panicked", "shutdown")
 """QEMU's run states that a guest cannot resume from. The keeper kills such a guest, with the state as its ``cause``."""
+HUNG = "hung"
+"""The ``cause`` of a guest that was killed because its QEMU had stopped responding."""
 
 
 class GuestState(Enum):
@@ -56,6 +58,7 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
     shutting_down: bool = False  # it has been told to power down, and its time is not over
     qemu: str = ""  # the version of the process
+    silent_since_s: float = 0.0  # when QEMU was sent a status query that is now overdue, on the `boottime_s` clock
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view"):
@@ -169,10 +172,11 @@ class PowerDown(_Request, frozen=True, kw_only=True, tag="power-down"):
 
 
 class End(_Request, frozen=True, kw_only=True, tag="end"):
-    """Kill the process."""
+    """Kill the process. With ``if_silent``, that counts as a crash, and is skipped if QEMU has responded again."""
 
     vm: str
     generation: int
+    if_silent: bool = False
 
 
 class Forget(_Request, frozen=True, kw_only=True, tag="forget"):

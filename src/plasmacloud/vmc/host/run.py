@@ -24,6 +24,7 @@ from plasmacloud.vmc.host.keeper.handover import HandoverState, inherit
 from plasmacloud.vmc.host.keeper.keeper import Keeper
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, LeaseGuard
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
+from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 from plasmacloud.vmc.host.keeper.priority import protect_this_process
 from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, find_accelerator
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
@@ -86,6 +87,12 @@ def take_over(file: int, *, trial: bool) -> None:
 
 def _keep(initial: HandoverState, data_dir: DataDir, before: str) -> None:
     """Build and run the keeper. ``before`` is the previous incarnation (see `LeaseHolder`)."""
+    logs = LogRelay()
+    with logs.pipe_to(data_dir.path / "agent.log") as agent_output:
+        _build_keeper(initial, data_dir, before, logs, agent_output).run()
+
+
+def _build_keeper(initial: HandoverState, data_dir: DataDir, before: str, logs: LogRelay, agent_output: int) -> Keeper:
     config = initial.config
     os.umask(0o077)  # Guests can enter the data directory, so every file in it must be private.
     log_fd = os.dup(sys.stderr.fileno())
@@ -101,7 +108,7 @@ def _keep(initial: HandoverState, data_dir: DataDir, before: str) -> None:
     agent = ManagedProcess(
         "the agent",
         [sys.executable, "-m", "plasmacloud", "host", "agent", encoded.decode()],
-        log_path=data_dir.path / "agent.log",
+        log_path=Path(f"/proc/self/fd/{agent_output}"),
         pass_fds=(initial.consoles, log_fd),
     )
     guard = LeaseGuard(GuardTimes.of(config.lease_ttl_s))
@@ -112,7 +119,7 @@ def _keep(initial: HandoverState, data_dir: DataDir, before: str) -> None:
     lease = LeaseHolder(config.name, initial.incarnation, before, config.store, config.lease_ttl_s, initial.lease)
     files = config.store.tls_files
     grants = GrantHolder(PoolTls(TlsCredentials(files, data_dir.path / "keeper-tls") if is_complete(files) else None))
-    Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, grants=grants, agent=agent).run()
+    return Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, grants=grants, agent=agent, logs=logs)
 
 
 def _bind(listen: Address) -> socket.socket:

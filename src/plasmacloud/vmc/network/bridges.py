@@ -123,14 +123,25 @@ def _high_address() -> bytes:
 
 def add_vlan_tap(tap: str, bridge: str, vlan: int, *, multiqueue: bool = False) -> None:
     """Create a TAP interface as an access port of one VLAN on ``bridge``. Raises `ConfigError`."""
+    default = default_vlan(bridge, vlan)
+    add_tap(tap, bridge, multiqueue=multiqueue)
+    set_access_vlan(tap, vlan, default)
+
+
+def default_vlan(bridge: str, vlan: int) -> int:
+    """Return the VLAN that the bridge gives to new ports, or 0. Raises `ConfigError` if it cannot provide ``vlan``."""
     (link,) = json.loads(_iproute("ip", "-json", "-details", "link", "show", "dev", bridge))
     settings = link["linkinfo"]["info_data"]
     if not settings.get("vlan_filtering"):  # The bridge would accept the settings below, and ignore them.
         raise ConfigError(
             f"VLAN {vlan} needs a VLAN-aware bridge; enable it with `ip link set {bridge} type bridge vlan_filtering 1`"
         )
-    add_tap(tap, bridge, multiqueue=multiqueue)
-    if default := settings.get("vlan_default_pvid"):
+    return int(settings.get("vlan_default_pvid") or 0)
+
+
+def set_access_vlan(tap: str, vlan: int, default: int) -> None:
+    """Move a new port from its bridge's `default_vlan` to ``vlan``. Raises `ConfigError`."""
+    if default:
         _iproute("bridge", "vlan", "del", "dev", tap, "vid", str(default))
     _iproute("bridge", "vlan", "add", "dev", tap, "vid", str(vlan), "pvid", "untagged")
 

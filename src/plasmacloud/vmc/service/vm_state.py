@@ -9,18 +9,19 @@ from plasmacloud.vmc.model.devices import hot_plugged
 from plasmacloud.vmc.model.hardware import OLDEST, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
-from plasmacloud.vmc.model.records import POWER_CUT, Phase, RunState
+from plasmacloud.vmc.model.records import DISK_STALL, POWER_CUT, QEMU_STALL, Phase, RunState
 
 VM_STATES: Final = (
     *(phase.value for phase in Phase),
-    *("new", "deleting", "paused", "io-error", "unreachable", "unreadable"),
+    *("new", "deleting", "paused", "io-error", "unreachable", "unreadable", "unresponsive"),
 )
 """All values that `state_of` can return."""
+_STALLS: Final = {DISK_STALL: "its disk requests get no reply", QEMU_STALL: "its QEMU process does not respond"}
 _NEEDS_DISK = (Phase.FENCING, Phase.STARTING, Phase.RUNNING, Phase.MIGRATING)
 
 
 def state_of(vm: Vm, inventory: Inventory) -> str:
-    """Return a VM's state: a `Phase` value, or new, deleting, paused, io-error, unreachable or unreadable.
+    """Return a VM's state: a `Phase` value, or another of `VM_STATES`.
 
     A VM is unreachable if its host has no lease or has just restarted. It is waiting if its host is lost and no other
     host can take it.
@@ -38,6 +39,8 @@ def state_of(vm: Vm, inventory: Inventory) -> str:
         if host.agent_is_silent:  # The VM's report expires with the heartbeat of the agent that wrote it.
             return "unreachable"
         report = vm.current_report
+        if vm.owner.phase is Phase.RUNNING and report is not None and report.stall == QEMU_STALL:
+            return "unresponsive"
         if (
             vm.owner.phase is Phase.RUNNING
             and report is not None
@@ -72,6 +75,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"the pool {vm.spec.pool!r} is offline"
     if needs_disk and vm.pool_says:
         return f"pool {vm.spec.pool}: {vm.pool_says}"
+    if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and (stall := _stall(vm)):
+        return stall
     host = inventory.hosts.get(vm.owner.host)
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and host is not None and host.drain is not None:
         condition = "it can migrate live" if vm.spec.require_live_migration else "another host has capacity"
@@ -87,6 +92,10 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
     return vm.owner.reason or device_problem(vm)
 
 
+def _stall(vm: Vm) -> str:
+    return _STALLS.get(vm.current_report.stall, "") if vm.current_report is not None else ""
+
+
 def was_powered_off(vm: Vm) -> bool:
     """Return whether the stop or restart that led to the VM's state has cut its power, although nobody forced it."""
     if vm.spec is None or vm.owner is None or vm.spec.force or vm.owner.phase is Phase.STOPPING:
@@ -96,6 +105,8 @@ def was_powered_off(vm: Vm) -> bool:
 
 def health_of(vm: Vm, inventory: Inventory) -> str:
     """Return starting, healthy or unhealthy, or "" if nothing is known about the guest's operating system."""
+    if vm.guest.health and _stall(vm):
+        return "unhealthy"
     return vm.guest.health if state_of(vm, inventory) in (Phase.RUNNING.value, Phase.MIGRATING.value) else ""
 
 

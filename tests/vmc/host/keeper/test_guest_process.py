@@ -18,6 +18,7 @@ from plasmacloud.vmc.host.agent.reconcile import how_it_ended
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, Guest
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
+from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 from plasmacloud.vmc.host.protocol import GuestState, Start
 from support.wait import DEADLINE_S
 
@@ -66,7 +67,7 @@ def test_all_mutable_state_survives_a_keeper_handover() -> None:
 def test_an_ignored_power_button_is_pressed_again(tmp_path: Path) -> None:
     order = Start(id=1, vm="a", uuid="u", generation=1, epoch=1, argv=(sys.executable, "-c", SLEEPY))
     lock = os.open(tmp_path, os.O_RDONLY)
-    guest = Guest.start(order, DataDir(tmp_path), lock)
+    guest = Guest.start(order, DataDir(tmp_path), lock, LogRelay())
     os.close(lock)
     guest.run()
     hear_until(guest, lambda: guest.state is GuestState.RUNNING)

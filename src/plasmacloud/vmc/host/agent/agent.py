@@ -14,6 +14,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import ClientError
 from plasmacloud.client.leases import boottime_s
+from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.host.agent.console_server import ConsoleServer
 from plasmacloud.vmc.host.agent.gateways import Gateways
@@ -29,6 +30,7 @@ from plasmacloud.vmc.host.checks.host_checks import HostChecks
 from plasmacloud.vmc.host.checks.store_outage import StoreOutages
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.progress.watch import ProgressWatch
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.tls import PoolTls
@@ -54,13 +56,23 @@ async def run_agent(config: AgentConfig) -> None:
         tls = ServerTls(files, require_client=True, protocols=("http/1.1",)) if config.host.tls else None
         plugged = PluggedDevices(data_dir, lambda: gateways.changed.set())  # A NIC may need the switch.
         gateways: Gateways = Gateways(data_dir, lambda: keeper.guests, plugged)
+        credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
+        progress = ProgressWatch(PoolTls(credentials), changed)
         guests = GuestLoop(
-            config, qemu, client, keeper, data_dir, changed, listener.getsockname()[0], plugged, gateways.probe
+            config,
+            qemu,
+            client,
+            keeper,
+            data_dir,
+            changed,
+            listener.getsockname()[0],
+            plugged,
+            gateways.probe,
+            progress,
         )
         usage = UsageSampler(data_dir, lambda: keeper.guests, guests.monitor_of)
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls, usage)
 
-        credentials = TlsCredentials(files, data_dir.path / "tls") if is_complete(files) else None
         reach = DiskReach(client, PoolTls(credentials), config.host.name)
         registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
         networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
@@ -81,6 +93,10 @@ async def run_agent(config: AgentConfig) -> None:
             "store outages": outages.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,
+            "guest progress": lambda: progress.run(guests.running_guests),
+            "guest conditions": lambda: publish_conditions(
+                client, config.host.name, "guests", lambda: progress.conditions
+            ),
             "networks": networks.run,
             "controller": lambda: run_controller(
                 client,

@@ -1,10 +1,11 @@
-"""A guest's serial console log: a file that QEMU appends to, of which only the newest part is kept.
+"""A guest's serial console log: a file that the keeper appends to, of which only the newest part is kept.
 
-Older data is released by punching a hole while QEMU keeps writing. File offsets therefore stay valid, and count
+Older data is released by punching a hole while the file keeps growing. File offsets therefore stay valid, and count
 everything that the guest has written on this host.
 """
 
 import os
+import tempfile
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -13,6 +14,14 @@ from plasmacloud.base.files.sparse_files import punch_hole
 
 KEPT_BYTES: Final = 1 << 18
 _BLOCK_BYTES = 4096
+
+
+def create(file: Path) -> None:
+    """Create the log unless it exists, after a test write to its directory. Raises `OSError`."""
+    with tempfile.TemporaryFile(dir=file.parent, buffering=0) as test:
+        test.write(b"\n")
+    if not file.exists():
+        file.touch(0o600)
 
 
 def trim(file: Path) -> None:

@@ -1,7 +1,7 @@
 """The loop that reconciles this host's guests with the store, by having the keeper carry out `reconcile`'s plans.
 
-Each VM is checked whenever its state changes, and every second. Before a guest is started, resumed or killed, its owner
-record is read again from the store, because the local mirror may be stale.
+Each local VM is checked whenever its state changes, and every second. Before a guest is started, resumed or killed, its
+owner record is read again from the store, because the local mirror may be stale.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -17,14 +17,16 @@ import msgspec
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
+from plasmacloud.client import Client, ClientError, KeyValue, Txn, mod_revision, put
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
-from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, remove_unused_taps, tap_features
+from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, tap_features
 from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
+from plasmacloud.vmc.host.agent.file_cleanup import clean_up
 from plasmacloud.vmc.host.agent.guest_watch import GuestWatches, Situation, TcpProbe
 from plasmacloud.vmc.host.agent.hot_plug import HotPlug
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperGone, KeeperRefused, KeeperTimeout
+from plasmacloud.vmc.host.agent.local_vms import LocalVms
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.migration_target import (
     MemoryLost,
@@ -41,16 +43,18 @@ from plasmacloud.vmc.host.agent.reconcile import (
     Step,
     VmRecords,
     cannot_arrive,
+    export_in_use,
     never_ran,
     plan,
     shutdown_timeout_s,
     startable_devices,
+    with_stall,
 )
 from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate, Run
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.firmware.launcher import STATE_PROCESS_DIED, StateProcesses
-from plasmacloud.vmc.host.guest_files import remove_leftovers
+from plasmacloud.vmc.host.progress.watch import ProgressWatch, RunningGuest
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
@@ -90,6 +94,7 @@ _FIRST_DISK_RETRY_S = 0.05
 _VOLUME_RETRY_S = 0.2
 _SAID_BYTES = 2000
 _TIDY_EVERY_S = 5.0
+_WRITABLE_WITHIN_S = 20.0
 _WHILE_COPIED = (Step.NOTHING, Step.DEPART, Step.RESUME, Step.FOLLOW)
 """Steps that must not disturb a guest during a live migration."""
 
@@ -115,6 +120,7 @@ class GuestLoop:
         listen_host: str,
         plugged: PluggedDevices,
         probe: TcpProbe,
+        progress: ProgressWatch,
     ) -> None:
         self._config = config
         self._host = config.host.name
@@ -141,6 +147,8 @@ class GuestLoop:
         self._follower = DiskFollower(keeper, self._monitor_path, self._tls, plugged, self._firmware)
         self._hot_plug = HotPlug(data_dir.vms, self._monitor_path, self._tls, plugged)
         self._watches = GuestWatches(data_dir, changed, probe, self._device_deleted)
+        self._progress = progress
+        self._running: dict[str, Export] = {}  # by VM: the export of each guest that should be making progress
         self._busy: dict[str, asyncio.Task[None]] = {}
         self._not_before: dict[str, float] = {}  # by VM: earliest retry after a failure, in loop time
         self._disk_retries: dict[str, tuple[float, float]] = {}  # by VM: time of the last retry, and the delay after it
@@ -153,6 +161,16 @@ class GuestLoop:
         watch = self._watches.get(vm)
         return None if watch is None else watch.monitor
 
+    def running_guests(self) -> list[RunningGuest]:
+        """Return the guests for `ProgressWatch` to observe."""
+        running = []
+        for vm, guest in self._keeper.guests.items():
+            if vm in self._running:
+                devices = self._plugged.of(guest).devices
+                nics = () if vm in self._busy else (devices.first_nic(guest.segment), *devices.nics)
+                running.append(RunningGuest(guest, self._running[vm], nics, self.monitor_of(vm)))
+        return running
+
     async def run(self) -> None:
         """Reconcile until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
         async with (
@@ -160,51 +178,43 @@ class GuestLoop:
             asyncio.TaskGroup() as tasks,
         ):
             log.info("managing VMs", host=self._host, guests=len(self._keeper.guests))
-            following = tasks.create_task(self._follow(mirror))
-            tidied_s = 0.0
+            local = LocalVms(self._host, mirror.current)
+            mirror.subscribe(functools.partial(self._records_changed, local))
+            tidying = tasks.create_task(self._tidy(mirror.current))
             while not self._keeper.gone.is_set():
                 self._changed.clear()
-                self._look(mirror.view, tasks)
-                if time.monotonic() >= tidied_s + _TIDY_EVERY_S:
-                    tidied_s = time.monotonic()
-                    self._tidy(mirror.view)
+                self._look(mirror.current, local.names, tasks)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await self._changed.wait()
-            following.cancel()
+            tidying.cancel()
             self._watches.keep_only(())
 
-    async def _follow(self, mirror: Mirror) -> None:
-        while await mirror.changed(mirror.revision):
+    def _records_changed(self, local: LocalVms, keys: Sequence[str]) -> None:
+        if local.update(keys, self._keeper.guests):
             self._changed.set()
 
     def _device_deleted(self, vm: str) -> None:
         self._hot_plug.check_again(vm)
         self._changed.set()
 
-    def _tidy(self, view: View) -> None:
-        """Trim console logs and remove leftover files. Seed disks may hold secrets, so they go when the guest does."""
-        here = {file_stem(guest.vm, guest.uuid) for guest in self._keeper.guests.values()}
-        try:
-            specs = (_record(view, key, VmSpec) for key in view if key.startswith(VMS))
-            known = {file_stem(spec.name, spec.uuid) for spec in specs if spec is not None}
-            console_log.tidy(self._data_dir.vms, known | here)
-            guests = {run_stem(guest.vm, guest.uuid, guest.generation) for guest in self._keeper.guests.values()}
-            starting = tuple(f"{vm}-" for vm in self._busy)
-            remove_unused_taps(self._data_dir.vms, here, starting)
-            remove_leftovers(self._data_dir, guests, starting)
-            self._plugged.keep_only(guests)
+    async def _tidy(self, view: View) -> None:
+        while True:
+            guests = tuple(self._keeper.guests.values())
+            if not self._busy:  # The record of a starting guest may not be in its file yet.
+                self._plugged.keep_only(set(map(stem_of, guests)))
             self._firmware.reap()
-            for file in (*self._data_dir.vms.glob("*.seed"), *self._data_dir.vms.glob("*.acpi")):
-                if file.stem not in guests and not file.name.startswith(starting):
-                    file.unlink(missing_ok=True)
-        except (OSError, msgspec.MsgspecError) as error:
-            self._warn("", "cannot clean up VM files", error)
+            cleanup = functools.partial(clean_up, self._data_dir, view, guests, tuple(self._busy))
+            try:
+                await asyncio.wrap_future(self._data_dir.worker.submit(cleanup))
+            except OSError as error:
+                self._warn("", "cannot clean up VM files", error)
+            await asyncio.sleep(_TIDY_EVERY_S)
 
-    def _look(self, view: View, tasks: asyncio.TaskGroup) -> None:
+    def _look(self, view: View, owned: Collection[str], tasks: asyncio.TaskGroup) -> None:
         """Start the next step for each VM that has none in progress."""
-        guests = self._keeper.guests
-        owned = (key.removeprefix(OWNERS) for key in view if key.startswith(OWNERS))
+        guests, self._running = self._keeper.guests, {}
+        self._departures.keep_only({*guests, *owned})
         self._watches.keep_only(guests)
         for vm in {*guests, *owned}:
             guest = guests.get(vm)
@@ -214,6 +224,8 @@ class GuestLoop:
                 self._warn(vm, "cannot decode the VM's records; leaving it unchanged", error)
                 continue
             self._watch(vm, guest, wanted, tasks)
+            if guest is not None and (export := export_in_use(wanted, guest)):
+                self._running[vm] = export
             if guest is None or guest.state is not GuestState.PAUSED:
                 self._still_paused.discard(vm)
             if vm in self._busy or asyncio.get_running_loop().time() < self._not_before.get(vm, 0.0):
@@ -233,6 +245,9 @@ class GuestLoop:
             )
             if guest is not None and guest.state is not GuestState.ENDED:
                 planned = self._with_devices(planned, guest, wanted)
+                if vm in self._running and wanted.owner is not None and wanted.owner.phase is Phase.RUNNING:
+                    tracker = self._progress.tracker(guest)
+                    planned = with_stall(planned, tracker.stall, has_hung=tracker.has_hung and not guest.killed)
             if planned.step is Step.DEPART and guest is not None and wanted.arrival is not None:
                 self._departures.begin(guest, wanted.arrival, wanted.departure, tasks)
             if self._departures.has(vm) and planned.step in _WHILE_COPIED:
@@ -345,6 +360,9 @@ class GuestLoop:
                 case Step.KILL if guest is not None and await self._is_so(vm, owner):
                     log.info("killing a guest that must not run on this host", vm=vm, generation=guest.generation)
                     await self._request(protocol.End, guest)
+                case Step.KILL_HUNG if guest is not None and await self._is_so(vm, owner):
+                    log.error("killing a QEMU that has stopped responding", vm=vm, generation=guest.generation)
+                    await self._request(protocol.End, guest, if_silent=True)
                 case Step.FORGET if guest is not None:
                     await self._request(protocol.Forget, guest)
                     self._shutdown_timeouts.pop(vm, None)
@@ -392,6 +410,7 @@ class GuestLoop:
             return
         spec = as_started(wanted.spec, wanted.owner)
         try:
+            await self._create_console_log(spec)
             if (devices := await self._startable(spec, wanted.export)) is None:
                 self._wait(vm, _VOLUME_RETRY_S)
                 return
@@ -412,6 +431,19 @@ class GuestLoop:
             return
         log.info("starting guest", vm=vm, generation=wanted.owner.generation, export=wanted.export.name)
         await self._launch(spec, wanted.owner.generation, epoch, argv)
+
+    async def _create_console_log(self, spec: VmSpec) -> None:
+        """Make the first write of a start on the worker thread. Raises `UnusableSpecError`.
+
+        A stalled disk then blocks only this start, and no cleanup that began earlier can remove the new guest's files.
+        """
+        file = self._data_dir.vms / f"{file_stem(spec.name, spec.uuid)}.console"
+        try:
+            async with asyncio.timeout(_WRITABLE_WITHIN_S):
+                await asyncio.wrap_future(self._data_dir.worker.submit(lambda: console_log.create(file)))
+        except OSError as error:
+            problem = error.strerror or "its disk does not respond"
+            raise UnusableSpecError(f"cannot write to the host's data directory: {problem}") from error
 
     async def _startable(self, spec: VmSpec, export: Export) -> Devices | None:
         """Return the devices to start with, or None while the pool is creating a volume. Raises `UnusableSpecError`."""
@@ -460,6 +492,7 @@ class GuestLoop:
         assert wanted.spec is not None
         try:
             spec = as_running(wanted.spec, now, wanted.report)
+            await self._create_console_log(spec)
             assert wanted.export is not None
             own_address(self._listen_host, parse_address(wanted.export.address))
             none = Export(uuid=now.uuid, generation=now.next_generation, name="")

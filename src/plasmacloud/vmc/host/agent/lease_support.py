@@ -51,7 +51,7 @@ class LeaseSupport:
             while not self._keeper.gone.is_set():
                 view, revision = self._keeper.view, mirror.revision
                 with contextlib.suppress(KeeperRefused, KeeperTimeout, ClientError):  # The next round tries again.
-                    await self._update(mirror.view)
+                    await self._update(mirror.current)
                     if view.may_run:
                         for guest in (guest for guest in view.guests if guest.unconfirmed):
                             await self._confirm(guest, view.epoch)

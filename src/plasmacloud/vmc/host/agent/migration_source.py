@@ -77,6 +77,11 @@ class OutgoingMigrations:
                 if task.done():
                     del self._copies[vm]
 
+    def keep_only(self, vms: set[str]) -> None:
+        """Cancel and forget the migrations of all other VMs."""
+        for vm in self._copies.keys() - vms:
+            self.check(vm, None)
+
     def has(self, vm: str) -> bool:
         """Return whether a migration of the VM was started. If so, only the controller may resume the guest."""
         return vm in self._copies

@@ -19,6 +19,7 @@ class PluggedDevices:
 
     def __init__(self, data_dir: DataDir, on_change: Callable[[], None]) -> None:
         self._directory = private_directory(data_dir)
+        self._worker = data_dir.worker
         self._on_change = on_change
         self._known: dict[str, Plugged] = {}
 
@@ -37,11 +38,14 @@ class PluggedDevices:
     def record(self, stem: str, plugged: Plugged) -> None:
         """Store the devices of the guest with this `run_stem`. Raises `OSError`."""
         if self._known.get(stem) != plugged:
-            new = self._directory / f"{stem}.new"
-            new.write_bytes(msgspec.json.encode(plugged))
-            new.replace(self._directory / f"{stem}.devices")
+            self._worker.call(lambda: self._write(stem, plugged))
             self._known[stem] = plugged
             self._on_change()
+
+    def _write(self, stem: str, plugged: Plugged) -> None:
+        new = self._directory / f"{stem}.new"
+        new.write_bytes(msgspec.json.encode(plugged))
+        new.replace(self._directory / f"{stem}.devices")
 
     def update(self, guest: GuestView, **changes: object) -> None:
         """Change fields of a guest's record. Raises `OSError`."""

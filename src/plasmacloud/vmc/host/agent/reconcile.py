@@ -27,9 +27,10 @@ from enum import Enum
 
 import msgspec
 
-from plasmacloud.vmc.host.protocol import DEAD_STATES, GuestState, GuestView
+from plasmacloud.vmc.host.protocol import DEAD_STATES, HUNG, GuestState, GuestView
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.records import (
+    DISK_STALL,
     POWER_CUT,
     Departure,
     Export,
@@ -60,6 +61,7 @@ class Step(Enum):
     TAKE_OVER = "let it go on here"
     POWER_DOWN = "power down"
     KILL = "kill"
+    KILL_HUNG = "kill its QEMU, which has hung"
     FORGET = "forget"
 
 
@@ -158,6 +160,24 @@ def plan(
             return ReconcilePlan(Step.NOTHING if guest.ordered else Step.POWER_DOWN)
         case _:
             return ReconcilePlan(_kill(guest))
+
+
+def export_in_use(wanted: VmRecords, guest: GuestView) -> Export | None:
+    """Return the export of a guest that has begun to run, and is neither stopping nor replaced."""
+    owner, export = wanted.owner, wanted.export
+    if owner is None or export is None or not guest.running_ns or guest.state is GuestState.ENDED:
+        return None
+    is_current = (owner.uuid, owner.generation) == (guest.uuid, guest.generation)
+    return export if is_current and export.address and owner.phase in (Phase.RUNNING, Phase.MIGRATING) else None
+
+
+def with_stall(planned: ReconcilePlan, stall: str, *, has_hung: bool) -> ReconcilePlan:
+    """Amend the plan for a running VM with the findings of its `ProgressTracker`."""
+    report = planned.report
+    if report is not None and stall:
+        is_blocked = stall == DISK_STALL and report.state is RunState.RUNNING
+        report = msgspec.structs.replace(report, stall=stall, state=RunState.BLOCKED if is_blocked else report.state)
+    return msgspec.structs.replace(planned, step=Step.KILL_HUNG if has_hung else planned.step, report=report)
 
 
 def is_next(owner: Owner, host: str, incarnation: str) -> bool:
@@ -298,6 +318,8 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
         return "its migration did not complete", False
     if guest.ordered:
         return POWER_CUT, True
+    if guest.cause == HUNG:
+        return "QEMU stopped responding and was killed", False
     if guest.cause in DEAD_STATES:
         return f"QEMU stopped the guest permanently: {guest.cause}", False
     code = guest.exit_code or 0

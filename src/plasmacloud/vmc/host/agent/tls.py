@@ -21,6 +21,7 @@ from plasmacloud.vmc import local_disk_socket
 from plasmacloud.vmc.guest_certificates import GuestAuthority, KeyPair, distinguished_name, host_name
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
+from plasmacloud.vmc.host.qemu import migration_ca
 from plasmacloud.vmc.host.qemu.confinement import guest_user
 from plasmacloud.vmc.model.records import Export, MigrationTarget
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP
@@ -95,7 +96,10 @@ class HostTls:
         """Load credentials into a migration's source, and return its parameters. Empty values mean plain text."""
         if not target.tls:
             return {"tls-creds": ""}
-        credentials = _for_migration(self._object(guest, "client", own=bool(target.guest_ca), trusted=target.guest_ca))
+        credentials = _for_migration(
+            self._prepared_for_source(guest, target.guest_ca)
+            or self._object(guest, "client", own=bool(target.guest_ca), trusted=target.guest_ca)
+        )
         name = host_name(guest.uuid) if target.guest_ca else ""
         return {"tls-creds": await add_credentials(monitor.execute, credentials), "tls-hostname": name}
 
@@ -113,6 +117,19 @@ class HostTls:
     def target_ca(self, source_ca: str) -> str:
         """Return the `MigrationTarget.guest_ca` that belongs to `add_for_target`."""
         return self._authority.certificate if self._authority is not None and self.required and source_ca else ""
+
+    def _prepared_for_source(self, guest: "GuestView", target_ca: str) -> dict[str, object] | None:
+        """Return credentials that need no disk write, or None for a guest or target of an earlier release."""
+        if not target_ca:
+            return None
+        directory = f"{self._object(guest, 'client', own=True)['dir']}/{migration_ca.SUBDIRECTORY}"
+        try:
+            (self._directory.parent / directory).stat()
+            migration_ca.provide(guest.pid, target_ca)
+        except OSError:
+            return None
+        digest = hashlib.sha256((directory + target_ca).encode()).hexdigest()[:8]
+        return credentials_object(f"tls-client-{digest}", "client", directory)
 
     def _object(
         self, run: "Run | GuestView", endpoint: Literal["client", "server"], *, own: bool, trusted: str = ""
@@ -152,6 +169,8 @@ class HostTls:
             file.write_bytes(content)
             if self._own_users:
                 os.chown(file, guest_user(run_stem(run.vm, run.uuid, run.generation)), GUEST_GROUP)
+        if "client-cert" in files:
+            migration_ca.prepare_directory(draft)
         draft.rename(directory)
 
 

@@ -59,7 +59,7 @@ class StateProcesses:
                 if devices.tpm:
                     config = self._with_tpm(config, stem, sockets.enter_context(self._listen(stem, "tpm")))
                 if export is not None:
-                    self.locate(stem, devices, export)
+                    self._write_location(stem, export)
                 lock = sockets.enter_context(self._private(stem, "lock").open("wb"))
                 fcntl.flock(lock, fcntl.LOCK_SH)  # The process inherits it, which `has_died` relies on.
                 child = launch(
@@ -89,9 +89,18 @@ class StateProcesses:
 
     def locate(self, stem: str, devices: Devices, export: Export) -> None:
         """Point the process at the export. This needs nothing of QEMU, which may be waiting for the process."""
-        if devices.state_volumes:
-            file, new = self._private(stem, "location"), self._private(stem, "new-location")
-            new.write_bytes(msgspec.json.encode(Location(export.address, export.name, export.tls)))
+        if not devices.state_volumes:
+            return
+        if self._private(stem, "location").exists():
+            self._data_dir.worker.call(lambda: self._write_location(stem, export))
+        else:  # Without the file, the process would take its guest for a migration target and not store TPM state.
+            self._write_location(stem, export)
+
+    def _write_location(self, stem: str, export: Export) -> None:
+        file, new = self._private(stem, "location"), self._private(stem, "new-location")
+        location = msgspec.json.encode(Location(export.address, export.name, export.tls))
+        if not file.exists() or file.read_bytes() != location:
+            new.write_bytes(location)
             new.replace(file)
 
     def last_line(self, stem: str) -> str:

@@ -4,7 +4,7 @@ import contextlib
 import signal
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.vmc.host.keeper.priority import make_ordinary
+from plasmacloud.vmc.host.keeper.priority import rank_as_agent
 
 FIRST_WAIT_S = 0.1
 MAX_WAIT_S = 10.0
@@ -49,7 +49,7 @@ class AgentProcess:
             self._process.start()
         except ProcessError as error:
             return f"{error}; {self._again(now_s)}"
-        make_ordinary(self._process.pid)
+        rank_as_agent(self._process.pid)
         return ""
 
     def _again(self, now_s: float) -> str:

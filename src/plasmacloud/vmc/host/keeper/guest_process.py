@@ -23,10 +23,10 @@ from typing import Any, Final, Self
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
-from plasmacloud.vmc.host.data_dir import DataDir, run_stem
+from plasmacloud.vmc.host.data_dir import DataDir, file_stem, run_stem
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
-from plasmacloud.vmc.host.keeper.priority import make_ordinary
-from plasmacloud.vmc.host.protocol import DEAD_STATES, GuestState, GuestView, Start
+from plasmacloud.vmc.host.keeper.log_relay import LogRelay
+from plasmacloud.vmc.host.protocol import DEAD_STATES, HUNG, GuestState, GuestView, Start
 from plasmacloud.vmc.host.qemu import nbd_connection
 from plasmacloud.vmc.model.grants import Instance
 
@@ -38,6 +38,9 @@ MAX_HOST_STOP_S = 1200.0
 
 PRESS_EVERY_S = 5.0
 """The power button is pressed repeatedly, because a booting guest misses it. Repeats do not disturb a shutdown."""
+
+QUERY_EVERY_S = 2.0
+"""How often QEMU is asked for its run state. The reply also shows that its main loop works."""
 
 _MAX_LINE_BYTES = 1 << 20
 _POWER_BUTTON = "i/h 0x602"
@@ -62,7 +65,7 @@ _decoder = msgspec.json.Decoder(_Message)
 FACTS: Final = (
     *("changed_s", "ready", "resets", "_started_ns", "_running_ns", "_cause", "_ordered", "_killed", "_disk_failed"),
     *("_quit_at_s", "_kill_at_s", "_press_at_s", "_keep_way", "_unanswered", "_migrates"),
-    *("stop_timeout_s", "_host_stops", "_qemu"),
+    *("stop_timeout_s", "_host_stops", "_qemu", "_query_at_s", "_queried_s", "_silent"),
 )
 """The mutable, serializable attributes of a `Guest`. Their names are part of the handover format."""
 
@@ -111,6 +114,9 @@ class Guest:
         self.stop_timeout_s = 0.0  # its time to shut down if the host stops; 0: the host's
         self._host_stops = False
         self._qemu = ""
+        self._query_at_s = 0.0
+        self._queried_s = 0.0  # when the unanswered status query was sent
+        self._silent = False  # that query is overdue
         self._held_back = False  # it was paused only because it had neither a lease nor grants
         self._migrates = False  # an outgoing migration has begun, and has not failed
         self._started_ns = time.time_ns()
@@ -124,29 +130,19 @@ class Guest:
         self._press_at_s: float | None = None
         self._keep_way = ""
         self._unanswered = ""  # the last `stop` or `cont`, until QEMU replies
-        self._directory: Path = data_dir.vms
+        self._directory = data_dir
         self._stem = run_stem(order.vm, order.uuid, order.generation)
 
     @classmethod
-    def start(cls, order: Start, data_dir: DataDir, lock: int) -> Self:
+    def start(cls, order: Start, data_dir: DataDir, lock: int, logs: LogRelay) -> Self:
         """Start QEMU, which inherits the descriptor ``lock`` but never uses it. Raises `ProcessError`."""
         ours, theirs = socket.socketpair()
-        with theirs:
-            monitor = f"socket,id=keeper,fd={theirs.fileno()}"
-            process = ManagedProcess(
-                f"QEMU of {order.vm}",
-                [*order.argv, "-chardev", monitor, "-mon", "chardev=keeper,mode=control"],
-                log_path=data_dir.vms / f"{run_stem(order.vm, order.uuid, order.generation)}.log",
-                env={**os.environ, **order.environment},
-                cwd=data_dir.path,
-                pass_fds=(theirs.fileno(), lock),
-            )
-            try:
-                process.start()
-            except ProcessError:
-                ours.close()
-                raise
-        make_ordinary(process.pid)
+        try:
+            with theirs:
+                process = _start_qemu(order, data_dir, theirs.fileno(), lock, logs)
+        except (OSError, ProcessError) as error:
+            ours.close()
+            raise ProcessError(str(error)) from error
         guest = cls(order, data_dir, LineSocket(ours, max_line_bytes=_MAX_LINE_BYTES), process)
         try:
             guest.exit_fd = os.pidfd_open(process.pid)
@@ -208,7 +204,13 @@ class Guest:
             segment=self.segment,
             shutting_down=self._quit_at_s is not None and not self._killed,
             qemu=self._qemu,
+            silent_since_s=self._queried_s if self._silent else 0.0,
         )
+
+    @property
+    def log_files(self) -> set[str]:
+        """The files to which its output is relayed."""
+        return {str(self._directory.path / file) for file in _log_files(self._order)}
 
     @property
     def waits_for_grants(self) -> bool:
@@ -253,6 +255,22 @@ class Guest:
         self._killed = True
         with contextlib.suppress(ProcessError):  # it has just ended
             self.process.signal(signal.SIGKILL)
+
+    def kill_if_silent(self) -> None:
+        """Treat a QEMU that still does not respond as crashed."""
+        if self._silent:
+            self._cause = self._cause or HUNG
+            self.kill(ordered=False)
+
+    def query_run_state(self, now_s: float) -> None:
+        """Ask for QEMU's run state when that is due. At most one such query is outstanding."""
+        if not self._running_ns or self.frozen or self.state is GuestState.ENDED:
+            self._silent, self._query_at_s = False, now_s + QUERY_EVERY_S
+        elif now_s >= self._query_at_s and self._queried_s:
+            self._silent = True
+        elif now_s >= self._query_at_s:
+            self._queried_s, self._query_at_s = now_s, now_s + QUERY_EVERY_S
+            self._say("query-status")
 
     def power_down(self, now_s: float, within_s: float) -> None:
         """Press the ACPI power button if the guest has enabled it; otherwise quit immediately.
@@ -312,6 +330,7 @@ class Guest:
                 if message.id == "cont" and message.error:
                     self._say("query-status")
             elif message.id == "query-status":
+                self._queried_s, self._silent = 0.0, False
                 self._on_run_state(message.value)
             elif message.id == "query-yank":
                 old = nbd_connection.stale_connections(message.value or (), self._keep_way)
@@ -333,8 +352,7 @@ class Guest:
 
     def _remove(self, *kinds: str) -> None:
         for kind in kinds:
-            with contextlib.suppress(OSError):
-                (self._directory / f"{self._stem}.{kind}").unlink()
+            self._directory.worker.submit((self._directory.vms / f"{self._stem}.{kind}").unlink)
 
     def _on_event(self, event: str, data: dict[str, Any]) -> None:
         if event == "RESUME":
@@ -392,3 +410,29 @@ class Guest:
             self.monitor.send(msgspec.json.encode(order) + b"\n")
         except Disconnected:
             pass  # its exit is handled separately; a QEMU without a monitor is killed when it must stop
+
+
+def _log_files(order: Start) -> tuple[str, str]:
+    """Return QEMU's log and the console log, relative to the data directory."""
+    return (
+        f"vms/{run_stem(order.vm, order.uuid, order.generation)}.log",
+        f"vms/{file_stem(order.vm, order.uuid)}.console",
+    )
+
+
+def _start_qemu(order: Start, data_dir: DataDir, monitor: int, lock: int, logs: LogRelay) -> ManagedProcess:
+    """Start QEMU with pipes in place of its log files. The agent names the file, which suits an older keeper too."""
+    output_file, console_file = _log_files(order)
+    with logs.pipe_to(data_dir.path / output_file) as output, logs.pipe_to(data_dir.path / console_file) as console:
+        argv = [word.replace(f",logfile={console_file},", ",logfile=/dev/fdset/1,") for word in order.argv]
+        argv += ["-chardev", f"socket,id=keeper,fd={monitor}", "-mon", "chardev=keeper,mode=control"]
+        process = ManagedProcess(
+            f"QEMU of {order.vm}",
+            [*argv, "-add-fd", f"fd={console},set=1"],
+            log_path=Path(f"/proc/self/fd/{output}"),
+            env={**os.environ, **order.environment},
+            cwd=data_dir.path,
+            pass_fds=(monitor, lock, console),
+        )
+        process.start()
+    return process

@@ -32,6 +32,7 @@ from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper import handover_guard
 from plasmacloud.vmc.host.keeper.guest_process import GuestHandoverState
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, HeldLease
+from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 
 BEGINS_WITHIN_S: Final = 60.0
 REPLACES: Final = signal.SIGUSR2
@@ -64,19 +65,23 @@ class HandoverState(msgspec.Struct, frozen=True, kw_only=True):
     agent_pid: int = 0
     stand_in: int = -1
     stand_in_pid: int = 0
+    logs: dict[int, str] = {}  # see `LogRelay.pipes`
 
     @property
     def descriptors(self) -> tuple[int, ...]:
         """The file descriptors that must stay open across ``exec``."""
         guests = (number for guest in self.guests for number in (guest.monitor, guest.exit_fd))
-        return tuple(number for number in (self.lock, self.consoles, self.stand_in, *guests) if number >= 0)
+        numbers = (self.lock, self.consoles, self.stand_in, *guests, *self.logs)
+        return tuple(number for number in numbers if number >= 0)
 
 
 def _command(inheritance: HandoverState) -> tuple[int, list[str]]:
     """Write the state to a memory file; return its descriptor and the command line that reads it."""
     file = os.memfd_create("keeper")
     os.write(file, msgspec.json.encode(inheritance))
-    return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file)]
+    # A release before 0.4.0 would let the log pipes fill up and block the guests. This flag fails its dry run.
+    flags = ["--log-pipes"] if inheritance.guests else []
+    return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file), *flags]
 
 
 class Handover:
@@ -85,7 +90,10 @@ class Handover:
     ``look`` returns the current state, or None if a handover is not possible now. ``let_go`` is called before ``exec``.
     """
 
-    def __init__(self, data_dir: DataDir, look: Callable[[], HandoverState | None], let_go: Callable[[], None]) -> None:
+    def __init__(
+        self, data_dir: DataDir, look: Callable[[], HandoverState | None], let_go: Callable[[], None], logs: LogRelay
+    ) -> None:
+        self._logs = logs
         self._data_dir = data_dir
         self._look = look
         self._let_go = let_go
@@ -112,8 +120,8 @@ class Handover:
             lease = inheritance.lease if inheritance is not None else None
             if inheritance is not None and lease is not None:
                 ttl_s = lease.ttl_s or inheritance.config.lease_ttl_s
-                if lease.valid_until_s - boottime_s() > ttl_s * _FRESH:
-                    self._hand_over(inheritance, lease)
+                if lease.valid_until_s - boottime_s() > ttl_s * _FRESH and self._logs.hold():
+                    self._hand_over(msgspec.structs.replace(inheritance, logs=self._logs.pipes), lease)
 
     def _begin_trial(self, now_s: float) -> None:
         inheritance = self._look()

@@ -2,8 +2,8 @@
 
 It is a single non-blocking loop. On every wakeup it first asks `LeaseGuard` whether guests must be paused or frozen,
 and only then handles QEMU events, requests and the agent. So a host that resumes after a freeze pauses its guests
-before anything else. Blocking work happens elsewhere: the lease and grants in threads (`lease_holder`,
-`grant_holder`), and all complex logic in the agent.
+before anything else. Blocking work happens elsewhere: the lease, grants and file writes in threads (`lease_holder`,
+`grant_holder`, `log_relay`), and all complex logic in the agent.
 """
 
 import contextlib
@@ -28,6 +28,8 @@ from plasmacloud.vmc.host.keeper.handover import REPLACES, Handover, HandoverSta
 from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard, has_time
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
+from plasmacloud.vmc.host.keeper.log_relay import LogRelay
+from plasmacloud.vmc.host.keeper.priority import rank_as_guest
 from plasmacloud.vmc.host.protocol import GuestState
 
 _TICK_S = 0.1
@@ -37,6 +39,9 @@ _FINAL_READS = 64  # reads from the monitor of a QEMU: as much as a socket holds
 _STEADY_S = 5.0
 """A guest with a failed disk is resumed repeatedly; it is logged as running once it has run this long."""
 _DISK_RETRY_S = 1.0
+_LAST_OUTPUT_S = 2.0
+"""How long the report of a guest's exit waits for its last output to reach the log files."""
+_LAST_OUTPUT_POLL_S = 0.005
 _AGENT_ENDS_WITHIN_S = 2.0
 _LEASE_RETURNS_WITHIN_S = 3.0
 
@@ -58,6 +63,7 @@ class Keeper:
         lease: LeaseHolder,
         grants: GrantHolder,
         agent: ManagedProcess,
+        logs: LogRelay,
     ) -> None:
         self._initial = initial
         self._data_dir = data_dir
@@ -66,7 +72,9 @@ class Keeper:
         self._grants = grants
         self._agent_process = agent
         self._agent = AgentProcess(agent, boottime_s())
-        self._handover = Handover(data_dir, self._leave, self._drop_all)
+        self._logs = logs
+        self._exiting: dict[Guest, float] = {}  # guests whose process has exited, and when to report that at the latest
+        self._handover = Handover(data_dir, self._leave, self._drop_all, logs)
         self._guests: dict[str, Guest] = {}
         self._clients: set[LineSocket] = set()
         self._selector = selectors.DefaultSelector()
@@ -91,7 +99,8 @@ class Keeper:
 
     def _turn(self) -> float:
         """Run one loop iteration and return its wakeup time."""
-        sleep_s = min([_TICK_S, *(at_s - boottime_s() for at_s in self._times())])
+        tick_s = _LAST_OUTPUT_POLL_S if self._exiting else _TICK_S
+        sleep_s = min([tick_s, *(at_s - boottime_s() for at_s in self._times())])
         ready = self._selector.select(max(0.0, sleep_s))
         now_s = boottime_s()
         self._guard_guests(now_s)
@@ -100,8 +109,13 @@ class Keeper:
                 key.data(now_s)
             except Exception:  # all guests would end with this process
                 log.error("internal error in the keeper", exc_info=True)
+        self._logs.discard_overflow()
+        for guest, until_s in tuple(self._exiting.items()):
+            if now_s >= until_s or guest.log_files.isdisjoint(self._logs.pipes.values()):
+                self._report_exit(guest)
         for guest in self._guests.values():
             guest.tick(now_s)
+            guest.query_run_state(now_s)
             self._log_state(guest, now_s)
         self._tell_all()
         return now_s
@@ -187,7 +201,7 @@ class Keeper:
             guest.changed_s = now_s
 
     def _log_state(self, guest: Guest, now_s: float) -> None:
-        """Log a change of the guest's state. `_on_exit` logs its exit."""
+        """Log a change of the guest's state. `_report_exit` logs its exit."""
         if guest.state in (guest.mentioned, GuestState.ENDED):
             return
         since_s = now_s - guest.changed_s
@@ -211,8 +225,12 @@ class Keeper:
         for _ in range(_FINAL_READS):
             self._hear_guest(guest, now_s)
         self._close_monitor(guest)
-        self._guard.set_stopped(guest.vm)
         self._selector.unregister(guest.exit_fd)
+        self._exiting[guest] = now_s + _LAST_OUTPUT_S
+
+    def _report_exit(self, guest: Guest) -> None:
+        del self._exiting[guest]
+        self._guard.set_stopped(guest.vm)
         guest.ended()
         view = guest.view()
         log.info(
@@ -315,7 +333,7 @@ class Keeper:
                     return f"{order.vm} has not ended"
                 guest.forget()
                 del self._guests[order.vm]
-            case _ if not alive:
+            case _ if not alive or guest in self._exiting:
                 return f"{order.vm} has ended"
             case protocol.Pause():
                 guest.pause()
@@ -336,6 +354,8 @@ class Keeper:
                 guest.disconnect_disk(order.keep)
             case protocol.PowerDown():
                 guest.power_down(now_s, order.within_s)
+            case protocol.End(if_silent=True):
+                guest.kill_if_silent()
             case protocol.End():
                 guest.kill(ordered=True)
         return ""
@@ -358,9 +378,10 @@ class Keeper:
         if there is not None and there.generation >= order.generation and there.uuid == order.uuid:
             return f"generation {there.generation} of {order.vm} has ended, and only a newer one may start"
         try:
-            guest = Guest.start(order, self._data_dir, self._initial.lock)
+            guest = Guest.start(order, self._data_dir, self._initial.lock, self._logs)
         except ProcessError as error:
             return str(error)
+        rank_as_guest(guest.process.pid, self._initial.accelerator)
         if there is not None:
             there.forget()
         self._follow(guest)
@@ -384,6 +405,7 @@ class Keeper:
         if self._initial.lease is not None:
             self._guard_guests(boottime_s())
             complete_handover(self._initial)
+            self._logs.adopt(self._initial.logs)
             log.info("the new keeper version has taken over", guests=len(self._guests))
 
     def _leave(self) -> HandoverState | None:
@@ -397,7 +419,7 @@ class Keeper:
             lease=lease,
             epoch=self._guard.epoch,
             since_s=self._guard.since_s,
-            running=self._guard.running,
+            running=tuple(vm for vm in self._guard.running if self._guests.get(vm) not in self._exiting),
             guests=tuple(guest.keep() for guest in self._guests.values()),
             agent_pid=self._agent_process.pid if self._agent_process.running else 0,
         )
@@ -467,6 +489,7 @@ class Keeper:
         deadline_s = boottime_s() + _LEASE_RETURNS_WITHIN_S
         while not self._lease.gone and boottime_s() < deadline_s:
             self._turn()
+        self._data_dir.worker.call(lambda: None)  # Seed disks, which hold secrets, are still being removed.
         log.info("stopped")
 
     def _end_agent(self) -> None:

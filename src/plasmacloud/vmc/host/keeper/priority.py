@@ -1,14 +1,27 @@
-"""Scheduling and memory priority for the keeper, which must react in time even on an overloaded machine."""
+"""CPU and memory priorities on a host: the keeper comes first, then the agent and the other roles, then the guests.
+
+Guests are ranked down instead of the roles up. That needs no privileges, covers roles that were started by hand, and
+takes nothing from the machine's other programs.
+"""
 
 import contextlib
 import ctypes
 import os
-from pathlib import Path
+import threading
+import time
+
+from plasmacloud.base.memory.oom_score import PROTECTED, own_oom_score, set_oom_score
 
 _PR_SET_NAME = 15
 _MLOCK_AS_USED = 0x1 | 0x2 | 0x4  # MCL_CURRENT, MCL_FUTURE and MCL_ONFAULT
 _NICE = -10
-_OOM_SCORE = -900
+_GUEST_NICENESS = 10
+"""A role's thread outweighs nine vCPU threads, and placement puts at most four on a CPU."""
+_EMULATED_NICENESS = 3
+"""Emulated guests usually share a workstation with other work, and need the CPU even to keep their timers."""
+_GUEST_OOM_MARGIN = 200
+_AUTOGROUP_RETRY_S = 0.1
+_AUTOGROUP_ATTEMPTS = 600
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -20,15 +33,37 @@ def protect_this_process() -> None:
     """
     _libc.prctl(_PR_SET_NAME, b"plasma-keeper", 0, 0, 0)
     _libc.mlockall(_MLOCK_AS_USED)
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text(str(_OOM_SCORE))
+    set_oom_score(os.getpid(), PROTECTED)
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, _NICE)
 
 
-def make_ordinary(pid: int) -> None:
-    """Reset the OOM score and CPU priority that a new child has inherited."""
+def rank_as_agent(pid: int) -> None:
+    """Give a new child the CPU priority of the other roles. It keeps the keeper's OOM score."""
     with contextlib.suppress(OSError):
-        Path(f"/proc/{pid}/oom_score_adj").write_text("0")
+        os.setpriority(os.PRIO_PGRP, pid, 0)
+
+
+def rank_as_guest(pid: int, accelerator: str) -> None:
+    """Rank all threads of a new child, which leads its own session, below the roles."""
+    score = own_oom_score()
+    set_oom_score(pid, 0 if score <= PROTECTED else min(1000, max(0, score) + _GUEST_OOM_MARGIN))
+    niceness = _GUEST_NICENESS if accelerator == "kvm" else _EMULATED_NICENESS
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, pid, 0)
+        os.setpriority(os.PRIO_PGRP, pid, max(0, os.nice(0)) + niceness)
+    if accelerator == "kvm":
+        # Outside a CPU cgroup, Linux first divides the time among sessions; see "autogroup" in sched(7).
+        with contextlib.suppress(OSError, RuntimeError):
+            autogroup = os.open(f"/proc/{pid}/autogroup", os.O_WRONLY)
+            threading.Thread(target=_lower_autogroup, args=(autogroup,), name="autogroup", daemon=True).start()
+
+
+def _lower_autogroup(descriptor: int) -> None:
+    with contextlib.suppress(OSError):
+        for _ in range(_AUTOGROUP_ATTEMPTS):
+            try:
+                os.write(descriptor, b"%d" % _GUEST_NICENESS)
+                break
+            except BlockingIOError:  # Without root, the kernel accepts ten changes per second on the whole machine.
+                time.sleep(_AUTOGROUP_RETRY_S)
+    os.close(descriptor)

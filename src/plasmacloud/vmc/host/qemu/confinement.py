@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
+from plasmacloud.vmc.host.qemu import migration_ca
 from plasmacloud.vmc.host.qemu.user_net import filter_user_networks
 from plasmacloud.vmc.qemu_programs import GUEST_GROUP, Qemu
 from plasmacloud.vmc.sandbox import can_become, landlock_version, open_tap, open_vhost, sandbox_command
@@ -136,7 +137,9 @@ class GuestSandbox:
                 options = map("=".join, _descriptor_options(tap_fds, vhost_fds).items())
                 words[index] = ",".join([tap["netdev"], *options]) + word[tap.end() :]
         words, pairs = filter_user_networks(words)
-        return self._wrap(stem, words, tuple(taps), pairs, tuple(vhosts))
+        return self._wrap(
+            stem, words, tuple(taps), pairs, tuple(vhosts), ((migration_ca.DESCRIPTOR, migration_ca.NAME),)
+        )
 
     def helper(self, stem: str, argv: Sequence[str]) -> tuple[str, ...]:
         """Return the command line of a program that serves one VM, such as swtpm. Raises `ConfigError`."""
@@ -149,6 +152,7 @@ class GuestSandbox:
         taps: tuple[tuple[int, str, bool], ...],
         pairs: tuple[tuple[int, bytes], ...] = (),
         vhosts: tuple[int, ...] = (),
+        memory_files: tuple[tuple[int, str], ...] = (),
     ) -> tuple[str, ...]:
         vms = self._directory / "vms"
         (self._directory / CREDENTIALS).mkdir(mode=0o700, exist_ok=True)  # Landlock needs it to exist at the start.
@@ -171,7 +175,16 @@ class GuestSandbox:
             read += ("/etc",)  # A rule for resolv.conf alone ends when the file is replaced. Keys are private to root.
         write = (str(vms), *([str(_KVM)] if self._kvm else []))
         return tuple(
-            sandbox_command(tuple(argv), read=read, write=write, user=user, taps=taps, vhosts=vhosts, pairs=pairs)
+            sandbox_command(
+                tuple(argv),
+                read=read,
+                write=write,
+                user=user,
+                taps=taps,
+                vhosts=vhosts,
+                pairs=pairs,
+                memory_files=memory_files,
+            )
         )
 
     def _why_no_user(self) -> str:
