@@ -4,6 +4,7 @@ import asyncio
 import gc
 import os
 import signal
+import socket
 import sys
 import venv
 from collections.abc import Callable
@@ -13,7 +14,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cluster.supervisor import liveness
 from plasmacloud.cluster.supervisor.machine_state import FILE, MachineState, read_state, running_supervisor
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.releases import Release, accept
@@ -154,3 +157,30 @@ def test_a_release_on_trial_lasts_as_long_as_its_hold_unless_it_is_accepted(tmp_
             await asyncio.wait_for(running, DEADLINE_S)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("fault", ["stopped", "silent"])
+def test_a_hung_role_is_reported_and_restarted(tmp_path, monkeypatch, fault):
+    for name, seconds in {"INTERVAL_S": 0.02, "_TIMEOUT_S": 0.02, "REPORTED_S": 0.1}.items():
+        monkeypatch.setattr(liveness, name, seconds)
+
+    async def main(address):
+        probe = liveness.storage_server(address, 0) if fault == "silent" else None
+        story = Story(
+            tmp_path, lambda: [role("store", tmp_path), replace(role("pool", tmp_path), liveness_probe=probe)]
+        )
+        supervising = asyncio.create_task(story.supervisor.run())
+        before = await story.until(lambda state: all(each.pid for each in state.roles))
+        try:
+            if fault == "stopped":
+                os.kill(before.roles[1].pid, signal.SIGSTOP)
+            await story.until(lambda state: state.problems == ["pool: it is not responding"])
+            monkeypatch.setattr(liveness, "STOPPED_S" if fault == "stopped" else "HUNG_S", 0.2)
+            after = await story.until(lambda state: state.roles[1].restarts)
+            assert after.roles[0].pid == before.roles[0].pid
+        finally:
+            tell(signal.SIGTERM)
+            await asyncio.wait_for(supervising, DEADLINE_S)
+
+    with socket.create_server(("127.0.0.1", 0)) as never_accepts:
+        asyncio.run(main(Address(*never_accepts.getsockname())))

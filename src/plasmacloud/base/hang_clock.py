@@ -23,6 +23,14 @@ class Activity(NamedTuple):
         return "D" in self.states or "t" in self.states
 
 
+def is_stopped(pid: int) -> bool:
+    """Return `Activity.is_stopped` at the cost of one read."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].startswith(b" T")
+    except OSError:
+        return False
+
+
 def read_activity(pid: int) -> Activity:
     """Return the activity of a process. It has no states if the process is gone."""
     states, ticks = "", 0

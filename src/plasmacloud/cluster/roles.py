@@ -13,6 +13,7 @@ from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cluster.endpoint_list import read_endpoints
 from plasmacloud.cluster.machine_config import MachineConfig
+from plasmacloud.cluster.supervisor.liveness import Liveness, keeper_view, storage_server
 from plasmacloud.cluster.supervisor.readiness import Probe, answers, either, listens, registered, stands_by
 
 STORE_PORT, PEER_PORT, DISK_PORT, IMAGE_PORT = 2379, 2380, 10809, 10810
@@ -234,6 +235,18 @@ def _store_urls(machine: MachineConfig) -> list[str]:
     return [f"{machine.scheme}://{endpoint}" for endpoint in read_endpoints(machine.endpoints_file)]
 
 
+def liveness_of(role: str, machine: MachineConfig, flags: Flags) -> Liveness | None:
+    """Return the liveness probe of a role with these merged flags, or None if the role has no listener."""
+    match role:
+        case "store":
+            return Liveness(answers(f"{url_of(flags, 'listen-client')}/livez", machine.tls))
+        case "pool":
+            return storage_server(parse_address(str(flags["listen"])), int(flags.get("image-port") or 0))
+        case "host":
+            return keeper_view(Path(str(flags["data-dir"])))
+    return Liveness(_page("/livez")(machine, flags)) if "listen" in flags else None
+
+
 def _host_stops(flags: Flags) -> float:
     """Return the host role's stop timeout, which includes the time for guests to power down."""
     return parse_duration(str(flags.get("stop-timeout", "30s"))) + 10.0
@@ -269,5 +282,7 @@ KINDS: Final[Mapping[str, RoleKind]] = {
     ),
 }
 """All roles in start order. A role needs the earlier ones in order to stop cleanly."""
+ESSENTIAL: Final = ("store", "cluster", "pool", "network", "host")
+"""The roles that running guests depend on."""
 ON_EVERY_MACHINE: Final = "cluster"
 """The role that every machine runs, even without a table in its configuration file."""

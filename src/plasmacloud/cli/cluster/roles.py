@@ -17,7 +17,17 @@ from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.cli.common.command_flags import find_mistakes, flags_of, to_arguments, to_environment
 from plasmacloud.cli.common.lazy import Lazy
 from plasmacloud.cluster.machine_config import MachineConfig, Mistake, Roles, read_machine, unknown
-from plasmacloud.cluster.roles import KINDS, ON_EVERY_MACHINE, STORE_PORT, Flags, RoleKind, address_of, url_of
+from plasmacloud.cluster.roles import (
+    ESSENTIAL,
+    KINDS,
+    ON_EVERY_MACHINE,
+    STORE_PORT,
+    Flags,
+    RoleKind,
+    address_of,
+    liveness_of,
+    url_of,
+)
 from plasmacloud.cluster.supervisor.slow_guests import waits_for_slow_guests
 from plasmacloud.cluster.supervisor.supervisor import SLOW_GUESTS_S, Role, peer_wait_s
 from plasmacloud.cluster.systemd import drop_in_text
@@ -58,6 +68,8 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
                 environment=to_environment(kind.words, _command(kind), hidden),
                 test=kind.test(machine, flags),
                 stops_within_s=kind.stops_within_s(flags),
+                liveness_probe=liveness_of(name, machine, flags),
+                is_essential=name in ESSENTIAL,
                 has_guests=name == "host",
                 needs_time=partial(waits_for_slow_guests, Path(str(flags["data-dir"]))) if name == "host" else None,
                 trial_flags=("--hold-cluster-version",) if name == "store" else (),

@@ -17,6 +17,7 @@ from plasmacloud.base.restart_policy import Ending, Restarts
 
 START_WAIT_S = 60.0
 REFUSED_S = 60.0
+UNRESPONSIVE = "it is not responding"
 
 
 class RoleState(StrEnum):
@@ -59,6 +60,7 @@ class _Role:
         self.crashed = False
         self.running = False
         self.ready = False
+        self.unresponsive = False
         self.passed = False  # later roles need not wait for this one
         self.problem = ""
         self.began_at = 0.0
@@ -102,14 +104,14 @@ class Supervision:
         if role.running:
             if role.asked_at is not None:
                 return RoleState.STOPPING
-            return RoleState.READY if role.ready else RoleState.STARTING
+            return RoleState.READY if role.ready and not role.unresponsive else RoleState.STARTING
         if self._stopping or name in self.halted:
             return RoleState.STOPPED
         return RoleState.WAITING if role.first_at is None else RoleState.ENDED
 
     def problem(self, name: str) -> str:
         """Return why a role is not ready, or an empty string if it is."""
-        return self._roles[name].problem
+        return UNRESPONSIVE if self._roles[name].unresponsive else self._roles[name].problem
 
     def restarts(self, name: str) -> int:
         """Return how often a role was restarted after exiting unexpectedly."""
@@ -133,11 +135,15 @@ class Supervision:
             role.ready, role.problem = not problem, problem
             role.passed = role.passed or role.ready
 
+    def probed(self, name: str, *, unresponsive: bool) -> None:
+        """Record the result of the liveness probes, which overrides readiness."""
+        self._roles[name].unresponsive = unresponsive and self._roles[name].running
+
     def ended(self, name: str, code: int | None, words: str, now: float, *, expected: bool = False) -> float:
         """Record that the role's process exited, and return the restart delay. ``code`` is None if unknown."""
         role = self._roles[name]
         role.running, role.ready, role.problem = False, False, words
-        role.crashed = not expected
+        role.crashed, role.unresponsive = not expected, False
         ending, wait_s = role.restarts.ended(-1 if code is None else code, now - role.began_at)
         if ending is Ending.GIVE_UP:
             role.passed, wait_s = True, REFUSED_S

@@ -16,10 +16,12 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.memory.oom_score import PROTECTED, set_oom_score
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_duration
+from plasmacloud.cluster.supervisor import liveness
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.log_files import last_error, rotate_log
 from plasmacloud.cluster.supervisor.machine_state import (
@@ -56,7 +58,7 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     of its metrics, if any. ``has_guests`` means that stopping it stops VMs. ``trial_flags`` are added while a release
     is on trial, to keep a rollback possible. ``wrapper`` is a command that executes ``argv`` in its own process.
     ``needs_time`` asks the stopping role whether its stop timeout should be extended. A process that was started
-    with ``equivalent_argv`` needs no restart.
+    with ``equivalent_argv`` needs no restart. The OOM killer spares a role that ``is_essential`` for running guests.
     """
 
     name: str
@@ -70,6 +72,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     wrapper: tuple[str, ...] = ()
     equivalent_argv: tuple[str, ...] = ()
     needs_time: Callable[[], Awaitable[bool]] | None = None
+    liveness_probe: liveness.Liveness | None = None
+    is_essential: bool = False
 
     def command(self, release: Release) -> tuple[str, ...]:
         """Return ``argv`` with the interpreter and trial flags of the given release."""
@@ -246,6 +250,7 @@ class Supervisor:
         for name, process in self._processes.items():
             if process.running():
                 self._supervision.started(name, now)
+                self._protect(name)
         for name, process in before.items():
             if process.running():
                 log.info("stopping role that is no longer configured", role=name)
@@ -254,6 +259,7 @@ class Supervisor:
         for test in self._tests:
             test.cancel()
         self._tests = [asyncio.create_task(self._test(role)) for role in roles]
+        self._tests += [asyncio.create_task(self._restart_when_hung(role)) for role in roles]
         self._tests += [asyncio.create_task(self._extend_stop(it.name, it.needs_time)) for it in roles if it.needs_time]
 
     def _process(self, name: str) -> RoleProcess:
@@ -291,7 +297,12 @@ class Supervisor:
             wait_s = self._supervision.ended(name, error.exit_code, str(error), now)
             log.error("cannot start role", role=name, reason=str(error), again_in=format_duration(wait_s))
             return
+        self._protect(name)
         log.info("started", role=name, process=process.pid)
+
+    def _protect(self, name: str) -> None:
+        if self._roles[name].is_essential:
+            set_oom_score(self._processes[name].pid, PROTECTED)
 
     def _ended(self, name: str, process: RoleProcess, now: float) -> None:
         code = process.returncode
@@ -342,6 +353,22 @@ class Supervisor:
             again_at = _now() + (_TEST_S if problem else _TEST_READY_S)
             while _now() < again_at and pid == process.pid:  # noqa: ASYNC110 - a new process is probed at once
                 await asyncio.sleep(_TEST_S)
+
+    async def _restart_when_hung(self, role: Role) -> None:
+        """Kill the role whenever it has hung. It is then restarted as after a crash."""
+        process, watch = self._processes[role.name], None
+        while True:
+            await asyncio.sleep(liveness.INTERVAL_S)
+            if (state := self._supervision.state(role.name)) not in (RoleState.STARTING, RoleState.READY):
+                continue
+            if watch is None or watch.pid != process.pid:
+                watch = liveness.HangWatch(process.pid, role.liveness_probe, has_guests=role.has_guests)
+            await watch.observe(_now(), is_ready=state is RoleState.READY)
+            if watch.pid == process.pid:
+                self._supervision.probed(role.name, unresponsive=watch.is_unresponsive)
+                if watch.needs_restart and read_hold(self._directory, DOWN) is None:
+                    process.send(signal.SIGKILL)
+                    log.error("role has hung; killed it for a restart", role=role.name, process=watch.pid)
 
     async def _extend_stop(self, name: str, needs_time: Callable[[], Awaitable[bool]]) -> None:
         """Keep a stopping role from being killed for as long as it asks for more time."""

@@ -64,9 +64,8 @@ class LoseStore(HostFault):
 
     async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
         lost = _two_of(host)
-        if rig.trial % 2:
-            for each in lost:
-                rig.hosts.cloud.servers[each].prevent_restarts()
+        for each in lost:
+            rig.hosts.cloud.servers[each].prevent_restarts()
         pids = rig.hosts.mark_for_kill(STORE, lost) if rig.trial % 2 else rig.hosts.role_pids(STORE, lost)
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=lost)
