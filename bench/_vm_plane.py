@@ -76,6 +76,21 @@ class Plane:
         name = next(iter(self.home))
         await self._put([(records.VMS + name, _spec(name))])
 
+    async def change_every_second(self) -> None:
+        while True:
+            await self.touch()
+            await asyncio.sleep(1)
+
+    async def add_disks(self) -> None:
+        """Give each VM the record of a disk on its host's storage server."""
+        await self._put(
+            (
+                records.COPIES + _spec(name).disk,
+                records.Copies(vm=name, uuid=name, pool="default", epoch=1, server=host),
+            )
+            for name, host in self.home.items()
+        )
+
     async def _until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(_DEADLINE_S):
             while not condition():

@@ -1,9 +1,10 @@
 """The VM plane: what its controller costs at rest, and how soon VMs run again when hosts or their processes die.
 
-Run: ``python -m bench vm [--trials 20] [--only records|machines] [--hosts 50] [--vms 2000] [--profile FILE]``.
+Run: ``python -m bench vm [--trials 20] [--only records|idle|machines] [--hosts 50] [--vms 2000] [--profile FILE]``.
 
 ``records``: the real controller on a real store, with hosts and a pool that exist in the store only. ``machines``: the
-lab's suites, with QEMU, power cuts and the guests' own ticks.
+lab's suites, with QEMU, power cuts and the guests' own ticks. ``idle``: the CPU time of a real host and storage server
+without guests, with and without the VMs of other hosts in the store.
 """
 
 import argparse
@@ -18,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from bench._vm_idle import measure_idle_machine
 from bench._vm_plane import Plane
 from bench.harness import HOST, SYSTEMS, BenchError, busy_machine, process_cpu_s, running, tail
 from plasmacloud.base.process import ManagedProcess
@@ -60,7 +62,7 @@ class Figure(msgspec.Struct, frozen=True):
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench vm", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--trials", type=int, default=20, help="how often each thing dies (default 20)")
-    parser.add_argument("--only", choices=["records", "machines"], help="one of the two parts")
+    parser.add_argument("--only", choices=["records", "idle", "machines"], help="one of the three parts")
     parser.add_argument("--hosts", type=int, default=50)
     parser.add_argument("--vms", type=int, default=2000)
     parser.add_argument("--rest", type=float, default=10.0, metavar="SECONDS", help="how long nothing happens")
@@ -73,11 +75,15 @@ def main() -> None:
     if warning := busy_machine():
         print(warning, file=sys.stderr)
     print(f"{'':<52}{'median':>8}{'most':>9}     {'n':>4}   target     met")
-    if options.only != "machines":
+    if options.only in (None, "records"):
         with tempfile.TemporaryDirectory() as directory:
             for figure in on_records(Path(directory), options):
                 print(figure, flush=True)
-    if options.only != "records":
+    if options.only in (None, "idle"):
+        with tempfile.TemporaryDirectory() as directory:
+            for figure in on_idle_machine(Path(directory), options):
+                print(figure, flush=True)
+    if options.only in (None, "machines"):
         for figure in on_machines(options.trials):
             print(figure, flush=True)
         print("\nA lost host elsewhere, as documented and not measured here: docs/reference/benchmarks.md\n" + _OTHERS)
@@ -105,7 +111,7 @@ async def _measure(endpoints: list[str], controller: ManagedProcess, options: ar
         controller.start()
         await asyncio.sleep(_SETTLED_S)
         rest = await _cpu_share(controller, options.rest)
-        changing = asyncio.create_task(_change_every_second(plane))
+        changing = asyncio.create_task(plane.change_every_second())
         busy = await _cpu_share(controller, options.rest)
         changing.cancel()
         times = [await plane.lose(host) for host in plane.large_hosts]
@@ -126,10 +132,18 @@ async def _cpu_share(controller: ManagedProcess, seconds: float) -> float:
     return 100 * (process_cpu_s(controller.pid) - before_s) / seconds
 
 
-async def _change_every_second(plane: Plane) -> None:
-    while True:
-        await plane.touch()
-        await asyncio.sleep(1)
+def on_idle_machine(directory: Path, options: argparse.Namespace) -> Iterator[Figure]:
+    """Measure what the VMs of other hosts cost a machine that has none."""
+    with running([options.store], directory) as (store,):
+        endpoints = [f"{HOST}:{port.client}" for port in store.ports]
+        costs = asyncio.run(measure_idle_machine(endpoints, directory, options.hosts, options.vms, options.rest))
+    cases = ("no other VMs", f"{options.vms} VMs on other hosts", "the same with a change every second")
+    for case, cost in zip(cases, costs, strict=True):
+        yield Figure(f"idle machine, {case}", [sum(cost)], "%")
+        yield Figure("  of that: keeper and agent", [cost.host], "%")
+        yield Figure("  of that: storage server", [cost.storage], "%")
+        if cost is not costs[0]:
+            yield Figure("  compared with no other VMs", [sum(cost) / sum(costs[0])], "x", 1.5)
 
 
 class _Report(msgspec.Struct, frozen=True):
