@@ -15,8 +15,9 @@ import stat
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Protocol, TextIO
+from typing import Protocol, TextIO, cast
 
+_FILE_WAIT_S = 0.1
 _AT_ONCE_BYTES = select.PIPE_BUF  # a writable pipe accepts this much without blocking
 
 
@@ -104,6 +105,18 @@ def standard_error(missing: Callable[[int], str]) -> Lines:
     lines = DescriptorLines(descriptor, missing)
     sys.stderr = _StandardError(lines, sys.stderr)
     return lines
+
+
+def stall_proof_standard_error() -> TextIO | None:
+    """Return a stream that writes to stderr on a thread, or None unless stderr is a file, which ignores O_NONBLOCK."""
+    from plasmacloud.base.nonblocking_log import NonBlockingLog
+
+    with suppress(OSError, ValueError, AttributeError):
+        if stat.S_ISREG(os.fstat(sys.stderr.fileno()).st_mode):
+            _occupy_standard_descriptors()
+            file = os.fdopen(os.dup(sys.stderr.fileno()), "w", errors="backslashreplace", closefd=False)
+            return cast(TextIO, NonBlockingLog(file, wait_s=_FILE_WAIT_S))
+    return None
 
 
 def _occupy_standard_descriptors() -> None:

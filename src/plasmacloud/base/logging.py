@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.log_sink import Lines, StreamLines, standard_error
+from plasmacloud.base.log_sink import Lines, StreamLines, stall_proof_standard_error, standard_error
 
 LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 FORMATS = ("text", "json")
@@ -32,9 +32,12 @@ class _Log:
 _log = _Log()
 
 
-def configure_logging(level: str = "info", format: str = "text", stream: TextIO | None = None) -> None:
+def configure_logging(
+    level: str = "info", format: str = "text", stream: TextIO | None = None, *, survive_stalls: bool = False
+) -> None:
     """Set up this process's logs: to ``stream``, or else to standard error.
 
+    With ``survive_stalls``, a log file on a stalled disk does not block the process.
     Raises `ConfigError` for an unknown level or format.
     """
     if level not in LEVELS:
@@ -48,6 +51,8 @@ def configure_logging(level: str = "info", format: str = "text", stream: TextIO 
             _timed({"count": count, "component": "log", "event": "lines before this one were lost"}, "warning")
         )
 
+    if stream is None and survive_stalls:
+        stream = stall_proof_standard_error()
     lines: Lines = standard_error(missing) if stream is None else StreamLines(stream)
     _log.least = LEVELS[level]
     _log.take = lambda facts: lines.write_line(render(facts))

@@ -44,7 +44,7 @@ def serve(
     from plasmacloud.cluster.registration import Machine
     from plasmacloud.common.http_api.access import make_access
 
-    configure_logging(log_level, log_format)
+    configure_logging(log_level, log_format, survive_stalls=True)
     files = TlsFiles() if pki is None else TlsFiles.of(pki, name)
     access = make_access(
         listen=listen, tls_cert=files.certificate, tls_key=files.key, client_ca=files.authority, insecure=insecure

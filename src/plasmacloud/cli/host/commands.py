@@ -69,7 +69,13 @@ def host() -> None:
 @click.option("--advertise", metavar="HOST:PORT", help="Console address for clients, if it differs from --listen.")
 @click.option("--migration-address", metavar="IP", help="Address for incoming migrations.  [default: that of --listen]")
 @click.option("--cpus", type=click.IntRange(min=1), help="CPUs available to guests.  [default: all]")
-@click.option("--memory", type=Size(), help="Memory for guests, e.g. 2GiB.  [default: all but 1 GiB, at least half]")
+@click.option("--memory", type=Size(), help="Memory for guests, e.g. 2GiB.  [default: all but the reserve]")
+@click.option(
+    "--memory-reserve",
+    type=click.Choice(["scaled", "fixed"]),
+    help="Memory kept from guests unless --memory is given: scaled is 1 GiB, 3% of RAM and 128 MiB per VM; "
+    "fixed is 1 GiB.  [default: scaled; fixed for a host created before 0.4.0]",
+)
 @click.option(
     "--lease",
     type=Duration(),
@@ -95,6 +101,7 @@ def run(
     advertise: str | None,
     cpus: int | None,
     memory: int | None,
+    memory_reserve: str | None,
     lease: float,
     stop_timeout: float,
     insecure: bool,
@@ -111,6 +118,7 @@ def run(
     """
     from plasmacloud.base.address import is_loopback, parse_address, parse_ip
     from plasmacloud.vmc.host.config import HostConfig, StoreConfig
+    from plasmacloud.vmc.host.memory_reserve import GuestMemory, default_reserve, guest_memory, physical_mib
     from plasmacloud.vmc.host.run import run_host
     from plasmacloud.vmc.tls_credentials import speaks_tls
 
@@ -125,6 +133,8 @@ def run(
         raise ConfigError("--lease must be a whole number of seconds between 2s and 1h")
     tls = settings.tls
     files = {} if tls is None else {"cacert": tls.authority, "cert": tls.certificate, "key": tls.key}
+    default = default_reserve(data_dir)
+    share = GuestMemory(memory >> 20, 0) if memory else guest_memory(physical_mib(), memory_reserve or default)
     run_host(
         HostConfig(
             name=name,
@@ -138,7 +148,8 @@ def run(
             migration_address=migration_address or "",
             tls=secure,
             cpus=cpus or os.cpu_count() or 1,
-            memory_mib=(memory or _memory_bytes()) >> 20,
+            memory_mib=share.memory_mib,
+            vm_overhead_mib=share.vm_overhead_mib,
             lease_ttl_s=int(lease),
             stop_within_s=stop_timeout,
             log_level=log_level,
@@ -146,12 +157,6 @@ def run(
         ),
         address,
     )
-
-
-def _memory_bytes() -> int:
-    """Return the default amount of memory for guests."""
-    there = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return max(there // 2, there - (1 << 30))
 
 
 @host.command(hidden=True)

@@ -154,7 +154,7 @@ def serve(
     from plasmacloud.vmc.storage.main import make_config, run
     from plasmacloud.vmc.storage.settings import PoolSettings
 
-    configure_logging()
+    configure_logging(survive_stalls=True)
     config = make_config(
         name=name,
         data_dir=data_dir,

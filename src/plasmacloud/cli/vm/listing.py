@@ -40,7 +40,7 @@ def list_vms(settings: CloudSettings, host: str | None, tags: tuple[str, ...], w
 
     \b
     STATE      stopped, waiting, fencing, starting, running, stopping, failed, new,
-               deleting, paused, io-error, or unreachable (its host has no lease)
+               deleting, paused, io-error, unresponsive, or unreachable (its host has no lease)
     HEALTH     starting, healthy or unhealthy, by the guest agent or the VM's health check
     GEN        generation: incremented on every start and every change of host
     PROTECTED  whether the VM would restart elsewhere if its host died; `show` says why not

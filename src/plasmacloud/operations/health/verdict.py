@@ -198,7 +198,7 @@ def _is_up(vm: Vm, snapshot: Snapshot) -> bool:
 
 def is_down(vm: Vm, inventory: Inventory) -> bool:
     """Return whether a VM should be running, is not, and is not about to start by itself."""
-    return _is_wanted(vm) and state_of(vm, inventory) in ("failed", "waiting", "io-error", "unreadable")
+    return _is_wanted(vm) and state_of(vm, inventory) in ("failed", "waiting", "io-error", "unresponsive", "unreadable")
 
 
 def _why_down(snapshot: Snapshot, down: list[Vm]) -> str:

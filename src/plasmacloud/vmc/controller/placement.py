@@ -37,6 +37,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     memory_mib: int
     cpus_taken: int = 0
     memory_taken_mib: int = 0
+    vm_overhead_mib: int = 0  # by how much ``memory_mib`` shrinks with each further VM
     spread: Mapping[str, int] = {}
     """The number of VMs on this host in each anti-affinity group."""
     closed: bool = False
@@ -215,6 +216,7 @@ def with_demand(room: HostCapacity, demand: Demand) -> HostCapacity:
     return msgspec.structs.replace(
         room,
         cpus_taken=room.cpus_taken + demand.cpus,
+        memory_mib=room.memory_mib - room.vm_overhead_mib,
         memory_taken_mib=room.memory_taken_mib + demand.memory_mib,
         spread={**room.spread, demand.spread: _of_its_kind(demand, room) + 1} if demand.spread else room.spread,
     )

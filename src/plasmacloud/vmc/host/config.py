@@ -43,6 +43,7 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool = False
     cpus: int
     memory_mib: int
+    vm_overhead_mib: int = 0
     lease_ttl_s: int = 3
     stop_within_s: float = 30.0
     log_level: str = "info"

@@ -134,7 +134,7 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the guest is running, or is paused at its user's request rather than by a failure."""
         state = self.current_report.state if self.current_report else None
         paused = self.spec is not None and self.spec.paused and state is RunState.PAUSED
-        return paused or state is RunState.RUNNING
+        return (paused or state is RunState.RUNNING) and not (self.current_report and self.current_report.stall)
 
     @property
     def current_report(self) -> Report | None:

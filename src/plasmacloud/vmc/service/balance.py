@@ -125,7 +125,10 @@ def _makes_equal(vm: Demand, source: HostCapacity, target: HostCapacity) -> bool
     if vm.spread and target.spread.get(vm.spread, 0) >= source.spread.get(vm.spread, 0):
         return False
     left = msgspec.structs.replace(
-        source, cpus_taken=source.cpus_taken - vm.cpus, memory_taken_mib=source.memory_taken_mib - vm.memory_mib
+        source,
+        cpus_taken=source.cpus_taken - vm.cpus,
+        memory_taken_mib=source.memory_taken_mib - vm.memory_mib,
+        memory_mib=source.memory_mib + source.vm_overhead_mib,
     )
     return fullness(with_demand(target, vm)) <= fullness(left) < fullness(source)
 

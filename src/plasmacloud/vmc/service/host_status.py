@@ -68,7 +68,11 @@ def _status(host: Host, room: HostCapacity | None, inventory: Inventory) -> Host
         death=DeathNote(host.death.operator, host.death.reason) if host.death else None,
         cpus=record.cpus if record else None,
         cpus_taken=room.cpus_taken if room else None,
-        memory_mib=record.memory_mib if record else None,
+        memory_mib=max(room.memory_mib, room.memory_taken_mib)
+        if room and room.vm_overhead_mib
+        else record.memory_mib
+        if record
+        else None,
         memory_taken_mib=room.memory_taken_mib if room else None,
         accelerator=record.accelerator if record else None,
         qemu=record.qemu if record else None,

@@ -83,6 +83,7 @@ class Registration:
             qemu=".".join(map(str, self._qemu.version)),
             cpus=host.cpus,
             memory_mib=host.memory_mib,
+            vm_overhead_mib=host.vm_overhead_mib,
             console=host.console,
             tls=host.tls,
             certificate=is_complete(host.store.tls_files),

@@ -1,0 +1,56 @@
+"""The priority of guests, the memory reserve, and the agent's index of its own VMs."""
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+from host_rig import running
+
+from plasmacloud.base.memory.oom_score import own_oom_score
+from plasmacloud.base.process import ManagedProcess
+from plasmacloud.vmc.controller.placement import Demand, HostCapacity, place
+from plasmacloud.vmc.host.agent.local_vms import LocalVms
+from plasmacloud.vmc.host.keeper.priority import rank_as_guest
+from plasmacloud.vmc.host.memory_reserve import default_reserve, guest_memory
+from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
+from support.wait import wait_until
+
+
+def test_a_guest_ranks_below_its_host(tmp_path):
+    guest = ManagedProcess("guest", ["sleep", "600"], log_path=tmp_path / "log")
+    with running(guest):
+        rank_as_guest(guest.pid, "kvm")
+        assert os.getpriority(os.PRIO_PROCESS, guest.pid) >= min(19, os.nice(0) + 10)
+        assert int(Path(f"/proc/{guest.pid}/oom_score_adj").read_text()) >= min(1000, own_oom_score() + 200)
+        if (autogroup := Path(f"/proc/{guest.pid}/autogroup")).exists():
+            wait_until(lambda: "nice 10" in autogroup.read_text())
+
+
+def test_the_reserve_grows_with_the_host_and_its_vms():
+    assert guest_memory(100_000, "fixed") == (100_000 - 1024, 0)
+    assert guest_memory(1024, "scaled").memory_mib == 512
+    host = HostCapacity(host="h1", cpus=64, **guest_memory(100_000, "scaled")._asdict())
+    choices = place([Demand(vm=f"vm{number}", cpus=1, memory_mib=1024) for number in range(100)], [host])
+    assert sum(bool(choice.host) for choice in choices.values()) == (100_000 - 1024 - 3000) // (1024 + 128)
+
+
+def test_only_a_new_host_gets_the_scaled_reserve_and_keeps_it(tmp_path):
+    assert default_reserve(tmp_path / "new") == "scaled"
+    for directory, reserve in ((tmp_path / "new", "scaled"), (tmp_path, "fixed")):
+        (directory / "incarnation").touch()
+        assert default_reserve(directory) == reserve
+
+
+def test_only_the_records_of_local_vms_wake_the_agent():
+    def owner(**hosts):
+        return SimpleNamespace(value=encode_record(Owner(uuid="u", generation=1, phase=Phase.RUNNING, **hosts)))
+
+    owners = {"here": owner(host="h1"), "arriving": owner(host="h2", next_host="h1"), "foreign": owner(host="h2")}
+    records = {OWNERS + vm: record for vm, record in owners.items()}
+    local = LocalVms("h1", records)
+    assert local.update(records, {})
+    assert local.names == {"here", "arriving"}
+    assert not local.update([OWNERS + "foreign", VMS + "foreign"], {})
+    del records[OWNERS + "here"]
+    assert local.update([OWNERS + "here"], {"here": "its guest must be killed"})
+    assert local.names == {"arriving"}
