@@ -63,7 +63,7 @@ def test_a_guest_reads_the_disk_of_cloud_init_and_cannot_write_it(world: World) 
     assert file.stat().st_mode & 0o077 == 0, "it may hold secrets"
     world.set_phase(Phase.STOPPING)
     world.wait_until(RunState.ENDED)
-    assert not file.exists()
+    wait_until(lambda: not file.exists(), "the keeper's file thread has removed the seed disk")
 
 
 def test_a_vm_whose_cloud_init_is_not_there_says_so(world: World) -> None:

@@ -333,7 +333,7 @@ class Keeper:
                     return f"{order.vm} has not ended"
                 guest.forget()
                 del self._guests[order.vm]
-            case _ if not alive or guest in self._exiting:
+            case _ if not alive:
                 return f"{order.vm} has ended"
             case protocol.Pause():
                 guest.pause()

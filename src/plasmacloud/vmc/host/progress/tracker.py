@@ -18,7 +18,7 @@ INTERVAL_S: Final = 2.0
 STALLED_ROUNDS: Final = 4
 """This is longer than the failover of a storage server."""
 UNRESPONSIVE_S: Final = 4.0
-STOPPED_S: Final = 12.0
+STOPPED_S: Final = 10.0
 DEADLOCKED_S: Final = 60.0
 
 
