@@ -43,7 +43,7 @@ class WatchServer:
         self.history = history
         self.sessions = list(sessions)
         self.starts: list[int] = []
-        self.leader = 1
+        self.status = {"leader": 1}
         self._frozen: set[object] = set()
         table = ServiceTable()
         table.stream("/etcdserverpb.Watch/Watch", self._watch)
@@ -52,7 +52,7 @@ class WatchServer:
 
     def _status(self, call: UnaryCall, body: bytes) -> None:
         if call.connection not in self._frozen:
-            call.reply(rpc_pb2.StatusResponse(version="3.5.8", leader=self.leader).SerializeToString())
+            call.reply(rpc_pb2.StatusResponse(version="3.5.8", **self.status).SerializeToString())
 
     async def _watch(self, call: StreamCall) -> None:
         request = rpc_pb2.WatchRequest.FromString(await anext(call)).create_request

@@ -71,13 +71,14 @@ def test_it_resumes_from_what_was_delivered_or_known(monkeypatch: pytest.MonkeyP
     asyncio.run(main())
 
 
-def test_a_member_that_knows_no_leader_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It lives and keeps the stream open, but may be cut off from the others."""
+@pytest.mark.parametrize("status", [{"leader": 0}, {"leader": 1, "raftIndex": 9, "raftAppliedIndex": 2}])
+def test_a_member_without_a_leader_or_with_a_stalled_disk_is_left(monkeypatch: pytest.MonkeyPatch, status) -> None:
+    """It lives and keeps the stream open, but delivers no new events."""
     monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
 
     async def main() -> None:
         async with watch_server({2: 1}, []) as (behind, old), watch_server({2: 1, 9: 1}, []) as (_, new):
-            behind.leader = 0
+            behind.status = status
             async with Client([old, new]) as client:
                 client._caller.pool.record_success(parse_endpoint(old))  # ask this one first
                 assert [revision for revision, _ in await seen(client.watch("", prefix=True, start_revision=1), 9)] == [

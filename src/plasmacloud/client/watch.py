@@ -6,6 +6,7 @@ compaction revision. This way, any compaction that may have removed an event rai
 
 A frozen member keeps its connections open, so an idle stream is probed: the member must answer a small call on the same
 connection and must know a leader. Other responses on the connection, such as lease renewals, postpone the probe.
+A member whose disk has stalled passes that test, but shows committed entries that it does not apply, and is left too.
 
 On an idle range the member reports the watch's progress periodically and on request. Requested progress responses are
 ordered with the events since etcd 3.4.25 and 3.5.8; from older versions they count only as a sign of liveness.
@@ -37,6 +38,8 @@ ANSWER_S: Final = 1.0
 """The timeout for a probe and for creating the watch. The latter grows while all members are slow."""
 QUESTION_S: Final = 5.0
 """The maximum interval between probes of an idle watch, even if the connection carries other responses."""
+_STALLED_PROBES: Final = 4
+"""The number of consecutive probes that must find a member stuck at the same entry."""
 _FIRST_REVISION: Final = 2
 """Revision 1 is the empty store."""
 _PROGRESS_ASKED: Final = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()).SerializeToString()
@@ -82,6 +85,8 @@ class Watch:
         self._endpoint: Endpoint | None = None
         self._version = ""  # the member's version, known after the first probe
         self._asked_at = 0.0  # loop time of the last probe
+        self._applied_index = 0  # the member's, at that probe
+        self._stalled_probes = 0
         self._watching = False  # the watch has been established at least once
         self._closed = False
         self._log_ins = 0  # logins since the watch was last established
@@ -194,6 +199,7 @@ class Watch:
     def _leave(self, *, silent: bool = False) -> None:
         stream, self._stream = self._stream, None
         self._fragments = []
+        self._stalled_probes = 0
         if stream is not None:
             stream.close(silent=silent)
 
@@ -209,7 +215,7 @@ class Watch:
             if error.code is not StatusCode.DEADLINE_EXCEEDED:
                 raise
             now = asyncio.get_running_loop().time()
-            if stream.heard_at < now - SILENCE_S or self._asked_at < now - QUESTION_S:
+            if stream.heard_at < now - SILENCE_S or self._asked_at < now - QUESTION_S or self._stalled_probes:
                 self._asked_at = now
                 await self._probe(stream)
         else:
@@ -223,6 +229,12 @@ class Watch:
         status = rpc_pb2.StatusResponse.FromString(answer)
         if not status.leader:
             raise RpcError(StatusCode.UNAVAILABLE, "the member has no leader")
+        if status.raftAppliedIndex != self._applied_index:
+            self._applied_index, self._stalled_probes = status.raftAppliedIndex, 0
+        if 0 < status.raftAppliedIndex < status.raftIndex and len(self._caller.pool) > 1:
+            self._stalled_probes += 1
+        if self._stalled_probes >= _STALLED_PROBES:
+            raise RpcError(StatusCode.UNAVAILABLE, "the member does not apply its log")
         self._version = status.version
         await stream.send(_PROGRESS_ASKED)
 
