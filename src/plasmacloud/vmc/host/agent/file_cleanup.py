@@ -38,6 +38,6 @@ def _vm_exists(records: Mapping[str, KeyValue], stem: str) -> bool:
         spec = decode_record(records[VMS + stem.rpartition("-")[0]].value, VmSpec)
     except KeyError:
         return False
-    except msgspec.MsgspecError:
+    except (UnicodeError, msgspec.MsgspecError):
         return True
     return file_stem(spec.name, spec.uuid) == stem

@@ -56,9 +56,12 @@ class ProgressWatch:
 
     async def run(self, running: Callable[[], Sequence[RunningGuest]]) -> None:
         """Observe until cancelled."""
-        while True:
-            await self.observe(running())
-            await asyncio.sleep(INTERVAL_S)
+        try:
+            while True:
+                await self.observe(running())
+                await asyncio.sleep(INTERVAL_S)
+        finally:  # Findings must not outlast the observations.
+            self._trackers, self.conditions = {}, ()
 
     async def observe(self, running: Sequence[RunningGuest]) -> None:
         """Observe each guest once."""
