@@ -17,6 +17,7 @@ from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.sites.status import summary_in
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
+from plasmacloud.operations.health.links import has_link_fault
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
@@ -288,9 +289,10 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
     if store is None:
         return
     for name in store.silent:
+        remedy = "repair its network first" if has_link_fault(snapshot, name) else "restart or replace it"
         yield Advice(
             subject=name,
-            says="is an unreachable store member: restart or replace it",
+            says=f"is an unreachable store member: {remedy}",
             command="plasma chainfire members",
             down=True,
             runbook="store-member-missing",

@@ -17,7 +17,17 @@ _Pairs = dict[frozenset[str], list[LinkFault]]
 
 
 def find_link_conditions(snapshot: Snapshot) -> Iterator[Condition]:
-    return link_conditions({status.name: status.links for status in snapshot.statuses if status.links is not None})
+    return link_conditions(_reports(snapshot))
+
+
+def has_link_fault(snapshot: Snapshot, machine: str) -> bool:
+    """Return whether the probes blame the network between this machine and another."""
+    groups = _confirmed(_reports(snapshot)).items()
+    return any(machine in pair for (_, fault), pairs in groups if fault is not Fault.UNANSWERED for pair in pairs)
+
+
+def _reports(snapshot: Snapshot) -> dict[str, LinkReport]:
+    return {status.name: status.links for status in snapshot.statuses if status.links is not None}
 
 
 def link_conditions(reports: Mapping[str, LinkReport]) -> Iterator[Condition]:
