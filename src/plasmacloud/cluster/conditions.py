@@ -19,7 +19,7 @@ from plasmacloud.client.leases import boottime_s
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
-from plasmacloud.cluster.supervisor.policy import RoleState
+from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
 from plasmacloud.cluster.supervisor.readiness import ask
 from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition, Effect
@@ -62,7 +62,7 @@ class RoleCheck:
                 self._good_at[name] = self._polls
                 self._problems.pop(name, None)
             unready = self._polls - self._good_at.setdefault(name, self._polls)
-            is_hung = "is not responding" in role.problem  # The supervisor has already waited for it.
+            is_hung = role.problem == UNRESPONSIVE  # The supervisor has already waited for it.
             if is_hung or unready >= (_UNREADY_POLLS if name in self._has_run else _FIRST_START_POLLS):
                 if role.problem != "starting":  # A crash loop keeps its reason.
                     self._problems[name] = role.problem

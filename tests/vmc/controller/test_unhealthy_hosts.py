@@ -240,6 +240,17 @@ def test_the_third_unplanned_restart_begins_a_probation(drained):
     assert bool(cluster.overview.conditions) != drained
 
 
+@pytest.mark.parametrize("incarnations", [["2"], ["crashes", "2"]])
+def test_a_keeper_that_crashes_again_before_it_is_ready_begins_a_probation(incarnations):
+    cluster = Hosts()
+    for incarnation in incarnations:
+        cluster.put(records.ALIVE + "h1", records.HostLease(incarnation=incarnation))
+        cluster.settle()
+    cluster.boot("h1")
+    cluster.settle()
+    assert bool(cluster.overview.conditions) == ("crashes" in incarnations)
+
+
 def test_a_host_that_alone_fails_to_start_a_vm_is_on_probation():
     cluster = Hosts()
     cluster.launch("new")

@@ -65,12 +65,16 @@ def _next_history(host: Host, lost: bool, failed_start: bool, excused: bool) -> 
     if host.record is None or (host.history is None and (excused or not (current or failed_start))):
         return host.history
     history = host.history or HostHistory(incarnation=host.record.incarnation)
-    restarted = history.incarnation != host.record.incarnation
-    begins = not excused and not history.current and (restarted or bool(current))
+    incarnation = host.lease.incarnation if host.lease is not None else history.incarnation
+    restarted, count = incarnation != history.incarnation, 0
+    if history.current is Interruption.NONE and (restarted or current):
+        count = 1
+    elif history.current is Interruption.STARTING and (restarted or current is Interruption.ABSENT):
+        count = 2  # This is a crash loop, which can be too fast for the controller to see every turn.
     return replace(
         history,
-        incarnation=host.record.incarnation,
-        interruptions=history.interruptions + begins,
+        incarnation=incarnation,
+        interruptions=history.interruptions + (0 if excused else count),
         current=current,
         failed_over=(lost and not excused) or (history.failed_over and not restarted),
         failed_start=history.failed_start or (failed_start and not excused),
@@ -86,7 +90,7 @@ def _disk_addresses(inventory: Inventory, host: Host, history: HostHistory) -> d
 
 def _interruption(host: Host) -> Interruption:
     if not host.ready:
-        return Interruption.ABSENT
+        return Interruption.ABSENT if host.lease is None else Interruption.STARTING
     if host.agent_is_silent:
         return Interruption.SILENT
     unhealthy = any(each.effect.includes(Effect.MIGRATE) for each in host.conditions)

@@ -29,7 +29,8 @@ class Interruption(StrEnum):
     """Why a host is out of service."""
 
     NONE = ""
-    ABSENT = "absent"  # It has no lease, or has restarted and is not registered yet.
+    ABSENT = "absent"  # It has no lease.
+    STARTING = "starting"  # It has restarted, and is not registered yet.
     SILENT = "silent"  # Its agent does not respond.
     UNHEALTHY = "unhealthy"
 

@@ -3,22 +3,19 @@
 The links come from rtnetlink(7), because ``/sys/class/net`` may show another network namespace.
 """
 
-import os
 import socket
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.model.host_health import BRIDGE, UPLINK
+from plasmacloud.vmc.network import netlink
 
-_HEADER: Final = struct.Struct("IHHII")  # struct nlmsghdr
 _LINK: Final = struct.Struct("BxHiII")  # struct ifinfomsg
-_ATTRIBUTE: Final = struct.Struct("HH")  # struct rtattr
-_RTM_GETLINK, _NLM_F_REQUEST_DUMP, _NLMSG_ERROR, _NLMSG_DONE = 18, 0x301, 2, 3
-_IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND, _NLA_TYPE_MASK = 3, 10, 18, 1, 0x3FFF
+_RTM_GETLINK: Final = 18
+_IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 3, 10, 18, 1
 _IFF_UP, _IFF_LOWER_UP = 0x1, 0x10000
-_TIMEOUT_S: Final = 5.0
 
 
 class Link(NamedTuple):
@@ -32,33 +29,15 @@ class Link(NamedTuple):
     carrier: bool = True
 
 
-def read_links() -> Iterator[Link]:
-    """Yield all network interfaces. Raises `OSError`."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
-        kernel.settimeout(_TIMEOUT_S)
-        kernel.send(
-            _HEADER.pack(_HEADER.size + _LINK.size, _RTM_GETLINK, _NLM_F_REQUEST_DUMP, 1, 0) + bytes(_LINK.size)
-        )
-        while True:
-            data = kernel.recv(1 << 16)
-            while data:
-                length, kind, *_ = _HEADER.unpack_from(data)
-                if kind in (_NLMSG_DONE, _NLMSG_ERROR):
-                    if code := -struct.unpack_from("i", data, _HEADER.size)[0]:
-                        raise OSError(code, os.strerror(code))
-                    return
-                yield _parse_link(data[_HEADER.size : length])
-                data = data[_aligned(length) :]
-
-
-def _aligned(length: int) -> int:
-    return (length + 3) & ~3
+def read_links() -> list[Link]:
+    """Return all network interfaces. Raises `OSError`."""
+    return list(map(_parse_link, netlink.request(socket.NETLINK_ROUTE, _RTM_GETLINK, bytes(_LINK.size), dump=True)))
 
 
 def _parse_link(message: bytes) -> Link:
     _, _, number, flags, _ = _LINK.unpack_from(message)
-    attributes = _parse_attributes(message[_LINK.size :])
-    kind = _parse_attributes(attributes.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b"")
+    attributes = netlink.attributes(message[_LINK.size :])
+    kind = netlink.attributes(attributes.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b"")
     return Link(
         number=number,
         name=attributes[_IFLA_IFNAME].rstrip(b"\0").decode(errors="replace"),
@@ -67,15 +46,6 @@ def _parse_link(message: bytes) -> Link:
         up=bool(flags & _IFF_UP),
         carrier=bool(flags & _IFF_LOWER_UP),
     )
-
-
-def _parse_attributes(data: bytes) -> dict[int, bytes]:
-    attributes, offset = {}, 0
-    while offset < len(data):
-        length, kind = _ATTRIBUTE.unpack_from(data, offset)
-        attributes[kind & _NLA_TYPE_MASK] = data[offset + _ATTRIBUTE.size : offset + length]
-        offset += _aligned(length)
-    return attributes
 
 
 class UplinkCheck:
