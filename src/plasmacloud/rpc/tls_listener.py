@@ -16,6 +16,7 @@ from functools import partial
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.base.tls_errors import AlertCallback, describe_tls_error, speaks_no_tls
+from plasmacloud.rpc.segment_size import avoid_jumbo_frames
 
 HANDSHAKE_S = 10.0
 MAX_HANDSHAKES = 256
@@ -150,6 +151,7 @@ async def bind(host: str, port: int, *, backlog: int) -> list[socket.socket]:
             sock = socket.create_server(address[:2], family=family, backlog=backlog)
             sockets.append(sock)
             sock.setblocking(False)
+        avoid_jumbo_frames(sockets)
     except OSError:
         for sock in sockets:
             sock.close()

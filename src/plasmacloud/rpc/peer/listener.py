@@ -14,6 +14,7 @@ from plasmacloud.base.tls_errors import describe_tls_error
 from plasmacloud.rpc.peer.link import IncomingLink, format_address
 from plasmacloud.rpc.peer.options import PeerOptions
 from plasmacloud.rpc.peer.wire import PeerRefusal, RefusalCode, encode_refusal
+from plasmacloud.rpc.segment_size import avoid_jumbo_frames
 from plasmacloud.rpc.tls_listener import TlsListener, bind
 
 _BACKLOG = 128
@@ -59,6 +60,7 @@ async def listen(
         return secured, secured.address
     loop = asyncio.get_running_loop()
     server = await loop.create_server(link, host, port, reuse_address=True, backlog=_BACKLOG)
+    avoid_jumbo_frames(server.sockets)
     name = server.sockets[0].getsockname()
     return server, (str(name[0]), int(name[1]))
 

@@ -17,6 +17,7 @@ from plasmacloud.rpc.deadlines import DeadlineWheel
 from plasmacloud.rpc.limits import Limits
 from plasmacloud.rpc.peer.log_filter import OncePerReason
 from plasmacloud.rpc.rate_limited_log import RateLimitedLog
+from plasmacloud.rpc.segment_size import avoid_jumbo_frames
 from plasmacloud.rpc.server.connection import ServerConnection
 from plasmacloud.rpc.server.read_scheduler import ReadScheduler
 from plasmacloud.rpc.server.service import ServiceTable
@@ -132,6 +133,7 @@ class Server:
             return secured.address
         listener = await loop.create_server(partial(ServerConnection, self), host, port, backlog=_BACKLOG)
         self._listeners.append(listener)
+        avoid_jumbo_frames(listener.sockets)
         address = listener.sockets[0].getsockname()
         return address[0], address[1]
 
