@@ -2,14 +2,17 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from plasmacloud.vmc.model.drives import DriveStatus
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
 from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import new_snapshot_id, snapshot_image
+from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.storage.placement import Placement
 from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance
 
@@ -251,3 +254,51 @@ def test_moves_end_with_all_disks_spread_and_a_rebalance_keeps_them_so(zones, re
         for copies in pool.copies.values():
             assert len(set(map(pool.now.zone_of, copies.complete))) == min(replicas, len(set(zones)))
         pool.rebalances["default"] = Rebalance(pool="default", moves=plan_rebalance(pool.now, "default"))
+
+
+def with_ssd(pool, names, **changes):
+    home = DriveStatus(path="/pool", free_bytes=90 * GIB, total_bytes=90 * GIB)
+    ssd = DriveStatus(path="/ssd", drive_class="ssd", free_bytes=10 * GIB, total_bytes=10 * GIB, **changes)
+    for name in names:
+        pool.server(name, drives=(home, ssd))
+    return pool
+
+
+def test_replicas_go_to_the_servers_that_have_their_drive_class():
+    pool = with_ssd(Pool(), "bc")
+    pool.vm("new", host="ha", disk_class="ssd")
+    pool.vm("old", on="ab", disk_class="ssd")
+    pool.vm("restored", on="ab", disk_class="tape")
+    pool.settle()
+    assert [sorted(pool.best(name)) for name in pool.vms] == [["b", "c"], ["b", "c"], ["a", "b"]]
+    assert pool.now.copies_of("old").complete == ("b", "c")
+
+
+def test_a_replica_leaves_a_draining_drive_only_if_another_server_can_take_it():
+    pool = with_ssd(with_ssd(Pool(), "b"), "a", draining=True)
+    pool.vm("db", on="ab", disk_class="ssd")
+    assert pool.settle() == 0
+    with_ssd(pool, "c").settle()
+    assert pool.now.copies_of("db").complete == ("b", "c")
+
+
+def test_a_failed_drive_degrades_only_its_own_disks():
+    pool = with_ssd(with_ssd(Pool(), "b"), "a", problem="it is not mounted", volumes={"db-db": ("",)})
+    pool.vm("db", on="ab", disk_class="ssd")
+    pool.vm("web", on="ab")
+    assert [copies.vm for copies in pool.copies.values() if pool.now.is_degraded(copies)] == ["db"]
+
+
+@pytest.mark.parametrize(
+    ("servers", "changes", "refusal"),
+    [
+        ("ab", {"disk_class": "sdd"}, "no drive of the class 'sdd'"),
+        ("a", {"disk_class": "ssd"}, "too few servers"),
+        ("bc", {"disk_class": "ssd", "disk_bytes": 31 * GIB}, "of ssd drives, and the overcommit limit"),
+    ],
+)
+def test_a_drive_class_that_cannot_hold_the_disk_is_refused(servers, changes, refusal):
+    pool = with_ssd(Pool(), servers)
+    pool.vm("db", on="ab")
+    with pytest.raises(PoolFull, match=refusal):
+        judge_capacity(pool.now, [replace(pool.vms["db"].spec, **changes)])

@@ -106,7 +106,8 @@ def unit_drop_in(roles: Sequence[Role]) -> str:
         return [path for path in dict.fromkeys(map(os.path.expanduser, given)) if path.startswith("/")]
 
     stops_within_s = sum(role.stops_within_s for role in roles) + peer_wait_s(roles) + SLOW_GUESTS_S
-    return drop_in_text(directories("--data-dir"), directories("--to"), stops_within_s=stops_within_s)
+    drives = [value.partition(":")[2] for role in roles for flag, value in pairwise(role.argv) if flag == "--drive"]
+    return drop_in_text(directories("--data-dir"), [*directories("--to"), *drives], stops_within_s=stops_within_s)
 
 
 def _find(name: str, given: Flags) -> list[Mistake]:

@@ -5,18 +5,22 @@ from typing import TYPE_CHECKING
 
 import click
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.storage.adopt import adopt
+from plasmacloud.cli.storage.drive import drive
 from plasmacloud.cli.storage.promote import promote
 from plasmacloud.cli.storage.scrub import scrub
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.storage.placement import Placement
+    from plasmacloud.vmc.storage.settings import DriveSetting
 
 
 class _Interval(Duration):
@@ -24,6 +28,21 @@ class _Interval(Duration):
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         return 0.0 if str(value) in ("0", "0s") else super().convert(value, param, ctx)
+
+
+class _Drive(ParamType["DriveSetting"]):
+    """``CLASS:DIRECTORY``."""
+
+    name = "drive"
+    envvar_list_splitter = ","
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> "DriveSetting":
+        from plasmacloud.vmc.storage.settings import parse_drive
+
+        try:
+            return parse_drive(str(value))
+        except ConfigError as error:
+            self.fail(f"{error}: {error.hint}", param, ctx)
 
 
 @click.group(
@@ -35,6 +54,7 @@ def pool() -> None:
 
 
 pool.add_command(adopt)
+pool.add_command(drive)
 pool.add_command(promote)
 pool.add_command(scrub)
 
@@ -52,6 +72,13 @@ pool.add_command(scrub)
     required=True,
     type=click.Path(file_okay=False, path_type=Path),
     help="Directory for the disks. Images are stored in DIR/images.",
+)
+@click.option(
+    "--drive",
+    type=_Drive(),
+    multiple=True,
+    metavar="CLASS:DIR",
+    help="A further drive for disks, such as hdd:/mnt/hdd1. Repeatable. Name the data directory to give it a class.",
 )
 @click.option(
     "--listen",
@@ -129,6 +156,7 @@ def serve(
     settings: Settings,
     name: str,
     data_dir: Path,
+    drive: tuple["DriveSetting", ...],
     listen: str,
     advertise: str | None,
     image_port: int | None,
@@ -167,6 +195,7 @@ def serve(
         shared=shared,
         files=settings.tls,
         settings=PoolSettings(
+            drives=drive,
             replicas=replicas,
             overcommit=overcommit,
             resync_rate=resync_rate,

@@ -32,18 +32,19 @@ def _fields(text: str, first: str, known: Collection[str]) -> dict[str, str]:
 
 
 class DiskOption(ParamType[tuple[str, WantedDisk]]):
-    """``SIZE[,name=NAME][,bus=BUS][,image=IMAGE]``, converted to the name and the disk."""
+    """``SIZE[,name=NAME][,bus=BUS][,image=IMAGE][,class=CLASS]``, converted to the name and the disk."""
 
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, WantedDisk]:
         try:
-            fields = _fields(str(value), "size", ("name", "bus", "image"))
+            fields = _fields(str(value), "size", ("name", "bus", "image", "class"))
             size_bytes = 0 if fields.get("size", "0") == "0" else parse_size(fields["size"])
         except ConfigError as error:
             self.fail(f"{error}: {error.hint}" if error.hint else str(error), param, ctx)
         bus: Any = BUS.convert(fields.get("bus", "virtio"), param, ctx)
-        return fields.get("name", ""), WantedDisk(size_bytes=size_bytes, image=fields.get("image", ""), bus=bus)
+        image, drive_class = fields.get("image", ""), fields.get("class")
+        return fields.get("name", ""), WantedDisk(size_bytes=size_bytes, image=image, bus=bus, drive_class=drive_class)
 
 
 class GivenNic(NamedTuple):

@@ -10,7 +10,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Size
+from plasmacloud.cli.common.settings import Duration, Size
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC_MODEL, VLAN, GivenNic, NicOption
 from plasmacloud.cli.vm.options import wait_options
 from plasmacloud.cli.vm.progress import change_devices, safe
@@ -48,8 +48,9 @@ def list_disks(settings: CloudSettings, vm: str) -> None:
     if settings.output != "table":
         emit(msgspec.to_builtins(disks), settings.output)
         return
+    has_classes = any(it.drive_class for it in disks)
     table(
-        ["NAME", "SIZE", "BUS", "STATE", "IMAGE"],
+        ["NAME", "SIZE", "BUS", "STATE", "IMAGE", *["CLASS"] * has_classes],
         [
             [
                 safe(it.name),
@@ -57,6 +58,7 @@ def list_disks(settings: CloudSettings, vm: str) -> None:
                 it.bus or "-",
                 it.state,
                 safe(it.image or "-"),
+                *[safe(it.drive_class or "any")] * has_classes,
             ]
             for it in disks
         ],
@@ -69,10 +71,18 @@ def list_disks(settings: CloudSettings, vm: str) -> None:
 @click.option("--name", default="", help="Its name and serial number. Default: disk1, disk2 and so on.")
 @click.option("--image", default="", help="Fill it from this image. SIZE then defaults to the image's.")
 @click.option("--bus", type=BUS, default="virtio", show_default=True, help=BUS_HELP)
+@click.option("--class", "drive_class", metavar="CLASS", help="Keep it on drives of this class, such as ssd.")
 @wait_options
 @project_command("vm")
 def add_disk(
-    settings: CloudSettings, vm: str, size: int | None, name: str, image: str, bus: Any, **waiting: Any
+    settings: CloudSettings,
+    vm: str,
+    size: int | None,
+    name: str,
+    image: str,
+    bus: Any,
+    drive_class: str | None,
+    **waiting: Any,
 ) -> None:
     """Add a blank disk of SIZE to a VM."""
     from plasmacloud.vmc.service.requests.vm_requests import NewDisk
@@ -83,7 +93,7 @@ def add_disk(
 
     async def order(cloud: "Cloud") -> "VmSpec":
         spec, added = await cloud.add_disk(
-            vm, NewDisk(name=name, size_bytes=size or 0, image=image, bus=bus), errors.say
+            vm, NewDisk(name=name, size_bytes=size or 0, image=image, bus=bus, drive_class=drive_class), errors.say
         )
         names.append(added)
         return spec
@@ -117,6 +127,28 @@ def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting:
         )
 
     _run(settings, vm, order, result, **waiting)
+
+
+@disk.command("move", epilog=examples("plasma vm disk move db1 data --class ssd --wait 2h"))
+@_vm_argument
+@click.argument("name")
+@click.option("--class", "drive_class", required=True, metavar="CLASS", help="A drive class, such as ssd; or any.")
+@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the move for up to this long.")
+@project_command("vm")
+def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wait_s: float | None) -> None:
+    """Move all replicas of the disk NAME to drives of another class, while the VM keeps running.
+
+    The move continues in the background. `plasma pool drive list` shows the classes and the progress.
+    """
+    from plasmacloud.cli.storage.drive_progress import wait_for_classes
+
+    spec = settings.run(lambda cloud: _patch_disk(cloud, vm, name, drive_class=drive_class))
+    if wait_s is not None:
+        settings.run(lambda cloud: wait_for_classes(cloud, spec.disk, wait_s))
+    if settings.output == "table":
+        click.echo(f"{vm}: the disk {name} {'now asks for' if wait_s is None else 'is on'} the class {drive_class}")
+    else:
+        emit({"vm": vm, "disk": name, "drive_class": drive_class}, settings.output)
 
 
 @disk.command("attach", epilog=examples("plasma vm disk attach db1 data"))

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
         "type": DiskOption(),
         "multiple": True,
         "help": "0 selects the default. Repeat it for further disks, and append ,name=NAME or ,bus=BUS or "
-        ",image=IMAGE as needed.",
+        ",image=IMAGE or ,class=CLASS as needed.",
     },
     network={"multiple": True, "help": "Repeat it for further NICs. Default: none."},
 )
@@ -108,5 +108,6 @@ def _disk_settings(disks: tuple[tuple[str, WantedDisk], ...]) -> dict[str, Any]:
     return {
         "disk_bytes": root.size_bytes,
         "disk_bus": None if root.bus == "virtio" else root.bus,
+        "disk_class": root.drive_class,
         "disks": named or None,
     }

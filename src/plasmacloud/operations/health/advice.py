@@ -228,6 +228,9 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
             says += ": only one replica is configured"
         elif any(it.full or it.problem for it in snapshot.disks.active(stuck.pool).values() if it.name != stuck.server):
             says += ": the other servers of the pool are full or failing"
+        elif any(it.drives for it in snapshot.disks.active(stuck.pool).values() if it.name != stuck.server):
+            says += ": check that another server has working drives of its classes"
+            command = "plasma pool drive list"
         else:
             says += ": add a second server to the pool, on another machine"
             command = f"plasma pool serve --name {stuck.pool} --data-dir /var/lib/plasma/pool"

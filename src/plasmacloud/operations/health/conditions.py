@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.operations.health.drive_conditions import drive_conditions
 from plasmacloud.operations.health.links import find_link_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.storage_links import storage_link_conditions
@@ -37,6 +38,7 @@ _FINDERS: Final[tuple[Callable[[Snapshot], Iterable[Condition]], ...]] = (
     _failed_devices,
     storage_link_conditions,
     find_link_conditions,
+    drive_conditions,
 )
 
 

@@ -39,7 +39,7 @@ class DeviceRoutes(Controller):
     async def put_disk(
         self, name: str, disk: str, data: WantedDisk, client: Client, orders: VmActions, wait: Wait = ""
     ) -> Response[VmAnswer]:
-        """Create the disk, or change it. Of the disk ``root``, only the size can be given."""
+        """Create the disk, or change it. Of the disk ``root``, only the size and the class can be given."""
         return await orders.carry_out(name, lambda: vm_devices.put_disk(client, name, disk, data), wait, has_devices)
 
     @delete("/disks/{disk:str}", status_code=200, summary="Delete a disk", responses=_CHANGE, opt=needs("vm.delete"))

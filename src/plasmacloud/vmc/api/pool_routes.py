@@ -17,6 +17,7 @@ from plasmacloud.vmc.service.promotion import promote_replica
 from plasmacloud.vmc.service.requests import pool_requests
 from plasmacloud.vmc.service.requests.pool_requests import (
     AdoptionRequest,
+    DriveDrain,
     OrphanedDisk,
     PromotionAnswer,
     PromotionRequest,
@@ -103,4 +104,26 @@ async def adopt_orphaned_disk(data: AdoptionRequest, client: Client) -> Orphaned
     return await adopt_disk(client, data.disk, data.name)
 
 
-POOL_ROUTES = (list_pools, scrub_pool, rebalance_pool, promote_vm_replica, list_orphaned_disks, adopt_orphaned_disk)
+@post(
+    "/v1/drives/drain",
+    status_code=200,
+    summary="Drain or undrain a drive",
+    responses=_REFUSALS,
+    opt=needs("cluster.change"),
+    tags=["pools"],
+)
+async def drain_drive(data: DriveDrain, client: Client) -> DriveDrain:
+    """Start to move all volumes off a drive of a storage server. If ``draining`` is false, use the drive again."""
+    current_notes().details = f"{'drain' if data.draining else 'undrain'} {data.path} on {data.server}"
+    return await pool_requests.drain_drive(client, data)
+
+
+POOL_ROUTES = (
+    list_pools,
+    drain_drive,
+    scrub_pool,
+    rebalance_pool,
+    promote_vm_replica,
+    list_orphaned_disks,
+    adopt_orphaned_disk,
+)

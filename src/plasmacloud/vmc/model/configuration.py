@@ -12,6 +12,7 @@ from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.vmc.model import devices as stored
 from plasmacloud.vmc.model.declarations import given_values
 from plasmacloud.vmc.model.devices import CD_PREFIX, CDROM, ROOT_DISK, Devices, Disk, Nic
+from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, nics_of
 from plasmacloud.vmc.model.network_names import stored as check_network
@@ -54,6 +55,7 @@ def disks_of(spec: VmSpec) -> dict[str, WantedDisk]:
             image=relative_image(it.image, spec.project),
             bus=buses.get(it.name, "virtio"),
             attached=it.name in buses,
+            drive_class=it.drive_class or None,
         )
         for it in spec.volumes
         if not it.deleted and not _is_reserved(it.name)
@@ -136,6 +138,8 @@ def _attach(
     """Update ``volumes``, and return the attachments. A disk that stays on its bus keeps its slot."""
     for name, disk in wanted.items():
         volumes[name] = _volume(name, disk, volumes.get(name), existing.get(name, 0))
+        if disk.drive_class is not None:
+            volumes[name] = replace(volumes[name], drive_class=check_class(disk.drive_class))
     buses = {name: disk.bus for name, disk in wanted.items() if disk.attached}
     disks = [disk for disk in before.disks if buses.get(disk.volume) == disk.bus]
     for name, bus in buses.items():

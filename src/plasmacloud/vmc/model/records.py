@@ -204,6 +204,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0  # 0: as large as the image; it can grow, but never shrink
     image: str = ""  # the image that it is created from; empty for a blank volume
     deleted: bool = False  # only this removes the data; a volume that is merely missing from the spec is kept
+    drive_class: str = ""  # the class of the drives that should hold it; empty for any
 
 
 class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -218,6 +219,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     pool: str = "default"
     replicas: Annotated[int, msgspec.Meta(ge=0)] = 0
     """How many replicas its volumes have. 0 selects the pool's setting."""
+    disk_class: str = ""
+    """The `Volume.drive_class` of the root disk."""
     volumes: tuple[Volume, ...] = ()
     running: bool = True
     """Whether it should run."""
@@ -285,6 +288,12 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     original_name: str = ""
     """If the VM has been renamed: the name that it was created with, which its disk keeps."""
     created_ns: int = 0
+
+    @property
+    def drive_classes(self) -> dict[str, str]:
+        """The class of each volume that asks for one, by the volume's name in the pool."""
+        classes = {"": self.disk_class, **{it.name: it.drive_class for it in self.volumes if not it.deleted}}
+        return {name: drive_class for name, drive_class in classes.items() if drive_class}
 
     @property
     def disk(self) -> str:

@@ -77,7 +77,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         """
         found = [self.servers[name] for name in copies.complete if name in self.servers]
         found += self.stand_ins(copies.server)
-        return [server for server in found if not server.problem] or found[:1]
+        return [server for server in found if not server.is_failing_for(copies.disk)] or found[:1]
 
     def is_safe(self, copies: Copies) -> bool:
         """Return whether the disk is being served and would survive the loss of any one machine."""
@@ -144,6 +144,8 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
             return f": the pool has no {'server on another machine' if others else 'other server'} online"
         if all(it.full or it.problem for it in apart):
             return ": " + ", ".join(f"{it.name} is {'failing' if it.problem else 'full'}" for it in apart)
+        if impaired := [it.name for it in apart if any(drive.problem for drive in it.drives)]:
+            return f": a drive of {impaired[0]} has failed"
         return ""
 
     def plain(self, copies: Copies) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
 from plasmacloud.vmc.model.declarations import Setting, declared_in
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, GuestType, NicModel, parse_smbios_uuid
+from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.guest_network import check_addresses, check_domains, check_interfaces
 from plasmacloud.vmc.model.hardware import HardwareVersion
 from plasmacloud.vmc.model.network_names import NetworkName
@@ -25,6 +26,7 @@ from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
 
 Memory = Annotated[int, Meta(ge=1)]
 DiskSize = Annotated[int, Meta(ge=0, description="0: unchanged, or as large as the image.")]
+DriveClass = Annotated[str, Meta(description="The class of the drives that hold the disk, such as ssd; or any.")]
 Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's setting.")]
 DiskLimit = Annotated[int, Meta(ge=0, le=10_000_000, description="0: no limit.")]
 Vlan = Annotated[int, Meta(ge=0, le=MAX_VLAN, description="0: untagged.")]
@@ -58,6 +60,7 @@ class WantedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     image: str = ""
     bus: Bus = "virtio"
     attached: bool = True
+    drive_class: DriveClass | None = None
 
 
 class WantedNic(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -83,6 +86,17 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Bus | None,
         Setting(
             "Disk bus", "Bus of the root disk. scsi is virtio-scsi, and sata needs no virtio drivers.", restart=True
+        ),
+    ] = None
+    disk_class: Annotated[
+        str | None,
+        Setting(
+            "Drive class",
+            "Class of the drives that hold the root disk, such as ssd; or any. A change moves the disk.",
+            default_text="any",
+            check=check_class,
+            metavar="CLASS",
+            see="../how-to/use-several-drives.md",
         ),
     ] = None
     disks: Annotated[

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.model.disk_history import UNTRACKED, History
+from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove
 from plasmacloud.vmc.model.scrubs import ScrubStatus
 
 ROOT: Final = ""
@@ -72,6 +73,16 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     renames: bool = False  # whether it understands `Copies.original_name`
     histories: bool = False  # whether it understands `Copies.history`
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work
+    drives: tuple[DriveStatus, ...] = ()  # empty if it has only its data directory, without a class
+    moving: VolumeMove | None = None
+    stranded: dict[str, str] = {}  # by disk: why a volume cannot move to a suitable drive of this server
+
+    def is_failing_for(self, disk: str) -> bool:
+        """Return whether a drive is failing on which this server's replica of a disk depends."""
+        return bool(self.problem) or any(drive.problem and disk in drive.volumes for drive in self.drives)
+
+    def drive_of(self, disk: str, volume: str) -> DriveStatus | None:
+        return next((drive for drive in self.drives if volume in drive.volumes.get(disk, ())), None)
 
 
 class Copies(msgspec.Struct, frozen=True, kw_only=True):

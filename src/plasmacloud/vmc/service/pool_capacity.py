@@ -1,5 +1,6 @@
 """The overcommit check for new and growing disks, and rebalance requests."""
 
+import itertools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -11,7 +12,9 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.quotas import with_image_sizes
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove
-from plasmacloud.vmc.storage.placement import Placement, promised_bytes
+from plasmacloud.vmc.model.snapshots import is_copy
+from plasmacloud.vmc.storage.drives.classes import can_store, class_capacity, offered_classes
+from plasmacloud.vmc.storage.placement import Placement, promised_by_class, promised_bytes
 from plasmacloud.vmc.storage.placement_rebalance import read_placement
 
 if TYPE_CHECKING:
@@ -40,11 +43,12 @@ def judge_capacity(now: Placement, specs: Iterable[VmSpec]) -> list[str]:
     changed = list(specs)
     needy = [spec for spec in changed if needs_capacity(now, spec) and now.places.active(spec.pool)]
     then = _with_specs(now, changed) if needy else now
-    return list(dict.fromkeys(warning for spec in needy for warning in _judge(then, spec)))
+    warnings = (warning for spec in needy for warning in (*_judge(then, spec), *_judge_classes(now, then, spec)))
+    return list(dict.fromkeys(warnings))
 
 
 def needs_capacity(now: Placement, spec: VmSpec) -> bool:
-    """Return whether writing the spec would add, enlarge or further replicate a disk."""
+    """Return whether writing the spec would add, enlarge or further replicate a disk, or give it a class."""
     old, copies = now.inventory.vms.get(spec.name), now.copies_of(spec.name)
     if old is None or old.spec is None or old.spec.uuid != spec.uuid:
         return True
@@ -53,7 +57,7 @@ def needs_capacity(now: Placement, spec: VmSpec) -> bool:
     more_replicas = spec.replicas != old.spec.replicas and _with_specs(now, [spec]).wanted(spec.name) > now.wanted(
         spec.name
     )
-    return after > before or more_replicas
+    return after > before or more_replicas or bool(spec.drive_classes.items() - old.spec.drive_classes.items())
 
 
 def _with_specs(now: Placement, specs: Iterable[VmSpec]) -> Placement:
@@ -87,6 +91,42 @@ def _judge(then: Placement, spec: VmSpec) -> Iterable[str]:
             yield f"the storage server {server.name} is overcommitted: it has {promised}"
     if chosen and len(chosen) < wanted and (spec.replicas or len(servers) > len(chosen)):
         yield f"the disk of {spec.name} gets only {len(chosen)} of {wanted} replicas; see `plasma pool list`"
+
+
+def _judge_classes(now: Placement, then: Placement, spec: VmSpec) -> Iterable[str]:
+    """Refuse a disk that asks for more of a drive class than its servers have."""
+    old, copies = now.inventory.vms.get(spec.name), now.copies_of(spec.name)
+    before = promised_by_class(old.spec, copies) if old and old.spec and old.spec.uuid == spec.uuid else None
+    after = promised_by_class(spec, copies)
+    growing = {name for name in after if before is None or name not in before or after[name] > before[name]}
+    servers, loads = then.places.active(spec.pool), then.loads(spec.pool)
+    offered, hint = offered_classes(servers.values()), "see `plasma pool drive list`"
+    for name in sorted(growing - offered):
+        problem = f"the pool {spec.pool!r} has no drive of the class {name!r}"
+        if before is not None or not is_copy(spec):  # A backup must be restorable on other hardware.
+            raise PoolFull(problem, hint=f"its classes: {', '.join(sorted(offered))}" if offered else hint)
+        yield f"{problem}, so {spec.name} uses other drives"
+    if not growing & offered:
+        return
+    chosen = [servers[name] for name in then.order(spec.name)[: then.wanted(spec.name)]]
+    if not chosen or not all(can_store(server, growing & offered) for server in chosen):
+        classes = " and ".join(sorted(after.keys() & offered))
+        raise PoolFull(
+            f"too few servers have free space on {classes} drives for the replicas of {spec.name}", hint=hint
+        )
+    for server, name in itertools.product(chosen, sorted(growing & offered)):
+        is_counted = copies is None or server.name in (*copies.complete, copies.joining) or then.is_short(copies)
+        promised_size = loads.promised_in_class[server.name, name] + (0 if is_counted else after[name])
+        capacity = class_capacity(server, name)
+        promised = f"{format_size(promised_size)} of disks on {format_size(capacity)} of {name} drives"
+        if promised_size > capacity * loads.overcommit:
+            raise PoolFull(
+                f"the disk of {spec.name} does not fit in the pool {spec.pool!r}: its server {server.name} would have "
+                f"{promised}, and the overcommit limit is {loads.overcommit:g} times the capacity",
+                hint="choose a smaller disk or another class, or add a drive",
+            )
+        if promised_size > capacity:
+            yield f"the storage server {server.name} is overcommitted: it has {promised}"
 
 
 async def start_rebalance(client: "Client", pool: str, moves: dict[str, ReplicaMove]) -> None:

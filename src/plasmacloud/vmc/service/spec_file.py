@@ -49,6 +49,7 @@ class DescribedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     image: str = ""
     bus: Bus = "virtio"
     attached: bool = True
+    drive_class: str | None = msgspec.field(default=None, name="class")
 
 
 def _file_field(setting: DeclaredSetting) -> tuple[str, Any, Any]:
@@ -135,7 +136,11 @@ def describe(vm: WantedVm) -> dict[str, Any]:
         if setting.name == "disks":
             value = {
                 name: DescribedDisk(
-                    size=Unit.BYTES.to_text(it.size_bytes), image=it.image, bus=it.bus, attached=it.attached
+                    size=Unit.BYTES.to_text(it.size_bytes),
+                    image=it.image,
+                    bus=it.bus,
+                    attached=it.attached,
+                    drive_class=it.drive_class,
                 )
                 for name, it in value.items()
             }
@@ -226,7 +231,13 @@ def _wanted(name: str, described: msgspec.Struct, text: str, file: str) -> Wante
     def disk(disk_name: str, given: DescribedDisk) -> WantedDisk:
         with located(disk_name):
             size_bytes = Unit.BYTES.parse(given.size, disk_name)
-        return WantedDisk(size_bytes=size_bytes, image=given.image, bus=given.bus, attached=given.attached)
+        return WantedDisk(
+            size_bytes=size_bytes,
+            image=given.image,
+            bus=given.bus,
+            attached=given.attached,
+            drive_class=given.drive_class,
+        )
 
     values: dict[str, Any] = {}
     for setting in SETTINGS.values():

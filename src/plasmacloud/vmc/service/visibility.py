@@ -169,6 +169,12 @@ def _visible_server(
         server,
         images=tuple(filter(_image_filter(actor, project), server.images)),
         resyncs={disk: it for disk, it in server.resyncs.items() if sees_disk(disk)},
+        drives=tuple(
+            msgspec.structs.replace(drive, volumes={disk: it for disk, it in drive.volumes.items() if sees_disk(disk)})
+            for drive in server.drives
+        ),
+        moving=server.moving if server.moving and sees_disk(server.moving.disk) else None,
+        stranded={disk: reason for disk, reason in server.stranded.items() if sees_disk(disk)},
         scrub=server.scrub if server.scrub is None or sees_cluster(actor) else _visible_scrub(server.scrub, sees_disk),
     )
 

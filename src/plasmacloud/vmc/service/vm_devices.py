@@ -34,6 +34,7 @@ class DiskAnswer(msgspec.Struct, frozen=True, kw_only=True):
     bus: Bus | None
     state: DeviceState
     image: str | None
+    drive_class: str | None = None
 
 
 class NicAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +63,16 @@ def list_disks(vm: Vm, copies: Copies | None) -> list[DiskAnswer]:
     sizes = {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
     plugged = {disk.volume for disk in (vm.running_devices or spec.devices).disks}
     size = max(sizes.get(ROOT, 0), spec.disk_bytes) or None
-    found = [DiskAnswer(name=ROOT_DISK, size_bytes=size, bus=spec.devices.disk_bus, state="attached", image=spec.image)]
+    found = [
+        DiskAnswer(
+            name=ROOT_DISK,
+            size_bytes=size,
+            bus=spec.devices.disk_bus,
+            state="attached",
+            image=spec.image,
+            drive_class=spec.disk_class or None,
+        )
+    ]
     return found + [
         DiskAnswer(
             name=name,
@@ -70,6 +80,7 @@ def list_disks(vm: Vm, copies: Copies | None) -> list[DiskAnswer]:
             bus=disk.bus if disk.attached else None,
             state=_state(wanted=disk.attached, plugged=name in plugged),
             image=disk.image or None,
+            drive_class=disk.drive_class,
         )
         for name, disk in disks_of(spec).items()
     ]
@@ -113,9 +124,10 @@ async def add_disk(client: "Client", vm: str, name: str, disk: WantedDisk, warn:
 
 
 async def put_disk(client: "Client", vm: str, name: str, disk: WantedDisk) -> VmSpec:
-    """Add a disk, or change the one of that name. Of the root disk, only the size can be given."""
-    if name == ROOT_DISK and disk == WantedDisk(size_bytes=disk.size_bytes):
-        return await vms.change(client, vm, disk_bytes=disk.size_bytes)
+    """Add a disk, or change the one of that name. Of the root disk, only the size and the class can be given."""
+    if name == ROOT_DISK and disk == WantedDisk(size_bytes=disk.size_bytes, drive_class=disk.drive_class):
+        configuration = Configuration(disk_class=disk.drive_class)
+        return await vms.change(client, vm, disk_bytes=disk.size_bytes, configuration=configuration)
     return await vms.change(client, vm, configuration=lambda spec: Configuration(disks={**disks_of(spec), name: disk}))
 
 
@@ -139,6 +151,13 @@ async def grow_disk(
     if name == ROOT_DISK:
         return await vms.change(client, vm, disk_bytes=size_bytes, warn=warn)
     return await _change_disk(client, vm, name, lambda disk: replace(disk, size_bytes=size_bytes), warn)
+
+
+async def set_drive_class(client: "Client", vm: str, name: str, drive_class: str, warn: Warn = None) -> VmSpec:
+    """Ask for a disk to be kept on drives of this class. The pool moves it in the background."""
+    if name == ROOT_DISK:
+        return await vms.change(client, vm, configuration=Configuration(disk_class=drive_class), warn=warn)
+    return await _change_disk(client, vm, name, lambda disk: replace(disk, drive_class=drive_class), warn)
 
 
 async def attach_disk(client: "Client", vm: str, name: str, bus: Bus | None = None) -> VmSpec:

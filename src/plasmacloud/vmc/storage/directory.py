@@ -15,6 +15,7 @@
 
 Beside each volume are its change log (``.changes``) and, during a resync, its stage (``.stage``). A volume that is
 still being created has the suffix ``.new``, and is renamed when it is complete.
+A volume on a further drive is a symbolic link; see `drives.links`.
 """
 
 import contextlib
@@ -35,6 +36,8 @@ from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import History
 from plasmacloud.vmc.model.storage_records import Copies
+from plasmacloud.vmc.storage.drives.drive_set import DriveSet
+from plasmacloud.vmc.storage.drives.links import data_path
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
@@ -109,6 +112,9 @@ class PoolDirectory:
         self._disks = self.directory / "disks"
         self.unreadable: dict[str, str] = {}
         """By disk: why `notes` could not read its metadata, until that is replaced."""
+        self.drives = DriveSet(self.directory)
+        self.linked: dict[str, dict[str, Path]] = {}
+        """By disk and name: the files of the volumes on further drives, as `volumes` has last seen them."""
         self.shared = shared_lock is not None
         self.lock = open_lock(self.directory) if shared_lock is None else shared_lock
         if not self.shared:
@@ -179,6 +185,10 @@ class PoolDirectory:
         for path in self._disks.glob("*.raw"):
             with contextlib.suppress(OSError):  # Its disk then lacks a volume, which is reported.
                 disk, volume = self._disk_and_volume(path.stem)
+                if (target := data_path(path)) != path:
+                    self.linked.setdefault(disk, {})[volume] = target
+                    if self.drives.has_failed(target):
+                        continue
                 sizes.setdefault(disk, {})[volume] = path.stat().st_size
         return sizes
 
@@ -195,7 +205,7 @@ class PoolDirectory:
             return disk, volume
         if (self._disks / f"{stem}.json").exists():
             return stem, ""
-        has_disk = any((self._disks / f"{disk}{suffix}").exists() for suffix in (".json", ".raw"))
+        has_disk = any(os.path.lexists(self._disks / f"{disk}{suffix}") for suffix in (".json", ".raw"))
         return (stem, "") if _DISK.fullmatch(volume) and not has_disk else (disk, volume)
 
     def exists(self, disk: str) -> bool:
@@ -273,9 +283,9 @@ class PoolDirectory:
         for file in list(self._disks.glob(f"{disk}[@.]*")):
             name = _FILE.fullmatch(file.name)
             if name and file not in last and self._disk_and_volume(name[1])[0] == disk:
-                file.unlink(missing_ok=True)
+                self.drives.links.discard(file)
         for file in last:
-            file.unlink(missing_ok=True)
+            self.drives.links.discard(file)
         self.sync()
 
     def space(self) -> tuple[int, int]:

@@ -93,7 +93,8 @@ class Disk:
         """Whether this server has nothing of the disk: no file, no metadata and no step in progress."""
         notes = self._files.notes
         is_busy = self.lock.locked() or self._making is not None or self._exports or self.copy.mirrors
-        return not (is_busy or self._files.sizes or notes.epoch or notes.generation or notes.marks or notes.suspect)
+        has_volumes = self._files.sizes or self._files.linked
+        return not (is_busy or has_volumes or notes.epoch or notes.generation or notes.marks or notes.suspect)
 
     def volumes(self) -> dict[str, Path]:
         """Return the files of the volumes by name."""
@@ -260,18 +261,17 @@ class Disk:
         self._set_progress(f"creating the disk from the image {image}" if image else "creating a blank disk")
         files, qemu = self._pool.files, self._pool.qemu
         try:
-            target = files.path(self.name)
-            await make_disk(
-                qemu,
-                files.images,
-                image,
-                size_bytes,
-                target,
-                progress=self._set_progress,
-                lock=files.lock,
-                verifier=self._pool.stored,
-            )
-            await in_thread(self._files.adopt, ROOT)
+            async with self._files.making(ROOT) as target:
+                await make_disk(
+                    qemu,
+                    files.images,
+                    image,
+                    size_bytes,
+                    target,
+                    progress=self._set_progress,
+                    lock=files.lock,
+                    verifier=self._pool.stored,
+                )
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)
         finally:

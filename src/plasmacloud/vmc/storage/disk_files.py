@@ -1,17 +1,22 @@
 """The files of one disk on this server: its metadata, and its volumes as the data path has them open."""
 
+import contextlib
 import errno
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.vmc.model.disk_history import spliced
 from plasmacloud.vmc.model.records import Copies, disk_name
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.drives.links import Draft, data_path
 from plasmacloud.vmc.storage.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
@@ -19,6 +24,9 @@ from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.replication.volume_steps import recorded_sizes
 
 _MARKS_IN_METADATA = 2
+_LOCK_S = 1.0
+_SERIAL = "serial"
+_LOST_BOOT = "lost"
 
 
 class DiskFiles:
@@ -37,6 +45,10 @@ class DiskFiles:
         self.name = disk_name(notes.vm, notes.uuid)
         self.notes = notes
         self.directory = directory
+        self.linked = directory.linked.pop(self.name, {})
+        """The files of the volumes on further drives, available or not. The dictionary is replaced, never changed."""
+        self._drives = directory.drives
+        self._locating = threading.Lock()
         self.group = VolumeGroup(on_fault)
         self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
         self.record = directory.read_beside(self.name, ".history", Copies) if notes.marks else None
@@ -48,6 +60,8 @@ class DiskFiles:
         self._saving = threading.RLock()  # for the other two files, which a fence does not wait for; taken first
         for volume, size_bytes in sizes.items():
             self.group.add(volume, directory.path(self.name, volume), size_bytes)
+            if volume in self.linked:
+                self.notes = msgspec.structs.replace(self.notes, serial=self._serial_of(volume))
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -69,6 +83,11 @@ class DiskFiles:
                 self.notes = notes
 
     def write_serial(self, serial: int) -> None:
+        """Record a serial number on each drive of the replica, because each may go back in time by itself."""
+        if self.unavailable or any(map(self._drives.has_failed, self.linked.values())):
+            return
+        for target in self.linked.values():
+            write_durably(target.with_name(_SERIAL), str(serial).encode())
         with self._writing:
             if self.notes.marks:  # Otherwise the replica may have been removed.
                 self.write_note(serial=serial)
@@ -126,10 +145,54 @@ class DiskFiles:
         except ConfigError as error:
             raise OSError(errno.EINVAL, str(error)) from error
         path.with_suffix(".changes").unlink(missing_ok=True)
-        with path.open("wb") as file:
-            file.truncate(size_bytes)
-        self.group.activity.call(self.directory.sync)
+        if (draft := self._begin_draft(volume)) is None:
+            _create_sparse(path, size_bytes)
+            self.group.activity.call(self.directory.sync)
+        else:
+            try:
+                _create_sparse(draft.file, size_bytes)
+                self.group.activity.call(self._drives.links.publish, draft, path)
+            finally:
+                self._drives.links.release(draft)
+                self.locate(volume)
         return self.group.add(volume, path, size_bytes)
+
+    @contextlib.asynccontextmanager
+    async def making(self, volume: str) -> AsyncIterator[Path]:
+        """Yield the path at which the block must make a new volume durably, and then start to use that volume."""
+        draft = await in_thread(self._begin_draft, volume) if self._drives.all else None
+        try:
+            yield self.directory.path(self.name, volume) if draft is None else draft.file
+        except BaseException:
+            if draft is not None:
+                self._drives.links.release(draft)
+            raise
+        await in_thread(self._finish_making, volume, draft)
+
+    def _finish_making(self, volume: str, draft: Draft | None) -> None:
+        if draft is None:
+            self.adopt(volume)
+            return
+        path = self.directory.path(self.name, volume)
+        try:
+            with self.group.lock:
+                if volume in self.group.volumes:
+                    raise FileExistsError(errno.EEXIST, "the volume has appeared while it was being created")
+                if volume in self.linked:  # Its drive may return with the only copy of the earlier volume.
+                    path.rename(_aside(path))
+                self.group.activity.call(self._drives.links.publish, draft, path)
+                self.locate(volume)
+                self.adopt(volume)
+        finally:
+            self._drives.links.release(draft)
+
+    def _begin_draft(self, volume: str) -> Draft | None:
+        """Choose the drive of a new volume. A server without further drives needs no draft."""
+        if not self._drives.all:
+            return None
+        beside = self._drives.holding(self.linked.get(ROOT)) if ROOT in self.group.volumes else None
+        folder = self._drives.allocate(self._drives.request_of(self.name, volume), beside)
+        return self._drives.links.begin(folder, self.directory.path(self.name, volume).name)
 
     def adopt(self, volume: str) -> None:
         """Start to use a volume that was just made from an image."""
@@ -143,19 +206,21 @@ class DiskFiles:
         for name, volume in self.group.volumes.items():
             if not volume.path.exists():
                 with self.group.lock:
-                    self.group.retire(name)
+                    if not volume.path.exists():  # It may just have moved to another drive.
+                        self.group.retire(name)
 
     def remove_volume(self, volume: str, writer: Writer | None = None, *, keep_aside: bool = False) -> None:
         """Delete a volume, unless ``writer`` is closed. With ``keep_aside``, it is kept until the VM is deleted."""
         path = self.directory.path(self.name, volume)
-        aside = path.with_suffix(f".aside-{time.time_ns()}")
+        aside = _aside(path)
         with self.group.lock:
             if volume not in self.group.volumes or (writer is not None and writer.closed):
                 return
             self.group.retire(volume)
             path.rename(aside)
+            self.locate(volume)
         if not keep_aside:
-            aside.unlink()  # This can take seconds, so writes do not wait for it.
+            self._drives.links.discard(aside)  # This can take seconds, so writes do not wait for it.
         self.directory.sync()
 
     def remove(self) -> None:
@@ -166,5 +231,83 @@ class DiskFiles:
         with self._saving, self._writing:
             self.directory.remove(self.name)
             self.history = ()
+            self.linked = {}
             self.record = self._saved_record = self.definition = None
             self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid)
+
+    # -- volumes on further drives ----------------------------------------------------------------------------------
+
+    @property
+    def unavailable(self) -> set[str]:
+        """The volumes whose drive has failed, is not mounted or was replaced."""
+        return self.linked.keys() - self.group.volumes.keys()
+
+    def locate(self, volume: str) -> None:
+        """Update `linked` after a volume's path has changed."""
+        path = self.directory.path(self.name, volume)
+        with self._locating:
+            self.linked = {name: it for name, it in {**self.linked, volume: data_path(path)}.items() if it != path}
+
+    def leave_failed_drives(self) -> None:
+        """Stop using the volumes on failed drives. The replica must not be in sync."""
+        for name, target in self.linked.items():
+            if self._drives.has_failed(target) and (volume := self.group.volumes.get(name)):
+                if not self.group.lock.acquire(timeout=_LOCK_S):
+                    raise OSError(errno.EBUSY, "a write to the failed drive has not returned")
+                try:
+                    if volume.is_dirty:
+                        volume.on_fault(Fault.SYNC, OSError(errno.EIO, "its drive has failed"))
+                    self.group.retire(name)
+                finally:
+                    self.group.lock.release()
+
+    def prepare_rebuild(self) -> None:
+        """Leave the failed drives before a resync. Raise unless other drives can take their volumes."""
+        self.leave_failed_drives()
+        for name in self.unavailable:
+            if self._drives.has_failed(self.linked[name]) or not self.reattach(name):
+                self._drives.candidates(self._drives.request_of(self.name, name).drive_class)
+
+    def discard_unavailable(self) -> None:
+        """Delete the volumes that are still unavailable after a resync, because the primary no longer has them."""
+        for name in self.unavailable:
+            with self.group.lock:
+                if name in self.unavailable:
+                    self._drives.links.discard(self.directory.path(self.name, name))
+                    self.locate(name)
+
+    def reattach(self, volume: str) -> bool:
+        """Use an unavailable volume again if its file is back, and return whether it is.
+
+        The drive may have lost unflushed writes while it was away, so this counts as a power cut.
+        """
+        path = self.directory.path(self.name, volume)
+        if not path.exists():
+            return False
+        with self.group.lock:
+            if volume not in self.unavailable:
+                return False
+            unflushed = self.notes.unflushed and ("", self.notes.unflushed[1])
+            self.write_note(unflushed=unflushed, boot_id=self.notes.boot_id and _LOST_BOOT)
+            if self.notes.shared and self._serial_of(volume) < self.notes.serial:
+                path.with_suffix(".changes").unlink(missing_ok=True)
+                self.directory.sync()
+                self.write_note(suspect=True)
+            self.group.add(volume, path, path.stat().st_size)
+        return True
+
+    def _serial_of(self, volume: str) -> int:
+        """Return the replica's serial number, or the lower one beside a volume on a further drive."""
+        try:
+            return min(self.notes.serial, int(self.linked[volume].with_name(_SERIAL).read_bytes()))
+        except (OSError, ValueError):
+            return self.notes.serial
+
+
+def _aside(path: Path) -> Path:
+    return path.with_suffix(f".aside-{time.time_ns()}")
+
+
+def _create_sparse(path: Path, size_bytes: int) -> None:
+    with path.open("wb") as file:
+        file.truncate(size_bytes)

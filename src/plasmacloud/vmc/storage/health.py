@@ -1,9 +1,11 @@
-"""Watches the file system of a pool's directory: its space, and whether it still completes writes."""
+"""Watches the file system of a drive: its space, and whether it still completes writes."""
 
 import asyncio
 import errno
 import os
 import time
+from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
@@ -18,16 +20,22 @@ _HUNG_S: Final = 15.0
 _FULL_SHARE: Final = 0.02
 _FULL_BYTES: Final = 1 << 30
 """A file system is full if it has less free space than both this size and the share above."""
+_STEP_BYTES: Final = 1 << 30
 
 log = get_logger("pool")
 
 
-class DiskHealth:
-    """The latest observations, which `run` keeps up to date. An idle disk fails unnoticed without its test writes."""
+class DriveHealth:
+    """The latest observations, which `run` keeps up to date. An idle disk fails unnoticed without its test writes.
 
-    def __init__(self, files: PoolDirectory) -> None:
-        self._files = files
-        self.free_bytes, self.total_bytes = files.space()
+    ``check_mount`` blocks, and returns why ``directory`` must not be used, or an empty string.
+    """
+
+    def __init__(self, directory: Path, check_mount: Callable[[], str] = str) -> None:
+        self._directory = directory
+        self._check_mount = check_mount
+        self._checking: asyncio.Future[str] | None = None
+        self.free_bytes = self.total_bytes = self.device = 0
         self.problem = ""
         self._written_at = 0.0
 
@@ -35,30 +43,49 @@ class DiskHealth:
     def is_full(self) -> bool:
         return self.free_bytes < min(_FULL_BYTES, self.total_bytes * _FULL_SHARE)
 
+    @property
+    def spare_bytes(self) -> int:
+        """The free space that background work may use."""
+        return self.free_bytes - reserve.size_for(self.total_bytes)
+
+    @property
+    def rounded_free_bytes(self) -> int:
+        """The free space in steps, so that a record does not change with every write."""
+        step = min(_STEP_BYTES, max(1, self.total_bytes // 100))
+        return self.free_bytes // step * step
+
     async def run(self) -> None:
-        while True:
-            check = asyncio.ensure_future(in_thread(self._check))
-            try:
-                for _ in range(round(_HUNG_S / _EVERY_S)):  # counted, so that a frozen process does not blame the disk
-                    await asyncio.wait({check}, timeout=_EVERY_S)
-                if not check.done():
-                    self._set(f"its disk has not responded for {_HUNG_S:g} s")
-                self._set(await check)
-            finally:
-                check.cancel()
-            await asyncio.sleep(_EVERY_S)
+        try:
+            while True:
+                await self.check()
+                await asyncio.sleep(_EVERY_S)
+        finally:
+            if self._checking is not None:
+                self._checking.cancel()
+
+    async def check(self) -> None:
+        """Update the observations. If the drive hangs, the next call waits for the same test."""
+        check = self._checking = self._checking or asyncio.ensure_future(in_thread(self._check))
+        for _ in range(round(_HUNG_S / _EVERY_S)):  # counted, so that a frozen process does not blame the disk
+            if (await asyncio.wait({check}, timeout=_EVERY_S))[0]:
+                self._checking = None
+                self._set(check.result())
+                return
+        self._set(f"its disk has not responded for {_HUNG_S:g} s")
 
     def _set(self, problem: str) -> None:
         if problem and problem != self.problem:
-            log.error("the pool's disk is failing", directory=str(self._files.directory), problem=problem)
+            log.error("the pool's disk is failing", directory=str(self._directory), problem=problem)
         elif self.problem and not problem:
-            log.info("the pool's disk works again", directory=str(self._files.directory))
+            log.info("the pool's disk works again", directory=str(self._directory))
         self.problem = problem
 
     def _check(self) -> str:
         try:
-            self.free_bytes, self.total_bytes = self._files.space()
-            reserve.reclaim_if_low(self._files.directory / "disks")
+            if problem := self._check_mount():
+                return problem
+            self._measure()
+            reserve.reclaim_if_low(self._directory / "disks")
             if self.problem or time.monotonic() > self._written_at + _WRITE_EVERY_S:
                 self._write()
                 self._written_at = time.monotonic()
@@ -67,10 +94,22 @@ class DiskHealth:
                 return f"a test write failed: {error.strerror}"
         return ""
 
+    def _measure(self) -> None:
+        space, self.device = os.statvfs(self._directory / "disks"), self._directory.stat().st_dev
+        self.free_bytes, self.total_bytes = space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize
+
     def _write(self) -> None:
-        file = os.open(self._files.directory / "probe", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        file = os.open(self._directory / "probe", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.pwrite(file, bytes(4096), 0)
             os.fdatasync(file)
         finally:
             os.close(file)
+
+
+class DiskHealth(DriveHealth):
+    """The health of the data directory, whose space is known from the start."""
+
+    def __init__(self, files: PoolDirectory) -> None:
+        super().__init__(files.directory)
+        self._measure()

@@ -80,6 +80,10 @@ def make_config(
     settings = settings or PoolSettings()
     if not 0 < settings.overcommit < math.inf:
         raise ConfigError(f"--overcommit {settings.overcommit:g} is not a positive number", hint="1 forbids overcommit")
+    if shared and settings.drives:
+        raise ConfigError("--drive cannot be combined with --shared", hint="a standby server could not use the drives")
+    if len({os.path.realpath(drive.path) for drive in settings.drives}) < len(settings.drives):
+        raise ConfigError("--drive names the same directory twice")
     address = parse_address(listen, what="--listen")
     reached = parse_address(advertise, what="--advertise") if advertise else address
     tls = speaks_tls(files, address, reached, insecure=insecure, what="disks")

@@ -1,9 +1,9 @@
 """Decides which storage servers hold the replicas of each disk, and which disk moves next. It does no I/O.
 
 Every server of a pool computes the same answers from the same records. Existing replicas stay where they are, unless
-their host is drained, their VM wants a local disk, they share a machine or needlessly share a zone, or a rebalance
-moves them. Safety does not depend on this module: `replication.steps` drops a replica only when its replacement is in
-sync.
+their host is drained, their server has no suitable drive, their VM wants a local disk, they share a machine or
+needlessly share a zone, or a rebalance moves them. Safety does not depend on this module: `replication.steps` drops a
+replica only when its replacement is in sync.
 """
 
 from collections import Counter
@@ -30,6 +30,7 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image, was_imported_to
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
+from plasmacloud.vmc.storage.drives.classes import can_store, class_capacity, is_suitable, offered_classes
 
 PREFIXES: Final = (VMS, OWNERS, REPORTS, DRAINS, POOLS, ZONES, *replica_status.PREFIXES)
 """The key prefixes that a `Placement` reads."""
@@ -38,11 +39,24 @@ _IN_TRANSITION: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.S
 
 def promised_bytes(spec: VmSpec | None, copies: Copies | None) -> int:
     """Return the size to which one replica of a disk may grow. A size that only the image decides is known later."""
+    return sum(promised_sizes(spec, copies).values())
+
+
+def promised_by_class(spec: VmSpec, copies: Copies | None) -> Counter[str]:
+    """Return the part of `promised_bytes` that asks for each drive class."""
+    by_class = Counter[str]()
+    for volume, drive_class in spec.drive_classes.items():
+        by_class[drive_class] += promised_sizes(spec, copies)[volume]
+    return by_class
+
+
+def promised_sizes(spec: VmSpec | None, copies: Copies | None) -> dict[str, int]:
+    """Return the size to which each volume may grow."""
     sizes = {"": copies.size_bytes, **copies.volumes} if copies else {}
     if spec is not None:
         asked = {"": spec.disk_bytes, **{it.name: it.size_bytes for it in spec.volumes if not it.deleted}}
         sizes |= {name: max(size, sizes.get(name, 0)) for name, size in asked.items()}
-    return sum(sizes.values())
+    return sizes
 
 
 class Loads:
@@ -51,19 +65,29 @@ class Loads:
     def __init__(self, overcommit: float) -> None:
         self.overcommit = overcommit
         self.promised = Counter[str]()
+        self.promised_in_class = Counter[tuple[str, str]]()  # by server and drive class
         self.replicas = Counter[str]()
         self.primaries = Counter[str]()
 
-    def add(self, servers: Iterable[str], size_bytes: int) -> None:
+    def add(self, servers: Iterable[str], size_bytes: int, by_class: Mapping[str, int] | None = None) -> None:
         """Count a disk whose replicas are on these servers, beginning with its primary."""
         for index, name in enumerate(servers):
             self.promised[name] += size_bytes
             self.replicas[name] += 1
             self.primaries[name] += index == 0
+            for drive_class, class_bytes in (by_class or {}).items():
+                self.promised_in_class[name, drive_class] += class_bytes
 
     def exceeds_limit(self, server: DiskServer, more_bytes: int) -> bool:
         """Return whether the server would be promised more than the overcommit limit allows."""
         return 0 < server.total_bytes * self.overcommit < self.promised[server.name] + more_bytes
+
+    def exceeds_class_limit(self, server: DiskServer, more_by_class: Mapping[str, int]) -> bool:
+        """Return whether the server's drives of any of these classes would exceed the overcommit limit."""
+        return any(
+            0 < class_capacity(server, name) * self.overcommit < self.promised_in_class[server.name, name] + more_bytes
+            for name, more_bytes in more_by_class.items()
+        )
 
     def cost(self, server: DiskServer, more_bytes: int) -> float:
         """Return the sum of three shares: of its space in use, of its limit promised, and of the pool's disks."""
@@ -134,6 +158,7 @@ class Placement:
         wanted = self.wanted(vm.name)
         special = self._drained or vm.spec.local_disk or copies.pool in self.places.rebalances
         special = special or shares_zone(map(self.zone_of, held))
+        special = special or not all(self.suits(self.places.servers[name], vm.spec) for name in held)
         if not special and len({self.machines[name] for name in held}) == len(held) <= wanted:
             return False
         best = self.order(vm.name)[:wanted]
@@ -193,7 +218,21 @@ class Placement:
 
     def accepts(self, server: DiskServer, spec: VmSpec) -> bool:
         """Return whether a server can take a new replica of a VM's disk."""
-        return not (server.full or server.problem) and (server.protocol > 1 or not spec.volumes)
+        if server.full or server.problem or (server.protocol < 2 and spec.volumes):
+            return False
+        if can_store(server, self._classes(spec)):
+            return True
+        copies = self.places.copies.get(spec.disk)  # A replica on the wrong class may still be brought up to date.
+        return bool(copies and server.name in copies.holders) and not any(it.problem or it.full for it in server.drives)
+
+    def suits(self, server: DiskServer, spec: VmSpec) -> bool:
+        """Return whether a server has the drives to keep a replica of a VM's disk."""
+        return is_suitable(server, spec.disk, self._classes(spec))
+
+    def _classes(self, spec: VmSpec) -> set[str]:
+        """Return the classes that a disk needs. One that its pool lacks, as at a second site, is ignored."""
+        classes = set(spec.drive_classes.values())
+        return classes and classes & offered_classes(self.places.active(spec.pool).values())
 
     def is_drained(self, server: str) -> bool:
         """Return whether the disks are being moved off a server's machine."""
@@ -231,7 +270,7 @@ class Placement:
             return None
         if move.target in copies.complete:  # Unless this is a surplus replica, a repair has put it there.
             return move if len(copies.complete) > self.wanted(copies.vm) else None
-        return move if self.accepts(target, vm.spec) else None
+        return move if self.accepts(target, vm.spec) and self.suits(target, vm.spec) else None
 
     def _pool(self, pool: str) -> tuple[dict[str, DiskServer], Loads, dict[str, tuple[str, ...]]]:
         """Place the pool's missing replicas one after the other, so that disks created together are spread out."""
@@ -243,14 +282,14 @@ class Placement:
             if vm.spec is not None and vm.spec.pool == pool:
                 copies = self.copies_of(vm.name)
                 held = [name for name in _holders(copies) if name in servers] if copies else []
-                size = promised_bytes(vm.spec, copies)
-                loads.add(held, size)
+                size, by_class = promised_bytes(vm.spec, copies), promised_by_class(vm.spec, copies)
+                loads.add(held, size, by_class)
                 if len(held) < self.wanted(vm.name) and not vm.spec.deleted:
-                    lacking.append((copies is None, vm.spec.created_ns, vm.name, held, size))
-        for _, _, name, held, size in sorted(lacking):
+                    lacking.append((copies is None, vm.spec.created_ns, vm.name, held, size, by_class))
+        for _, _, name, held, size, by_class in sorted(lacking):
             orders[name] = self._order(self.inventory.vms[name], servers, loads)
             added = [server for server in orders[name] if server not in held][: self.wanted(name) - len(held)]
-            loads.add(added, size)
+            loads.add(added, size, by_class)
             if held and added:
                 loads.primaries[added[0]] -= 1
         self._pools[pool] = servers, loads, orders
@@ -259,13 +298,18 @@ class Placement:
     def _order(self, vm: Vm, servers: Mapping[str, DiskServer], loads: Loads) -> tuple[str, ...]:
         spec, copies, host = vm.spec, self.copies_of(vm.name), vm.owner.host if vm.owner else ""
         assert spec is not None
-        size = promised_bytes(spec, copies)
+        size, by_class = promised_bytes(spec, copies), promised_by_class(spec, copies)
+        unsuitable = {name for name, server in servers.items() if not self.suits(server, spec)}
+
+        def exceeds_limit(server: DiskServer) -> bool:
+            return loads.exceeds_limit(server, size) or loads.exceeds_class_limit(server, by_class)
 
         def preference(name: str) -> tuple[object, ...]:
             server, machine = servers[name], self.machines[name]
             return (
                 machine in self._closed,
-                loads.exceeds_limit(server, size),
+                name in unsuitable,
+                exceeds_limit(server),
                 server.free_bytes < size,
                 copies is None or name not in copies.holders,  # An old replica needs only the changes.
                 machine != host,
@@ -277,12 +321,10 @@ class Placement:
         free = sorted(
             (name for name in servers if name not in held and self.accepts(servers[name], spec)), key=preference
         )
-        short_of_space = {
-            name for name in free if loads.exceeds_limit(servers[name], size) or servers[name].free_bytes < size
-        }
+        short_of_space = {name for name in free if exceeds_limit(servers[name]) or servers[name].free_bytes < size}
         if copies is None:
             ranked = self._with_creator_first(vm, free, servers, loads)
-            return self._across_zones(self._apart(ranked), short_of_space)
+            return self._across_zones(self._apart(ranked), short_of_space | unsuitable)
         free = [name for name in free if name not in copies.diverged]
         ranked = [*held, *sorted(free, key=lambda name: name != copies.joining)]
         if move := self._move_of(copies):
@@ -290,12 +332,17 @@ class Placement:
             short_of_space.discard(move.target)
         ranked = [name for name in ranked if name in servers]
         if spec.local_disk:
-            local = [name for name in ranked if self.machines[name] == host and not servers[name].problem]
-            if local and copies.server not in local and not self.is_drained(local[0]):
+            local = [
+                name for name in ranked if self.machines[name] == host and not servers[name].is_failing_for(spec.disk)
+            ]
+            if local and copies.server not in local and not self.is_drained(local[0]) and local[0] not in unsuitable:
                 # The secondaries stay in sync during a handover, but the old primary would need a resync.
                 ranked = [local[0], *(name for name in ranked if name in copies.synced), *ranked]
         short_of_space -= {*copies.holders, copies.joining}
-        found = self._across_zones(self._apart(sorted(ranked, key=self.is_drained)), short_of_space)
+        if len(held) <= self.wanted(vm.name) and all(name in unsuitable or self.is_drained(name) for name in free):
+            unsuitable -= set(held)  # No server can replace them, so a handover would gain nothing.
+        ranked.sort(key=lambda name: (self.is_drained(name), name in unsuitable))
+        found = self._across_zones(self._apart(ranked), short_of_space | unsuitable)
         return (*found, *(name for name in held if name not in found))
 
     def _with_creator_first(

@@ -8,7 +8,7 @@ from typing import Final
 from plasmacloud.client import Client, ClientError, RangeResult, Txn, delete, get, mod_revision
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import REBALANCES, ReplicaMove, replica_status_in
-from plasmacloud.vmc.storage.placement import PREFIXES, Placement, promised_bytes
+from plasmacloud.vmc.storage.placement import PREFIXES, Loads, Placement, promised_by_class, promised_bytes
 
 _CHECK_S: Final = 5.0
 
@@ -31,18 +31,22 @@ def plan_rebalance(placement: Placement, pool: str) -> dict[str, ReplicaMove]:
         if vm and vm.spec and vm.spec.uuid == copies.uuid and not vm.spec.deleted and healthy and not copies.joining:
             disks.append((promised_bytes(vm.spec, copies), disk, copies, vm.spec, vm.owner.host if vm.owner else ""))
     moves = {}
+    class_loads = Loads(limit)
+    class_loads.promised_in_class.update(placement.loads(pool).promised_in_class)
     for size, disk, copies, spec, host in sorted(disks, key=lambda each: (-each[0], each[1])):
         sources = [name for name in reversed(copies.complete) if not (spec.local_disk and machines[name] == host)]
         if not sources or not size:
             continue
         source = max(sources, key=lambda name: ((2 * promised[name] - size) / capacity[name], machines[name] != host))
         taken = {machines[name] for name in copies.complete if name != source}
+        by_class = promised_by_class(spec, copies)
         targets = [
             name
             for name, server in servers.items()
             if name != source and machines[name] not in taken and not placement.is_drained(name)
             if placement.keeps_spread(copies, source, name)
             if placement.accepts(server, spec) and (not known or promised[name] + size <= capacity[name] * limit)
+            if placement.suits(server, spec) and not class_loads.exceeds_class_limit(server, by_class)
             if free[name] >= size * _filled(servers[source].total_bytes - free[source], promised[source])
         ]
         target = min(targets, key=lambda name: ((2 * promised[name] + size) / capacity[name], name), default="")
@@ -51,6 +55,7 @@ def plan_rebalance(placement: Placement, pool: str) -> dict[str, ReplicaMove]:
             and (2 * promised[target] + size) * capacity[source] < (2 * promised[source] - size) * capacity[target]
         ):
             moves[disk] = ReplicaMove(source=source, target=target)
+            class_loads.add([target], size, by_class)
             moved = int(size * _filled(servers[source].total_bytes - free[source], promised[source]))
             promised[source], promised[target] = promised[source] - size, promised[target] + size
             free[source], free[target] = free[source] + moved, free[target] - moved

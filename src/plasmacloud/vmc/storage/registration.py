@@ -29,8 +29,6 @@ from plasmacloud.vmc.storage.settings import PoolSettings
 LEASE_S = 3
 _RETRY_S = 0.5
 _UPDATE_S = 1.0
-_STEP_BYTES = 1 << 30
-"""Free space is published in steps of at most this size, so that the record does not change with every write."""
 
 log = get_logger("pool")
 
@@ -51,6 +49,7 @@ class Registration:
         resyncs: Callable[[], dict[str, ResyncProgress]],
         scrub: Callable[[], ScrubStatus | None] = lambda: None,
         links: Callable[[], dict[str, str]] = dict,
+        with_drives: Callable[[DiskServer], DiskServer] = lambda server: server,
     ) -> None:
         self.held = asyncio.Event()
         self.leads = False
@@ -65,6 +64,7 @@ class Registration:
         self._resyncs = resyncs
         self._scrub = scrub
         self._links = links
+        self._with_drives = with_drives
         self._pool = PoolRecord(
             name=server.pool,
             address=server.address,
@@ -142,11 +142,9 @@ class Registration:
 
     def _records(self) -> tuple[DiskServer, PoolRecord]:
         health = self._health
-        step = min(_STEP_BYTES, max(1, health.total_bytes // 100))
-        free = health.free_bytes // step * step
         server = msgspec.structs.replace(
             self._own,
-            free_bytes=free,
+            free_bytes=health.rounded_free_bytes,
             total_bytes=health.total_bytes,
             full=health.is_full,
             problem=health.problem,
@@ -155,7 +153,8 @@ class Registration:
             links=self._links(),
             images=self._pool.images,
         )
-        return server, msgspec.structs.replace(self._pool, free_bytes=free)
+        server = self._with_drives(server)
+        return server, msgspec.structs.replace(self._pool, free_bytes=server.free_bytes)
 
     async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
         """Write a record under the lease, and return False if the key belongs to another server."""

@@ -21,6 +21,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.drives import DRIVE_DRAINS
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.grants import GRANT_OPTION
 from plasmacloud.vmc.model.inventory import InventoryReader
@@ -45,6 +46,7 @@ from plasmacloud.vmc.storage import placement
 from plasmacloud.vmc.storage.definitions import Definitions
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.drives.manager import DriveManager
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
@@ -69,7 +71,7 @@ from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.steps import Vm, Write
 from plasmacloud.vmc.storage.tls import PoolTls, log_hosts_without_certificates
 
-_PREFIXES: Final = (*placement.PREFIXES, ALIVE, DEATHS, EXPORTS, FAILOVER, HOSTS, REPLICA_HOLD)
+_PREFIXES: Final = (*placement.PREFIXES, ALIVE, DEATHS, DRIVE_DRAINS, EXPORTS, FAILOVER, HOSTS, REPLICA_HOLD)
 _VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _LOOK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
@@ -123,15 +125,24 @@ class PoolServer:
             histories=True,
         )
         self.disks: dict[str, Disk] = {}
+        self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
         self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(
-            client, own, files, self._health, settings, self._resyncs, self._scrubber.status, self._monitor.peers.report
+            client,
+            own,
+            files,
+            self._health,
+            settings,
+            self._resyncs,
+            self._scrubber.status,
+            self._monitor.peers.report,
+            with_drives=self._drives.describe,
         )
         self._errors = ErrorThrottle("read the store")
         self.snapshots = SnapshotManager(
-            client, name, self._server, files.directory, qemu, tls, self.disks, self.stored
+            client, name, self._server, files.directory, qemu, tls, self.disks, self.stored, files.drives
         )
         self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
@@ -163,6 +174,7 @@ class PoolServer:
         self._listener.options[GRANT_OPTION] = self._grants.option_handler()
         self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
         files = self._pool.files
+        await self._drives.check()
         volumes = files.volumes()
         for name, notes in files.usable_notes().items():
             self.disks[name] = Disk(self._pool, notes, volumes.pop(name, {}))
@@ -177,6 +189,7 @@ class PoolServer:
                 tasks.create_task(self.snapshots.run())
                 tasks.create_task(self._scrubber.run())
                 tasks.create_task(self._serials.run())
+                tasks.create_task(self._drives.run())
                 tasks.create_task(self._definitions.run())
                 if files.shared:
                     tasks.create_task(watch_lock(files))
@@ -335,6 +348,7 @@ class PoolServer:
         view = self._looked_at = self._records.mirror.view
         self._records.index(view)
         self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
+        self._drives.follow(view, self._placement, self._name)
         hosts = (host.record for host in self._placement.inventory.hosts.values())
         self._listener.trust_guests_of(host.guest_ca for host in hosts if host is not None and host.guest_ca)
         if (turn := self._placement.turn(self._name)) != self._moving:
@@ -415,6 +429,7 @@ class PoolServer:
         view = msgspec.structs.replace(
             view,
             wanted=wanted,
+            failing=view.failing | self._drives.failing_servers(disk),
             order=self._placement.order(vm.name) if needs_order else (),
             copying=needs_order and self._count_resyncs() >= _RESYNCS_AT_ONCE,
             awaits_peers=self._awaits_peers(disk.name, copies),
@@ -426,7 +441,8 @@ class PoolServer:
             self._discard_at[disk.name] = 0.0
         elif copies is not None and is_surplus(copies, copy, view):
             due = self._discard_at.setdefault(disk.name, time.monotonic() + _QUARANTINE_S)
-            view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or self._health.is_full)
+            is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
+            view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or is_full)
         return next_step(vm, disk.state(), copy, view)
 
     def _awaits_peers(self, disk: str, copies: Copies | None) -> bool:
@@ -472,7 +488,7 @@ class PoolServer:
             disk = self.disks.get(vm.disk or "")
             if disk is None or vm.copies is None or name in self._overtaking or not disk.lock.locked():
                 continue
-            if not (disk.replica_state().ailing or self._health.problem):
+            if not (disk.replica_state().ailing or self._health.problem or self._drives.failing_servers(disk)):
                 continue
             step = self._next(vm)
             if isinstance(step, StepDown):

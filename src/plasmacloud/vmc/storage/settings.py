@@ -1,10 +1,13 @@
 """The settings of a storage server that an operator chooses."""
 
+import os
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS
 
 DEFAULT_RESYNC_RATE: Final = 100 << 20
@@ -13,11 +16,25 @@ DEFAULT_SCRUB_RATE: Final = 50 << 20
 DEFAULT_SCRUB_INTERVAL_S: Final = 30 * 86_400.0
 
 
+class DriveSetting(msgspec.Struct, frozen=True):
+    drive_class: str
+    path: Path
+
+
+def parse_drive(text: str) -> DriveSetting:
+    """Parse ``CLASS:DIRECTORY``. Raises `ConfigError`."""
+    drive_class, _, path = text.partition(":")
+    if not os.path.isabs(path) or not check_class(drive_class):
+        raise ConfigError(f"{text!r} is not a class and an absolute path", hint="write it like hdd:/mnt/hdd1")
+    return DriveSetting(drive_class, Path(os.path.normpath(path)))
+
+
 class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
     """``replicas`` and ``overcommit`` apply to the whole pool while this server holds the pool's record."""
 
     replicas: int = DEFAULT_REPLICAS
     overcommit: float = DEFAULT_OVERCOMMIT
+    drives: tuple[DriveSetting, ...] = ()
     resync_rate: int = DEFAULT_RESYNC_RATE
     """The limit on the bytes per second that all resyncs of this server send together. 0 means no limit."""
     scrub_rate: int = DEFAULT_SCRUB_RATE

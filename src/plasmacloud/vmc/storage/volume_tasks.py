@@ -102,20 +102,19 @@ class VolumeTasks:
         # A file of this name is from a primary that did not finish it, unless the store was restored meanwhile.
         await in_thread(self._files.remove_volume, step.name, run, keep_aside=True)
         files = self._pool.files
-        target = files.path(self._files.name, step.name)
-        progress = functools.partial(self._report, run)
-        await make_disk(
-            self._pool.qemu,
-            files.images,
-            step.image,
-            step.size_bytes,
-            target,
-            progress=progress,
-            lock=files.lock,
-            must_boot=False,
-            verifier=self._pool.stored,
-        )
-        await in_thread(self._files.adopt, step.name)
+        async with self._files.making(step.name) as target:
+            progress = functools.partial(self._report, run)
+            await make_disk(
+                self._pool.qemu,
+                files.images,
+                step.image,
+                step.size_bytes,
+                target,
+                progress=progress,
+                lock=files.lock,
+                must_boot=False,
+                verifier=self._pool.stored,
+            )
         self._made |= {step.name}
 
     async def _restore(self, rollback: str, run: _Run) -> None:

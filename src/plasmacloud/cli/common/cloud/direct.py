@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.scrubs import ScrubRequest
     from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
-    from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk, RebalancePlan
+    from plasmacloud.vmc.service.requests.pool_requests import DriveDrain, OrphanedDisk, RebalancePlan
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
     from plasmacloud.vmc.service.tasks import Task
     from plasmacloud.vmc.storage.images.protocol import ImageInfo
@@ -211,6 +211,11 @@ class DirectCloud(Cloud):
         from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 
         return await scrub_pool(self._client, pool, cancel=cancel)
+
+    async def drain_drive(self, request: "DriveDrain") -> "DriveDrain":
+        from plasmacloud.vmc.service.requests.pool_requests import drain_drive
+
+        return await drain_drive(self._client, request)
 
     async def rebalance(self, pool: str, *, dry_run: bool) -> "RebalancePlan":
         from plasmacloud.vmc.service.requests.pool_requests import rebalance_pool

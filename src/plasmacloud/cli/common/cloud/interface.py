@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
-    from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk, RebalancePlan
+    from plasmacloud.vmc.service.requests.pool_requests import DriveDrain, OrphanedDisk, RebalancePlan
     from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
     from plasmacloud.vmc.service.tasks import Task
@@ -226,6 +226,9 @@ class Cloud(ABC):
 
     @abstractmethod
     async def scrub(self, pool: str, *, cancel: bool) -> "ScrubRequest": ...
+
+    @abstractmethod
+    async def drain_drive(self, request: "DriveDrain") -> "DriveDrain": ...
 
     @abstractmethod
     async def rebalance(self, pool: str, *, dry_run: bool) -> "RebalancePlan": ...

@@ -37,6 +37,7 @@ from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
 from plasmacloud.vmc.service.requests.pool_requests import (
     AdoptionRequest,
+    DriveDrain,
     OrphanedDisk,
     PromotionAnswer,
     PromotionRequest,
@@ -307,6 +308,9 @@ class RemoteCloud(Cloud):
     async def scrub(self, pool: str, *, cancel: bool) -> ScrubRequest:
         path = at("pools", pool, "scrub")
         return await self._api.call("POST", path, ScrubRequest, query={"cancel": cancel}, repeatable=True)
+
+    async def drain_drive(self, request: DriveDrain) -> DriveDrain:
+        return await self._api.call("POST", at("drives", "drain"), DriveDrain, request, repeatable=True)
 
     async def rebalance(self, pool: str, *, dry_run: bool) -> RebalancePlan:
         path = at("pools", pool, "rebalance")

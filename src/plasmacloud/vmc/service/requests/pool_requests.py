@@ -1,10 +1,12 @@
-"""Requests to rebalance or scrub a pool, to promote a replica and to adopt a disk."""
+"""Requests to rebalance or scrub a pool, to drain a drive, to promote a replica and to adopt a disk."""
 
 import secrets
+from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.replica_status import ReplicaMove, read_replica_status
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest
 from plasmacloud.vmc.service.pool_capacity import start_rebalance
@@ -50,6 +52,32 @@ class AdoptionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
     disk: str
     name: str = ""
+
+
+class DriveDrain(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A request to empty the drive at ``path``, or to use it again. ``server`` names a storage server or its host."""
+
+    server: str
+    path: str
+    draining: bool = True
+
+
+async def drain_drive(client: "Client", request: DriveDrain) -> DriveDrain:
+    """Store the request, and return it with the name and the path that the server uses. Raises `VmError`."""
+    online, path = (await read_replica_status(client)).servers.values(), str(PurePath(request.path))
+    servers = [server for server in online if request.server in (server.name, server.host or server.name)]
+    if not servers:
+        raise NoSuchPool(f"no storage server {request.server!r} is online", hint="see `plasma pool drive list`")
+    owners = {drive.path: server.name for server in servers for drive in server.drives}
+    if not owners:
+        raise VmError(f"{request.server} has only one drive", hint="to empty it, run `plasma host drain`")
+    if path not in owners:
+        raise NoSuchPool(f"{request.server} has no drive {path!r}", hint=f"its drives: {', '.join(owners)}")
+    if request.draining:
+        await client.put(drain_key(owners[path], path), b"")
+    else:
+        await client.delete(drain_key(owners[path], path))
+    return DriveDrain(server=owners[path], path=path, draining=request.draining)
 
 
 async def scrub_pool(client: "Client", pool: str, *, cancel: bool = False) -> ScrubRequest:

@@ -55,12 +55,15 @@ class NewDisk(WantedDisk, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class DiskPatch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One change to a disk: grow it to ``size_bytes`` or by ``grow_bytes``, or attach it to ``bus`` or detach it."""
+    """One change to a disk: grow it to ``size_bytes`` or by ``grow_bytes``, attach it to ``bus``, detach it, or move
+    it to drives of ``drive_class``.
+    """
 
     size_bytes: _Positive | None = None
     grow_bytes: _Positive | None = None
     attached: bool | None = None
     bus: Bus | None = None
+    drive_class: str | None = None
 
 
 class VmChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,7 +107,11 @@ async def add_disk(client: "Client", vm: str, new: NewDisk, warn: Warn = None) -
 
 
 async def patch_disk(client: "Client", vm: str, disk: str, patch: DiskPatch, warn: Warn = None) -> VmSpec:
-    """Grow, attach or detach a disk. Raises `VmError` or `ConfigError`."""
+    """Grow, attach, detach or move a disk. Raises `VmError` or `ConfigError`."""
+    if patch.drive_class is not None:
+        if patch != DiskPatch(drive_class=patch.drive_class):
+            raise ConfigError("drive_class cannot be combined with another change")
+        return await vm_devices.set_drive_class(client, vm, disk, patch.drive_class, warn)
     if [patch.size_bytes, patch.grow_bytes, patch.attached].count(None) != 2 or (patch.bus and not patch.attached):
         raise ConfigError("give exactly one of size_bytes, grow_bytes and attached, and a bus only to attach a disk")
     if size_bytes := patch.size_bytes or patch.grow_bytes:

@@ -85,7 +85,12 @@ async def _future_primary(client: Client, spec: VmSpec, servers: Sequence[ImageE
 
 def _created_from(spec: VmSpec, snapshot_id: str, sizes: Mapping[str, int]) -> VmSpec:
     uploaded = [
-        Volume(name=name, size_bytes=size_bytes, image=snapshot_image(snapshot_id, name))
+        Volume(
+            name=name,
+            size_bytes=size_bytes,
+            image=snapshot_image(snapshot_id, name),
+            drive_class=spec.drive_classes.get(name, ""),
+        )
         for name, size_bytes in sorted(sizes.items())
         if name != ROOT
     ]

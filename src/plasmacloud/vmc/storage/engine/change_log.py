@@ -276,7 +276,7 @@ class ChangeLog:
         self.save_stamps(period)
         with self._saving:
             os.fdatasync(self._file.fileno())
-            self._save(_Header(self._header.inode, volume.st_mtime_ns, period, self._header.checkpoints))
+            self._save(_Header(volume.st_ino, volume.st_mtime_ns, period, self._header.checkpoints))
 
     def _read_page(self, region: int) -> "array[int]":
         return array("I", read_at(self._file.fileno(), _PAGES_AT + region * _PAGE_BYTES, _PAGE_BYTES))

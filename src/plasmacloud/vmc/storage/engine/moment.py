@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.files.durable_file import durable_file
+from plasmacloud.vmc.storage.drives.links import data_path
 from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.chunks import (
     CHUNK_BYTES,
@@ -68,7 +69,7 @@ class VolumeView:
         self.changed: list[Range] | None = None
         self._volume = volume
         self._live = volume.file()
-        self._kept = tempfile.TemporaryFile(dir=volume.path.parent, buffering=0)  # noqa: SIM115 - until `close`
+        self._kept = tempfile.TemporaryFile(dir=data_path(volume.path).parent, buffering=0)  # noqa: SIM115 - until `close`
         self._lock = threading.Lock()  # never held while the volume is read, because a repair needs the write lock
         self._error: OSError | None = None
         # One byte for each chunk. Unlike a bytearray, a mapping costs time and memory only where it is written.

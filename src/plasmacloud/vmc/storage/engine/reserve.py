@@ -40,8 +40,12 @@ _registering: Final = threading.Lock()
 def space(file: int | Path) -> tuple[int, int]:
     """Return the free bytes and the reserve of a file's file system. Raises ``OSError``."""
     status = os.statvfs(file)
-    reserve_bytes = min(MAX_RESERVE_BYTES, int(status.f_blocks * status.f_frsize * _RESERVE_SHARE))
-    return status.f_bavail * status.f_frsize, reserve_bytes
+    return status.f_bavail * status.f_frsize, size_for(status.f_blocks * status.f_frsize)
+
+
+def size_for(total_bytes: int) -> int:
+    """Return the reserve of a file system with this capacity."""
+    return min(MAX_RESERVE_BYTES, int(total_bytes * _RESERVE_SHARE))
 
 
 def spare_bytes(file: int | Path) -> int:

@@ -14,6 +14,7 @@ from typing import Final, Protocol, TypeVar
 
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.storage.drives.links import data_path
 from plasmacloud.vmc.storage.engine import chunks, reserve
 from plasmacloud.vmc.storage.engine.backlog import BACKLOG_BYTES, WriteCosts
 from plasmacloud.vmc.storage.engine.change_log import MAX_VOLUME_BYTES, ChangeLog
@@ -46,6 +47,11 @@ class Fault(Enum):
 class Observer(Protocol):
     def preserve(self, offset: int, length: int) -> None:
         """Note that a range is about to be overwritten. This must not raise."""
+
+
+class Shadow(Protocol):
+    def write(self, offset: int, length: int, data: Buffer | None) -> None:
+        """Repeat a write that the volume's file has received. This must not raise."""
 
 
 class Activity:
@@ -95,6 +101,8 @@ class Volume:
         self.is_changed = False
         """Whether it was written since the last checkpoint."""
         self.observers: tuple[Observer, ...] = ()
+        self.shadow: Shadow | None = None
+        """A copy on another drive. It is dropped whenever the file may have changed in any other way than a write."""
         self.checksums: VolumeChecksums | None = None
         """They are available while the file is open and has a change log."""
         self.damage = DamageLog(path)
@@ -278,7 +286,7 @@ class Volume:
         if isinstance(error, reserve.ReserveError):
             return False
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            self.call(reserve.reclaim, self.path.parent)
+            self.call(reserve.reclaim, data_path(self.path).parent)
             return True
         repaired_chunks = self.damage.repaired_chunks
         if error.errno == errno.EIO:  # The kernel must read a block in order to write a part of it.
@@ -296,9 +304,18 @@ class Volume:
         if self.observers:
             self.preserve(offset, length)
         self._mark(offset, length)
-        write_at(file.fileno(), offset, length, data)
+        self._write_file(file, offset, length, data)
         if allocate:
             os.posix_fallocate(file.fileno(), offset, length)
+
+    def _write_file(self, file: SharedFile, offset: int, length: int, data: Buffer | None) -> None:
+        try:
+            write_at(file.fileno(), offset, length, data)
+        except OSError:
+            self.shadow = None
+            raise
+        if self.shadow is not None:
+            self.shadow.write(offset, length, data)
 
     def _mark(self, offset: int, length: int) -> None:
         self.is_changed = True
@@ -315,7 +332,7 @@ class Volume:
         """
         file, offset = self.file(), chunk * CHUNK_BYTES
         try:
-            self.call(write_at, file.fileno(), offset, len(data), data)
+            self.call(self._write_file, file, offset, len(data), data)
             self._written += len(data)
             self.sync()
             if b"".join(filter(None, self.call(read_blocks, file.fileno(), offset, len(data)))) != data:
@@ -345,6 +362,7 @@ class Volume:
         self.forget_changes()
         if size_bytes < self.size_bytes:
             self.write(size_bytes, self.size_bytes - size_bytes, None, staged=False)  # Open views keep their data.
+            self.shadow = None
             self.call(file.truncate, size_bytes)
             self.size_bytes = size_bytes
         self.grow(size_bytes)
@@ -456,13 +474,35 @@ class Volume:
                 self._file = self._log = self.checksums = None
                 _set_qemu_locks(file, fcntl.F_UNLCK)  # A background reader may keep the file open a little longer.
 
+    def replace_file(self, copy: SharedFile, publish: Callable[[], None]) -> None:
+        """Continue with an identical, synced copy, which ``publish`` durably puts at the volume's path.
+
+        The change log and the checksums stay valid. No view and no stage may be open.
+        """
+        self.sync()
+        file, status = self.file(), os.fstat(copy.fileno())
+        with self._opening:
+            with self._logging():
+                if self._log is not None:
+                    self.call(self._log.close, status)
+            self._file = self._log = self.checksums = self.shadow = None
+            old_path = data_path(self.path)
+            try:
+                self.call(publish)
+            except OSError as error:
+                if data_path(self.path) != old_path:  # A power cut could bring the old file back.
+                    self._error = error
+                    self.on_fault(Fault.SYNC, error)
+                raise
+        _set_qemu_locks(file, fcntl.F_UNLCK)
+
     def reset(self) -> None:
         """Stop trusting what is known about the file after a fault, and allow its use again.
 
         After a failed writeback, the page cache shows data that the disk lacks, so it is dropped.
         """
         with self._syncing, self._opening:
-            self._file = self._log = None
+            self._file = self._log = self.shadow = None
             self.forget_changes()
             file = SharedFile(self.path)
             with contextlib.suppress(OSError):
@@ -483,7 +523,7 @@ class Volume:
     def retire(self) -> None:
         """Fail all further requests, because the file is about to be deleted or renamed."""
         self._error = OSError(errno.ENOENT, "the volume was removed")
-        self._file = self._log = self.stage = None
+        self._file = self._log = self.stage = self.shadow = None
         self.forget_changes()
 
     @contextlib.contextmanager

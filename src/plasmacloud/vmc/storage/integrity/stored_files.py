@@ -63,7 +63,7 @@ class StoredFiles:
         images = [path for path in self._images.glob("[!.]*") if image_of_file(path.name) in versions]
         snapshots = [path for path in self._snapshots.directory.glob("*/*.raw") if not path.parent.suffix]
         for path in (*snapshots, *images):
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(OSError if path.is_symlink() else FileNotFoundError):  # Its drive may have failed.
                 files[self._subject_of(path)] = path.stat()
         for path in self._image_checksums.glob(f"*{SUFFIX}"):
             if not (self._images / path.stem).exists():

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable
 
 import msgspec
@@ -68,6 +69,7 @@ class Receiver(DiskExport):
             max(0, each.primary_bytes - reserve.allocated_bytes(each.file().fileno()))
             for each in self.group.volumes.values()
             if each.primary_bytes and each.stage is None
+            if os.fstat(each.file().fileno()).st_dev == os.fstat(file.fileno()).st_dev
         )
         if free_bytes - max(length, missing_bytes) >= reserve_bytes:
             return True

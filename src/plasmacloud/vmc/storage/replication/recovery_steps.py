@@ -49,7 +49,7 @@ def correct_record(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
 
 def agrees(copies: Copies, copy: ReplicaState) -> bool:
     """Return whether the record's history accounts for every write that the replica has."""
-    if not (copy.history and copy.sizes) or copy.partial:
+    if not (copy.history and (copy.sizes or copy.has_unavailable_volumes)) or copy.partial:
         return True
     # A replica that is known to have diverged stays so, however many epochs the record's history has forgotten.
     is_kept = any(history[-1:] == copy.history[-1:] for history in copies.diverged.values())

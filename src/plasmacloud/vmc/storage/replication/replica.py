@@ -73,6 +73,7 @@ class Replica:
         notes, now = self.files.notes, time.monotonic()
         return ReplicaState(
             sizes=self.files.sizes,
+            has_unavailable_volumes=bool(self.files.unavailable),
             incoming=frozenset(self._incoming),
             epoch=notes.epoch,
             copied=notes.copied,
@@ -274,6 +275,8 @@ class Replica:
         """Complete an interrupted resync, and sync. A failed sync marks the replica as failed."""
         self.files.write_note()
         self.files.notice_missing()
+        if self.files.unavailable and self.files.staged.is_sealed():
+            self.files.write_note(partial=True)  # The resync can be completed on only some of the volumes.
         with contextlib.suppress(OSError):
             self.files.group.sync()
         if not self._failed:
@@ -295,10 +298,13 @@ class Replica:
 
     async def _open_incoming(self, step: OpenIncoming) -> None:
         files = self.files
+        unavailable = files.unavailable  # An in-sync replica does not need these, or it would have left.
+        if files.linked and not step.in_sync:
+            await in_thread(files.prepare_rebuild)
         await in_thread(self._check)
-        if step.in_sync and (self._failed or ROOT not in files.sizes):
+        if step.in_sync and (self._failed or ROOT not in files.sizes or files.unavailable - unavailable):
             return  # It now leaves the in-sync set.
-        notes, exists = files.notes, ROOT in files.sizes
+        notes, exists = files.notes, ROOT in files.sizes and not files.unavailable
         intact = notes.boot_id in ("", boot_id())
         kept = notes.copied and not self._failed and intact and exists
         if self._failed:
@@ -338,6 +344,7 @@ class Replica:
             self.files.resize_for_resync(ROOT, root, max(size_bytes, root.size_bytes))
 
     def _resynced(self) -> None:
+        self.files.discard_unavailable()
         self.files.write_note(partial=False, suspect=False, boot_id=boot_id())
 
     def _captured(self, label: str, moment: Moment) -> None:

@@ -11,7 +11,9 @@ space is short, the chunks that are durable in the volumes are removed from the 
 A stage respects the reserve (`engine.reserve`). If it does not fit, the next resync writes to the volumes directly.
 """
 
+import os
 import threading
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,6 +21,7 @@ import msgspec
 
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.storage.drives.links import data_path
 from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.chunks import Range, read_at, sparse_parts, write_at
 from plasmacloud.vmc.storage.engine.group import VolumeGroup, Writer
@@ -42,6 +45,10 @@ class StagedResync:
     def is_active(self) -> bool:
         return any(volume.stage is not None for volume in self._group.volumes.values())
 
+    def is_sealed(self) -> bool:
+        """Return whether stages still have to be applied, also from before a crash."""
+        return self._index.exists()
+
     def choose_in_place(self) -> bool:
         """Return whether the next resync must do without stages. Call `recover` first.
 
@@ -51,12 +58,14 @@ class StagedResync:
         has_overflowed, self._has_overflowed = self._has_overflowed, False
         if not has_overflowed:
             return False
-        growth_bytes = 0
+        growth_bytes = Counter[int]()  # by file system
         for volume in self._group.volumes.values():
             needed_bytes = volume.size_bytes if volume.primary_bytes is None else volume.primary_bytes
-            growth_bytes += max(0, needed_bytes - reserve.allocated_bytes(volume.file().fileno()))
-        if growth_bytes > reserve.spare_bytes(self._index.parent):
-            return False
+            file = volume.file()
+            device = os.fstat(file.fileno()).st_dev
+            growth_bytes[device] += max(0, needed_bytes - reserve.allocated_bytes(file.fileno()))
+            if growth_bytes[device] > reserve.spare_bytes(file.fileno()):
+                return False
         log.warning("no space to stage a resync; overwriting the outdated replica in place", disk=self._index.stem)
         return True
 
@@ -64,7 +73,7 @@ class StagedResync:
         """Divert all writes to new stages. Call `recover` first."""
         with self._lock, self._group.lock:
             for volume in self._group.volumes.values():
-                volume.stage = Stage(volume.path.with_suffix(".stage"))
+                volume.stage = Stage(data_path(volume.path).with_suffix(".stage"))
 
     def apply(self, writer: Writer) -> None:
         """Make the staged chunks part of the volumes. Writes may continue meanwhile."""
@@ -100,8 +109,8 @@ class StagedResync:
                 raise OSError(f"{self._index} is damaged: {error}") from error
             for name in index.keys() & self._group.volumes.keys():
                 volume = self._group.volumes[name]
-                volume.path.with_suffix(".stage").stat()  # A new stage would replace the chunks with zeros.
-                volume.stage = Stage(volume.path.with_suffix(".stage"), sealed=True)
+                data_path(volume.path).with_suffix(".stage").stat()  # A new stage would replace the chunks with zeros.
+                volume.stage = Stage(data_path(volume.path).with_suffix(".stage"), sealed=True)
             self._copy(index)
 
     def discard(self) -> None:
@@ -146,4 +155,4 @@ class StagedResync:
                 self._has_overflowed |= volume.stage is not None and volume.stage.has_overflowed
                 volume.stage = None
         for volume in self._group.volumes.values():
-            volume.path.with_suffix(".stage").unlink(missing_ok=True)
+            data_path(volume.path).with_suffix(".stage").unlink(missing_ok=True)

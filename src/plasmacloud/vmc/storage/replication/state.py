@@ -30,6 +30,8 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
 
     sizes: Mapping[str, int] = {}
     """The sizes of the local volumes."""
+    has_unavailable_volumes: bool = False
+    """Whether it has further volumes on a drive that has failed or is not mounted."""
     made: frozenset[str] = frozenset()
     """The volumes that this server has created since it became the primary."""
     task: str = ""

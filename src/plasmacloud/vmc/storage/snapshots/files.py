@@ -8,6 +8,7 @@
     DIR/snapshots/ID/*.sums             the checksums of each volume
 
 A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
+A volume on a further drive is a symbolic link; see `drives.links`.
 """
 
 import contextlib
@@ -20,6 +21,11 @@ from typing import Final
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID
+from plasmacloud.vmc.storage.drives.drive_set import DriveSet, VolumeRequest
+from plasmacloud.vmc.storage.drives.file_copy import copy_file
+from plasmacloud.vmc.storage.drives.links import data_path
+from plasmacloud.vmc.storage.engine.shared_file import SharedFile
+from plasmacloud.vmc.storage.integrity.checksum_file import SUFFIX
 
 _VOLUME: Final = re.compile(r"[a-z0-9_.-]*")
 
@@ -31,7 +37,8 @@ def volume_of_file(path: Path) -> str:
 class SnapshotFiles:
     """The snapshots below a pool's directory. Methods block, and raise `OSError`, or `ConfigError` for a bad name."""
 
-    def __init__(self, pool_directory: Path) -> None:
+    def __init__(self, pool_directory: Path, drives: DriveSet | None = None) -> None:
+        self.drives = drives or DriveSet(pool_directory)
         self.directory = pool_directory / "snapshots"
 
     def path(self, snapshot_id: str, volume: str, *, draft: bool = False) -> Path:
@@ -51,7 +58,7 @@ class SnapshotFiles:
                 continue
             with contextlib.suppress(OSError):  # An unreadable snapshot is fetched again, like a missing one.
                 expected = (sizes or {}).get(marker.parent.name, {})
-                actual = {volume_of_file(path): path.stat().st_size for path in marker.parent.glob("*.raw")}
+                actual = {volume_of_file(path): self._size_of(path) for path in marker.parent.glob("*.raw")}
                 volumes = frozenset(name for name, size in actual.items() if size >= expected.get(name, 0))
                 found[marker.parent.name] = marker.read_text(errors="replace").strip(), volumes
         return found
@@ -63,22 +70,44 @@ class SnapshotFiles:
         draft.mkdir(parents=True)
         write_durably(draft / "disk", f"{disk}\n".encode())
 
+    def allocate(
+        self, snapshot_id: str, disk: str, sizes: Mapping[str, int], originals: Mapping[str, Path] | None = None
+    ) -> dict[str, Path]:
+        """Return the paths to write a draft's volumes to. Each is on the drive of its original, to allow reflinks."""
+        paths = {volume: self.path(snapshot_id, volume, draft=True) for volume in sizes}
+        for volume, path in paths.items() if self.drives.all else ():
+            request, beside = VolumeRequest(self.drives.request_of(disk, volume).drive_class, sizes[volume]), None
+            if originals and (original := originals.get(volume)):
+                request, target = VolumeRequest(request.drive_class), data_path(original)
+                beside = self.drives.holding(None if target == original else target)
+            if (folder := self.drives.allocate(request, beside)) is not None:
+                with self.drives.links.drafting(folder, path.name) as draft:
+                    self.drives.links.publish(draft, path)
+                paths[volume] = draft.file
+        return paths
+
     def publish(self, snapshot_id: str) -> None:
         """Make a draft, whose files must be synced, the snapshot. It replaces what is left of a damaged copy."""
         draft, final = self._directory_of(snapshot_id, draft=True), self._directory_of(snapshot_id)
+        for path in draft.glob("*.raw"):
+            if (target := data_path(path)) != path:
+                if (checksums := target.with_suffix(SUFFIX)).exists():  # They belong beside the link.
+                    copy_file(SharedFile(checksums), SharedFile(path.with_suffix(SUFFIX), create=True))
+                    checksums.unlink()
+                sync_directory(target.parent)
         sync_directory(draft)
-        shutil.rmtree(final, ignore_errors=True)
+        self._delete(final)
         draft.rename(final)
         sync_directory(self.directory)
         sync_directory(self.directory.parent)
 
     def discard(self, snapshot_id: str) -> None:
         """Delete a draft."""
-        shutil.rmtree(self._directory_of(snapshot_id, draft=True), ignore_errors=True)
+        self._delete(self._directory_of(snapshot_id, draft=True))
 
     def discard_drafts(self) -> None:
         for draft in self.directory.glob("*.new"):
-            shutil.rmtree(draft, ignore_errors=True)
+            self._delete(draft)
 
     def remove(self, snapshot_id: str) -> None:
         """Delete a snapshot. It becomes a draft first, so that a crash leaves no partial snapshot."""
@@ -87,6 +116,18 @@ class SnapshotFiles:
             final.rename(self._directory_of(snapshot_id, draft=True))
             sync_directory(self.directory)
             self.discard(snapshot_id)
+
+    def _size_of(self, path: Path) -> int:
+        """Return the size of a volume, or -1 if its drive does not have it now."""
+        if (target := data_path(path)) != path and (self.drives.has_failed(target) or not path.exists()):
+            return -1
+        return path.stat().st_size
+
+    def _delete(self, directory: Path) -> None:
+        with contextlib.suppress(OSError):
+            for path in list(directory.glob("*.raw")):
+                self.drives.links.discard(path)
+        shutil.rmtree(directory, ignore_errors=True)
 
     def _directory_of(self, snapshot_id: str, *, draft: bool = False) -> Path:
         if not SNAPSHOT_ID.fullmatch(snapshot_id):

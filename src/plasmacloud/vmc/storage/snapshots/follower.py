@@ -191,12 +191,13 @@ class SnapshotFollower:
             async with open_volumes(place, ReadSnapshot(id=snapshot.id)) as source:
                 if source.sizes != snapshot.sizes:
                     raise ImageRefused(f"the files on {place.server} are incomplete")
-                for volume in snapshot.sizes:
-                    await copy_volume(source, volume, self._files.path(snapshot.id, volume, draft=True), CopyProgress())
+                for volume, path in paths.items():
+                    await copy_volume(source, volume, path, CopyProgress())
 
         if not snapshot.holders:
             raise ImageRefused("no server has it any more")
         async with self.writing(snapshot.id, snapshot.disk), self._fetches:
+            paths = await asyncio.to_thread(self._files.allocate, snapshot.id, snapshot.disk, snapshot.sizes)
             await self._peers.fetch(copy, among=snapshot.holders)
         log.info("copied a snapshot from another server", disk=snapshot.disk, snapshot=snapshot.name)
 

@@ -23,11 +23,12 @@ async def receive_snapshot(
     """Store the files, and protect them until the client disconnects. Raises `PlasmaError` and `OSError`."""
     if files.path(request.id, ROOT).parent.exists() or files.is_arriving(request.id):
         raise ImageRefused(f"there is already a snapshot with the ID {request.id}")
-    check_space(files.directory.parent, request.data_bytes)
-    paths = {volume: files.path(request.id, volume, draft=True) for volume in request.sizes}
+    if not files.drives.all:  # Otherwise the volumes may go to different drives, and only each write is checked.
+        check_space(files.directory.parent, request.data_bytes)
     with follower.in_use(request.id):
         # The files name no disk, so the follower deletes them if the client never writes their record.
         async with follower.writing(request.id, ""):
+            paths = await asyncio.to_thread(files.allocate, request.id, "", request.sizes)
             await _receive_volumes(paths, request.sizes, session)
         await session.respond(Answer())
         await session.receive(WriteExtents, _IDLE_S)

@@ -24,6 +24,8 @@ from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.drives.drive_set import DriveSet
+from plasmacloud.vmc.storage.drives.links import data_path
 from plasmacloud.vmc.storage.images.peers import Peers
 from plasmacloud.vmc.storage.images.protocol import (
     GAVE_WAY,
@@ -79,13 +81,14 @@ class SnapshotManager:
         tls: PoolTls,
         disks: Mapping[str, LocalDisk],
         verifier: Verifier | None = None,
+        drives: DriveSet | None = None,
     ) -> None:
         self._client = client
         self._server = server
         self._qemu = qemu
         self._disks = disks
         self._verifier = verifier
-        self._files = SnapshotFiles(directory)
+        self._files = SnapshotFiles(directory, drives)
         self._files.discard_drafts()
         peers = Peers(client, pool, server, tls)
         self._follower = SnapshotFollower(client, pool, server, self._files, peers, self._has_replica)
@@ -141,7 +144,7 @@ class SnapshotManager:
                     await session.serve_volumes(source, source.checkpoint)
             case CheckRollback(size_bytes=size_bytes):
                 needed = await self._rollback_bytes(request.id) if size_bytes is None else size_bytes
-                if needed > (free := shutil.disk_usage(self._files.directory.parent).free):
+                if needed > (free := await self._free_bytes(request.id)):
                     raise ImageRefused(
                         f"the rollback needs {format_size(needed)} on {self._server}; {format_size(free)} is free",
                         hint="delete snapshots, images or VMs that you no longer need",
@@ -179,7 +182,7 @@ class SnapshotManager:
         async with using(await self._capture(request.disk, label=request.id)) as source:
             await session.respond(Answer())
             async with self._follower.writing(request.id, request.disk):
-                paths = {volume: self._files.path(request.id, volume, draft=True) for volume in source.sizes}
+                paths = await self._allocate(request.id, request.disk, source.sizes)
                 await session.reporting(source.save(paths, progress), progress)
         session.check_connected()
         for _ in range(_ATTEMPTS):
@@ -223,10 +226,22 @@ class SnapshotManager:
     async def _keep(self, disk: str, label: str, moment: Moment) -> None:
         try:
             async with using(moment) as source, self._follower.writing(label, disk):
-                paths = {volume: self._files.path(label, volume, draft=True) for volume in source.sizes}
+                paths = await self._allocate(label, disk, source.sizes)
                 await source.save(paths, CopyProgress())
         except (PlasmaError, OSError) as error:
             log.warning("cannot save a snapshot; it will be fetched", disk=disk, snapshot=label, problem=str(error))
+
+    async def _allocate(self, snapshot_id: str, disk: str, sizes: Mapping[str, int]) -> dict[str, Path]:
+        return await asyncio.to_thread(self._files.allocate, snapshot_id, disk, sizes, self._volumes_of(disk))
+
+    async def _free_bytes(self, snapshot_id: str) -> int:
+        """Return the least free space of the drives that a rollback writes to."""
+        volumes = self._volumes_of((await self._find(snapshot_id)).disk) if self._files.drives.all else {}
+        paths = list(volumes.values()) or [self._files.directory.parent]
+        return await asyncio.to_thread(lambda: min(shutil.disk_usage(path).free for path in paths))
+
+    def _volumes_of(self, disk: str) -> Mapping[str, Path]:
+        return self._disks[disk].volumes() if disk in self._disks else {}
 
     async def _capture(self, disk: str, label: str = "", since: str = "") -> Moment:
         if disk not in self._disks:
@@ -255,6 +270,8 @@ class SnapshotManager:
 
     def _has_reflinks(self, snapshot_id: str) -> bool:
         directory = self._files.path(snapshot_id, ROOT).parent
+        if any(data_path(path) != path for path in directory.glob("*.raw")):
+            return True  # The drives may differ, so the larger estimate applies.
         try:
             return reflink(directory / "disk", directory / "probe")
         except OSError:
@@ -281,7 +298,9 @@ class SnapshotManager:
         return paths
 
     def _has_replica(self, disk: str) -> bool:
-        return disk in self._disks and any(path.exists() for path in self._disks[disk].volumes().values())
+        if self._files.drives.all and (self._files.directory.parent / "disks" / f"{disk}.raw").is_symlink():
+            return True  # Its drive need not be available.
+        return any(path.is_symlink() or path.exists() for path in self._volumes_of(disk).values())
 
 
 async def _verify(saved: FileSource, extents: Mapping[str, list[Extent]], deadline: float) -> None:

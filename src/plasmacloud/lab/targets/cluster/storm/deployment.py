@@ -43,10 +43,11 @@ SYSTEM_DISK_MACHINE: Final = "h3"
 
 
 class Equipment(Flag):
-    """What a deployment has only if its faults need it."""
+    """What a deployment has only if its faults or operations need it."""
 
     NONE = 0
     BRIDGES = auto()
+    DRIVES = auto()
     JUMBO_FRAMES = auto()
     SYSTEM_DISK = auto()
     TPM = auto()
@@ -112,9 +113,9 @@ class Deployment:
             tables = roles(*self._roles[name])
             if "backup" in tables:
                 tables["backup"] = {"to": self.backups}
-            plans.append(
-                MachinePlan(name, self.machines.address(name), self.directory / name, tables, {}, environment, python)
-            )
+            drives = {"PLASMA_POOL_SERVE_DRIVE": f"ssd:{self.pool(name)},hdd:{self.hdd(name)}"}
+            own = environment | drives if Equipment.DRIVES in equipment else environment
+            plans.append(MachinePlan(name, self.machines.address(name), self.directory / name, tables, {}, own, python))
         self.cloud = LocalCloud(CloudPlan(tuple(plans)), self.directory, self.machines, timeout_s=_TIMEOUT_S)
         self.servers = self.cloud.servers
 
@@ -123,6 +124,7 @@ class Deployment:
         self.machines.open()
         self.power_cuts.enable(socket_path=self.directory / "disks.socket")
         for name, server in self.servers.items():
+            self._insert_hdd(name)
             # One process intercepts all tracked writes. With more roles, it would stall them all on a busy computer.
             if name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment:
                 server.wrapper = self.power_cuts.inside(name, self.pool(name))
@@ -177,6 +179,14 @@ class Deployment:
     def pool(self, name: str) -> Path:
         return self.directory / name / "pool"
 
+    def hdd(self, name: str) -> Path:
+        """Return a machine's second drive. It lies within the first, so that power cuts and disk faults hit both."""
+        return self.pool(name) / "hdd"
+
+    def _insert_hdd(self, name: str) -> None:
+        if Equipment.DRIVES in self.equipment:
+            self.hdd(name).mkdir(parents=True, exist_ok=True)
+
     def processes(self, name: str, words: str) -> list[int]:
         """Return the PIDs of a machine's processes whose command line contains ``words``."""
         pids = processes_of(pid_namespace(self.machines.pid(name)))
@@ -203,5 +213,6 @@ class Deployment:
         async with self.wiring:
             await self.machines.power_on(name)
             await self._configure_network(name)
+        self._insert_hdd(name)
         own = ("--name", name, "--data-dir", self.directory / name, "--roles", ",".join(self._roles[name]))
         self.servers[name].start(*command, *(own if command else ()))

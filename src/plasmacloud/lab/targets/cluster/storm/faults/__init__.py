@@ -106,5 +106,7 @@ FAULTS: Final[dict[str, Fault]] = {
 
 
 def equipment_for(names: Iterable[str]) -> Equipment:
-    """Return what a deployment needs for the faults among these steps."""
-    return reduce(or_, (FAULTS[name].needs for name in names if name in FAULTS), Equipment.NONE)
+    """Return what a deployment needs for these steps."""
+    needs = {name: fault.needs for name, fault in FAULTS.items()}
+    needs |= dict.fromkeys(("change-drive-class", "drain-drive"), Equipment.DRIVES)
+    return reduce(or_, (needs[name] for name in names if name in needs), Equipment.NONE)

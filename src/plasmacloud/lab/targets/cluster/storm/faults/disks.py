@@ -55,7 +55,9 @@ async def save_directories(storm: Storm) -> None:
         with contextlib.suppress(NotApplicable):
             async with freeze([POOL], storm, Step(1, OLD_DIRECTORY), machine):
                 await asyncio.sleep(0.05)  # Let the system calls in progress return.
-                await asyncio.to_thread(shutil.copytree, pool, _saved(pool), ignore=shutil.ignore_patterns("*.sock*"))
+                await asyncio.to_thread(
+                    shutil.copytree, pool, _saved(pool), symlinks=True, ignore=shutil.ignore_patterns("*.sock*")
+                )
 
 
 def _saved(pool: Path) -> Path:
@@ -76,7 +78,7 @@ def damage_file(pool: Path, step: Step, replicas: Replicas | None) -> str:
     if step.pick(True, False, digit=1):
         os.truncate(file, 2 * SECTOR_BYTES)
         return f"{file.name} was truncated"
-    file.unlink()
+    file.resolve().unlink()
     return f"{file.name} was removed"
 
 

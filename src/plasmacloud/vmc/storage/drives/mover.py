@@ -1,0 +1,130 @@
+"""Finds the files that are on a draining drive or on the wrong class, and moves them one at a time."""
+
+import asyncio
+import errno
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.model.drives import VolumeMove
+from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.drives.drive import Drive
+from plasmacloud.vmc.storage.drives.drive_set import DriveSet
+from plasmacloud.vmc.storage.drives.move import Move
+from plasmacloud.vmc.storage.engine.workers import in_thread
+from plasmacloud.vmc.storage.replication.resync import RateLimit
+
+_LOOK_S: Final = 1.0
+_RETRY_S: Final = 30.0
+_ATTEMPTS: Final = 3
+"""After this many failures a disk counts as stranded, which may move its whole replica to another server."""
+_PERCENT_STEP: Final = 5
+
+log = get_logger("pool")
+
+
+class _Misplaced(NamedTuple):
+    """A file that should leave ``source``. ``disk`` is empty unless it is the volume of a replica."""
+
+    path: Path
+    source: Drive
+    drive_class: str = ""
+    disk: str = ""
+    volume: str = ""
+
+
+class _Failure(NamedTuple):
+    attempts: int = 0
+    retry_at: float = 0.0
+    problem: str = ""
+
+
+class Mover:
+    """``moving`` and ``stranded`` are the fields of `DiskServer`."""
+
+    def __init__(self, drives: DriveSet, disks: Mapping[str, Disk], limit: RateLimit) -> None:
+        self.moving: VolumeMove | None = None
+        self.stranded: dict[str, str] = {}
+        self._drives, self._disks, self._limit = drives, disks, limit
+        self._failures: dict[_Misplaced, _Failure] = {}
+
+    async def run(self) -> None:
+        while True:
+            if (chosen := self._choose()) is None:
+                await asyncio.sleep(_LOOK_S)
+            else:
+                await self._move(*chosen)
+
+    def _misplaced(self) -> Iterator[_Misplaced]:
+        in_use = set()
+        for disk in self._disks.values():
+            for name, path in disk.volumes().items():
+                source = self._drives.holding(disk.copy.files.linked.get(name))
+                drive_class = self._drives.request_of(disk.name, name).drive_class
+                in_use.add(source)
+                if (source.draining or not source.has_class(drive_class)) and not source.health.problem:
+                    yield _Misplaced(path, source, drive_class, disk.name, name)
+        for source in self._drives.all:
+            # Snapshots go last, because those of a replica that leaves this server need not move.
+            if source.draining and source not in in_use and not source.health.problem:
+                yield from (_Misplaced(path, source) for path in source.files if _is_immutable(path))
+
+    def _choose(self) -> tuple[_Misplaced, Drive] | None:
+        now, chosen, stranded = time.monotonic(), None, {}
+        self._failures = {file: self._failures.get(file, _Failure()) for file in self._misplaced()}
+        for file, failure in self._failures.items():
+            if (data_bytes := file.source.files.get(file.path)) is None:
+                continue  # It is too new to have been measured.
+            target = self._drives.move_target(file.source, file.drive_class, data_bytes)
+            if target is None:
+                kind = f"{file.drive_class} drive" if file.drive_class else "drive"
+                stranded[file.disk] = f"no other {kind} is available that has enough free space"
+                continue
+            if failure.attempts >= _ATTEMPTS:
+                stranded[file.disk] = failure.problem
+            if now >= failure.retry_at:
+                chosen = chosen or (file, target)
+        self.stranded = {disk: reason for disk, reason in stranded.items() if disk}
+        return chosen
+
+    async def _move(self, file: _Misplaced, target: Drive) -> None:
+        move, data_bytes = Move(self._drives.links, target.folder, self._limit), file.source.files[file.path]
+        facts = {"file": str(file.path), "source": str(file.source.path), "target": str(target.path)}
+        log.info("moving a volume to another drive", **facts)
+        running = asyncio.ensure_future(in_thread(self._execute, move, file))
+        try:
+            while not (await asyncio.wait({running}, timeout=_LOOK_S))[0]:
+                if not target.is_usable or file not in self._misplaced():
+                    return  # The thread is not awaited, because a hung drive must not hold up the other moves.
+                percent = min(99, 100 * move.copied_bytes // max(1, data_bytes)) // _PERCENT_STEP * _PERCENT_STEP
+                if file.disk:
+                    self.moving = VolumeMove(
+                        disk=file.disk, volume=file.volume, target=str(target.path), percent=percent
+                    )
+            running.result()
+            log.info("moved a volume to another drive", **facts)
+        except OSError as error:
+            log.warning("cannot move a volume to another drive; retrying", **facts, error=str(error))
+            if error.errno != errno.ECANCELED:
+                attempts = self._failures[file].attempts + (error.errno != errno.EBUSY)
+                problem = f"the copy to {target.path} failed: {error.strerror}"
+                self._failures[file] = _Failure(attempts, time.monotonic() + _RETRY_S, problem)
+        finally:
+            move.cancelled, self.moving = True, None
+            running.cancel()
+        await asyncio.sleep(_LOOK_S)  # The drives are measured again meanwhile.
+
+    def _execute(self, move: Move, file: _Misplaced) -> None:
+        if not file.disk:
+            move.stored_file(file.path)
+            return
+        disk = self._disks.get(file.disk)
+        if disk is not None and (volume := disk.copy.files.group.volumes.get(file.volume)) is not None:
+            move.volume(disk.copy.files, file.volume, volume)
+
+
+def _is_immutable(path: Path) -> bool:
+    """Return whether a file belongs to a finished snapshot, or was set aside."""
+    return path.suffix != ".raw" if path.parent.name == "disks" else not path.parent.suffix

@@ -1,0 +1,213 @@
+"""Files on further drives: moves beside a writing guest, interruptions, and drives that fail or return."""
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import os
+import random
+import shutil
+from types import SimpleNamespace
+
+import pytest
+from replica_rig import checksum, write
+
+from plasmacloud.base.files.identity import accept_replacement
+from plasmacloud.vmc.model.snapshots import new_snapshot_id
+from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.disk_files import DiskFiles
+from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
+from plasmacloud.vmc.storage.drives.manager import DriveManager
+from plasmacloud.vmc.storage.drives.move import Move
+from plasmacloud.vmc.storage.health import DiskHealth
+from plasmacloud.vmc.storage.settings import DriveSetting
+from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
+
+SIZE = 3 << 20
+DATA = random.Random(0).randbytes(SIZE // 2).ljust(SIZE, b"\0")
+
+
+class Server:
+    """The files of a server that has just started. Each of its drives has the class of its own name."""
+
+    def __init__(self, root, first_drive="a"):
+        self.root, self.faults = root, []
+        settings = [DriveSetting(name, root / name) for name in ("home", "a", "b")]
+        for setting in settings:
+            setting.path.mkdir(parents=True, exist_ok=True)
+        with contextlib.closing(PoolDirectory(root / "home")) as pool:
+            self.manager = DriveManager(SimpleNamespace(files=pool, limit=None), "s", settings, DiskHealth(pool), {})
+        self.check()
+        self.drives = pool.drives
+        self.drives.request_of = lambda *_: VolumeRequest(first_drive)
+        self.drive = {drive.drive_class: drive for drive in pool.drives.all}
+        notes = DiskMetadata(vm="web", uuid="01234567", tracked=True, unflushed=("this boot", 1))
+        notes = pool.notes().get("web-01234567", notes)
+        self.files = DiskFiles(pool, notes, pool.volumes().get("web-01234567", {}), lambda *it: self.faults.append(it))
+
+    def check(self):
+        asyncio.run(self.manager.check())
+
+    def fill(self):
+        self.files.create("", SIZE)
+        assert not write(self.files.group, 0, DATA[: SIZE // 2])
+        return self
+
+    @property
+    def volume(self):
+        return self.files.group.volumes[""]
+
+    def mover(self, target, between_parts=lambda _: None):
+        return Move(self.drives.links, self.drive[target].folder, SimpleNamespace(spend=between_parts))
+
+    def move(self, *arguments):
+        self.mover(*arguments).volume(self.files, "", self.volume)
+
+    def drives_with_data(self):
+        """Empty the trash, and return the drive of each file that is left."""
+        for drive in self.drives.all:
+            self.drives.links.empty_trash(drive.folder)
+        assert not list(self.root.glob("home/trash/*"))
+        return sorted(it.relative_to(self.root).parts[0] for it in self.root.rglob("*.raw") if not it.is_symlink())
+
+
+def test_a_moving_volume_keeps_concurrent_writes_its_checkpoints_and_its_checksums(tmp_path):
+    server, expected, chance = Server(tmp_path, "home").fill(), bytearray(DATA), random.Random(1)
+    group = server.files.group
+    group.checkpoint()
+    checksum(server.volume)
+    checkpoints = server.volume.checkpoints()
+
+    def guest_writes(_):
+        expected.extend(bytes(512))
+        group.grow(server.volume, len(expected))
+        for _ in range(8):
+            offset, data = (
+                chance.randrange(1 << 16, len(expected) - 9000),
+                chance.choice([None, chance.randbytes(9000)]),
+            )
+            with group.lock:
+                server.volume.write(offset, 9000, data)
+            expected[offset : offset + 9000] = data or bytes(9000)
+
+    for target in ("a", "b", "home"):
+        server.move(target, guest_writes)
+        guest_writes(0)
+        assert server.drives_with_data() == [target]
+        assert server.volume.path.read_bytes() == expected
+        assert server.volume.checkpoints() == checkpoints
+        assert server.volume.valid_checksums(range(1), len(expected))
+    assert not server.faults
+
+
+class Crash(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("error", [Crash, OSError])
+@pytest.mark.parametrize(("source", "target"), [("home", "a"), ("a", "b"), ("a", "home")])
+def test_an_interruption_at_any_step_leaves_one_whole_file(tmp_path, monkeypatch, source, target, error):
+    def failing(function):
+        def call(*arguments, **keywords):
+            number = next(calls)
+            if number == step or (number > step and error is Crash):
+                raise error(errno.EIO, "injected")
+            return function(*arguments, **keywords)
+
+        return call
+
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, lambda _: None)
+    outcomes = set()
+    for step in itertools.count():
+        server, calls = Server(tmp_path / str(step), source), itertools.count()
+        server.files.create("", 4096)
+        assert not write(server.files.group, 0, b"before")
+        with monkeypatch.context() as patch, contextlib.suppress(error):
+            for name in ("fsync", "rename", "symlink", "unlink", "rmdir", "pwrite"):
+                patch.setattr(os, name, failing(getattr(os, name)))
+            server.move(target)
+            server.drives_with_data()
+        expected = b"before"
+        if error is OSError and not server.faults:
+            assert not write(server.files.group, 0, expected := b"later!")
+            for drive in server.drives.all:
+                server.drives.links.empty_trash(drive.folder)
+        restarted = Server(server.root)
+        (drive,) = restarted.drives_with_data()
+        outcomes.add(drive)
+        assert restarted.volume.read(0, 6) == expected
+        if next(calls) <= step:
+            break
+    assert outcomes == {source, target}
+
+
+def test_a_move_does_not_switch_files_under_a_backup(tmp_path, monkeypatch):
+    server = Server(tmp_path).fill()
+    monkeypatch.setattr("plasmacloud.vmc.storage.drives.move._BUSY_S", -1)
+    with contextlib.closing(server.files.group.capture([""], "", 0)), pytest.raises(OSError, match="a backup"):
+        server.move("b")
+    assert server.drives_with_data() == ["a"]
+
+
+def test_a_volume_that_is_deleted_during_its_move_stays_deleted(tmp_path):
+    server = Server(tmp_path).fill()
+    with pytest.raises(OSError, match="removed"):
+        server.move("b", lambda _: server.files.remove())
+    assert server.drives_with_data() == []
+
+
+def test_an_unmounted_drive_is_not_written_and_its_volume_returns_as_after_a_power_cut(tmp_path):
+    Server(tmp_path).fill()
+    (tmp_path / "a").rename(tmp_path / "away")
+    server = Server(tmp_path)
+    assert "not mounted" in server.drive["a"].health.problem
+    assert server.files.unavailable == {""}
+    with pytest.raises(OSError, match="has failed"):
+        server.files.prepare_rebuild()
+    (tmp_path / "away").rename(tmp_path / "a")  # This succeeds only if the mount point is empty.
+    server.check()
+    assert server.files.reattach("")
+    assert server.volume.read(0, SIZE) == DATA
+    assert server.files.notes.unflushed == ("", 1)
+
+
+def test_a_drive_that_has_gone_back_in_time_is_noticed(tmp_path):
+    files = Server(tmp_path).fill().files
+    files.write_note(marks=(("mark", 1),), shared=True)
+    files.write_serial(1)
+    shutil.copytree(tmp_path / "a", tmp_path / "older")
+    files.write_serial(2)
+    assert Server(tmp_path).files.notes.serial == 2
+    shutil.rmtree(tmp_path / "a")
+    running = Server(tmp_path)
+    (tmp_path / "older").rename(tmp_path / "a")
+    assert Server(tmp_path).files.notes.serial == 1
+    assert running.files.reattach("")
+    assert running.files.notes.suspect
+
+
+def test_a_replaced_drive_is_used_once_it_is_accepted(tmp_path):
+    Server(tmp_path).fill()
+    (tmp_path / "a").rename(tmp_path / "old")
+    accept_replacement(tmp_path / "a")
+    server = Server(tmp_path)
+    assert not server.files.reattach("")
+    assert server.fill().drives_with_data() == ["a", "old"]
+
+
+def test_a_snapshot_is_stored_beside_its_volume_and_can_move(tmp_path):
+    server, snapshot_id = Server(tmp_path).fill(), new_snapshot_id("01234567")
+    snapshots = SnapshotFiles(tmp_path / "home", server.drives)
+    snapshots.begin(snapshot_id, server.files.name)
+    paths = snapshots.allocate(snapshot_id, server.files.name, {"": SIZE}, {"": server.volume.path})
+    with contextlib.closing(server.files.group.capture([""], "", 0)) as moment:
+        moment.save("", paths[""])
+    snapshots.publish(snapshot_id)
+    assert server.drives_with_data() == ["a", "a"]
+    server.mover("b").stored_file(path := snapshots.path(snapshot_id, ""))
+    assert server.drives_with_data() == ["a", "b"]
+    assert path.read_bytes() == DATA
+    assert path.with_suffix(".sums").exists()
+    snapshots.remove(snapshot_id)
+    assert server.drives_with_data() == ["a"]
