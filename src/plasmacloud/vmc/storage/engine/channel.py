@@ -6,7 +6,8 @@ import mmap
 import socket
 import ssl
 import threading
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from plasmacloud.vmc.storage.engine.chunks import Buffer
 
@@ -137,11 +138,12 @@ class _Tls:
     def recv_into(self, buffer: memoryview) -> int:
         """Wait for a record, and decrypt all that have arrived and fit. Return 0 at the end of the session."""
         filled, size, incoming, session = 0, len(buffer), self._incoming, self._session
+        read_into: Callable[..., Any] = session.read  # With a buffer it returns a count, unlike its annotation.
         while True:
             with self._lock:
                 try:
                     while filled < size and (incoming.pending or self._has_plaintext):
-                        count: int = session.read(size - filled, buffer[filled:])  # type: ignore[assignment,arg-type]
+                        count: int = read_into(size - filled, buffer[filled:])
                         if not count:
                             return filled
                         filled += count

@@ -19,7 +19,8 @@ from plasmacloud.vmc.guest_certificates import guest_of
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import Channel
-from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
+from plasmacloud.vmc.storage.engine.connection import Connection
+from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import spawn

@@ -12,7 +12,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.disk_files import DiskFiles
 from plasmacloud.vmc.storage.engine import reserve, wire
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, allocated_chunks, chunks_of, digest
-from plasmacloud.vmc.storage.engine.export import Connection, DiskExport
+from plasmacloud.vmc.storage.engine.connection import Connection
+from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
 from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.integrity import queries
