@@ -79,7 +79,6 @@ CASES: Final = {
             may_restart=True,
             may_copy=True,
         ),
-        FaultCase("switch-reboot", ("quorum|majority",), lasts_s=40, stops_all=True),
         FaultCase("uplink-down", (_MACHINE, "uplink|carrier"), _EVACUATED),
         FaultCase("bridge-recreated", (_EITHER, "bridge"), afterwards=(expect.is_on_its_bridge,), lasts_s=2),
         FaultCase("broken-qemu", (_MACHINE, "QEMU"), _EVACUATED, may_restart=True),
@@ -113,6 +112,8 @@ CASES: Final = {
             may_copy=True,
         ),
         FaultCase("expired-certificate", during=(expect.is_a_member,), may_restart=True, may_copy=True),
+        # This is the last, because the cluster evacuates nothing for 30 s after it has regained its quorum.
+        FaultCase("switch-reboot", ("quorum|majority",), lasts_s=40, stops_all=True),
     )
 }
 
