@@ -67,7 +67,14 @@ CASES: Final = {
             lasts_s=15,
             may_copy=True,
         ),
-        FaultCase("link-partial", (_MACHINE, "{primary}", "reach"), strikes="pair", remote=True),
+        FaultCase(
+            "link-partial",
+            (_MACHINE, "{primary}", "reach"),
+            (expect.blames_no_member,),
+            strikes="pair",
+            remote=True,
+            may_copy=True,
+        ),
         FaultCase(
             "link-flapping", _LOST, afterwards=_PROBATION, variant=1, lasts_s=20, may_restart=True, may_copy=True
         ),

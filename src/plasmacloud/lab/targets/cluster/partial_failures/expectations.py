@@ -76,6 +76,14 @@ async def is_on_its_bridge(scene: Scene) -> str:
     return "" if vm["uuid"][:8] in ports else f"{scene.vm} is not attached to {BRIDGE} on {host}"
 
 
+async def blames_no_member(scene: Scene) -> str:
+    """Ask at one end of a broken pair, from where the healthy store member at the other end looks dead."""
+    _, output = await scene.storm.plasma("-o", "json", "status", on=scene.machine)
+    if '"advice"' not in output:
+        return f"`plasma status` fails on {scene.machine}: {output.strip()[-200:]}"
+    return f"on {scene.machine}, the status advises replacing a healthy store member" if "replace it" in output else ""
+
+
 async def advises_no_migration(scene: Scene) -> str:
     commands = [it["command"] for it in scene.status["advice"] if f"migrate {UEFI_VM}" in it["command"]]
     return f"the status advises `{commands[0]}`, although that host has no firmware" if commands else ""
