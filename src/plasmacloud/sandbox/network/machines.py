@@ -185,12 +185,12 @@ class Machines(NamespaceNetwork):
     async def set_mtu(self, host: str, mtu: int) -> None:
         """Set the MTU of the host's NIC and of its switch port, until the next power cut."""
         await asyncio.to_thread(self._run, SWITCH, f"ip link set {self._port(host)} mtu {mtu}")
-        await asyncio.to_thread(self._run, host, f"ip link set eth0 mtu {mtu}")
+        await asyncio.to_thread(self._run, host, f"ip link set eth0 mtu {mtu} gso_max_segs 1")
 
     async def limit_packets(self, host: str, size_bytes: int | None) -> None:
         """Make the host's switch port drop larger packets silently, or end that with None.
 
-        A lower MTU on the port would not suffice, because packets with deferred segmentation are exempt from it.
+        Call `set_mtu` on all hosts first. It turns off segmentation offload, so that packets have their real sizes.
         """
         port = self._port(host)
         table = f"table bridge plasma_mtu_{port}"

@@ -60,7 +60,7 @@ def test_a_stall_counts_from_the_fault_and_also_before_it_ends():
 
 
 def test_one_statement_must_name_both_the_machine_and_the_cause():
-    scene = Scene(None, "h2", "vm1", "h2", "h2", "disk", 0, None)
+    scene = Scene(None, "h2", "vm1", "h2", "h2", {}, None)
     advice = [{"subject": "h1", "says": "cannot start QEMU"}]
     scene.status = {"sentence": "h2 must not die", "advice": advice, "conditions": [], "hosts": []}
     assert not scene.find_statement(CASES["broken-qemu"].cause)

@@ -82,6 +82,7 @@ CASES: Final = {
             "mtu-black-hole",
             (_MACHINE, "MTU|large packets"),
             (expect.warns,),
+            _TWO_REPLICAS,
             remote=True,
             may_restart=True,
             may_copy=True,

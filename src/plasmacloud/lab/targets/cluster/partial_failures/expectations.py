@@ -42,9 +42,10 @@ async def has_no_primaries(scene: Scene) -> str:
 
 
 async def never_had_the_only_replica(scene: Scene) -> str:
-    versions = (await scene.storm.api.versions("copies", scene.disk))[scene.disk_versions :]
-    was_alone = (scene.machine,) in map(machines_in_sync, versions)
-    return f"{scene.machine} had the only current replica of {scene.vm} for a time" if was_alone else ""
+    for disk, earlier in scene.disk_versions.items():
+        if (scene.machine,) in map(machines_in_sync, (await scene.storm.api.versions("copies", disk))[earlier:]):
+            return f"{scene.machine} had the only current replica of {disk} for a time"
+    return ""
 
 
 async def restarts_the_storage_server(scene: Scene) -> str:

@@ -28,9 +28,8 @@ class Scene:
     vm: str
     host: str
     primary: str
-    disk: str
-    disk_versions: int
-    """The number of versions that the disk's record had before the fault."""
+    disk_versions: dict[str, int]
+    """The number of versions that each disk's record had before the fault."""
     pool_pid: int | None
     new_vms: tuple[str, ...] = ()
     """The VMs that are launched to see whether the machine is avoided."""

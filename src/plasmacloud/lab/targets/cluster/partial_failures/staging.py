@@ -46,10 +46,10 @@ async def set_scene(storm: Storm, case: FaultCase, turn: int) -> Scene:
     if case.uefi:
         await _launch_uefi_vm(storm, host)
     machine = {"primary": primary, "secondary": secondary}.get(case.strikes, host)
-    versions = await storm.read(lambda: storm.api.versions("copies", replicas.disk))
+    versions = {it.disk: len(await storm.api.versions("copies", it.disk)) for it in by_uuid.values()}
     pool_pid = storm.deployment.servers[machine].role_pid("pool")
     storm.journal.write(f"  {vm} runs on {host}, with its primary on {primary} and its secondary on {secondary}")
-    return Scene(storm, machine, vm, host, primary, replicas.disk, len(versions), pool_pid)
+    return Scene(storm, machine, vm, host, primary, versions, pool_pid)
 
 
 async def _move(storm: Storm, vm: str, host: str) -> bool:
