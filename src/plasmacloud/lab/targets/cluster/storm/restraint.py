@@ -49,7 +49,9 @@ class Restraint:
         records = await storm.read(lambda: storm.api.records(f"moves/{name}"))
         moves = [move for move in records.values() if move["generation"] > self._generations[uuid]]
         hosts = {self._hosts[uuid], *(move["to_host"] for move in moves)}
-        cause = next((move["cause"] for move in moves if move["cause"] != "migrated"), "no cause")
+        causes = [move["cause"] for move in moves if move["cause"] != "migrated"]
+        # An evacuation is usually a live migration, so any other cause explains the restart better.
+        cause = min(causes, key=lambda it: it == "host unhealthy", default="no cause")
         if not storm.causes.justify_restart(uuid, hosts, cause):
             storm.journal.check("restraint/restart", f"{name} was restarted needlessly; the cluster states: {cause}")
 
