@@ -111,7 +111,7 @@ def server_with(store: Store, marker: Path | None) -> GrantServer:
     }
     view = {key: KeyValue(key.encode(), msgspec.json.encode(each), 1, 1, 1, 0) for key, each in records.items()}
     server = GrantServer(cast(Any, store), "a", marker)
-    server.follow(cast(Any, SimpleNamespace(view=view, revision=1)))
+    server.follow(cast(Any, SimpleNamespace(current=view, revision=1)))
     return server
 
 
