@@ -112,7 +112,8 @@ def test_cloud_init_configures_a_guest_its_clone_and_its_restored_copy(up, debia
     assert bcrypt.checkpw(b"0123", in_guest("101", "getent shadow ann").split(":")[1].encode())
     network = "ip -4 address; ip route; cat /run/systemd/network/*.network"
     original = in_guest("101", network)
-    assert ("dynamic" not in original) == static
+    leases = in_guest("101", "find /run/systemd/netif/leases -type f")
+    assert bool(leases) != static, original
     for line in ("inet 192.0.2.50/24", "default via 192.0.2.254", "DNS=192.0.2.53") if static else ():
         assert line in original
     first_instance = in_guest("101", instance)
