@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.storage_links import storage_link_conditions
-from plasmacloud.vmc.host.agent.storage_reachability import ProbeTargets
+from plasmacloud.vmc.host.agent.storage_reachability import ProbeTargets, conditions_of
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, Suspension
 from plasmacloud.vmc.model.inventory import Host, Inventory
@@ -88,6 +88,19 @@ def test_the_server_that_has_lost_all_its_peers_is_blamed():
     assert not peers_of_s1(pool, lease_s=15, **cut_off).connectivity()[0]
     assert not peers_of_s1(pool, s2=silent(3), s3=ANSWERS).connectivity()[0], "one broken pair has no culprit"
     assert not peers_of_s1(servers(s2={"s1": "down", "s3": "down"}), **cut_off).connectivity()[1], "all links are down"
+
+
+def test_a_server_that_has_lost_all_its_peers_drops_none_before_it_has_seen_their_reports():
+    for links in ({}, {"s1": "down", "s3": "down"}):
+        pool = {name: replace(server, histories=True) for name, server in servers(s2=links).items()}
+        assert peers_of_s1(pool, s2=silent(30), s3=silent(30)).is_overdue("s2", 0) == bool(links)
+        assert peers_of_s1(pool, s2=silent(60), s3=silent(60)).is_overdue("s2", 0)
+
+
+def test_a_host_is_avoided_only_if_it_has_lost_several_servers():
+    assert not conditions_of({"a": False})
+    assert not conditions_of({"a": False, "b": False, "c": True, "d": True})
+    assert [condition.effect for condition in conditions_of({"a": False, "b": False, "c": True})] == ["avoid"]
 
 
 def test_no_server_is_blamed_when_the_network_splits_into_groups():

@@ -106,5 +106,10 @@ class Registration:
             return False
         if not self.done.is_set():
             await self.heartbeat.publish()  # Without it, the record would describe a host whose agent is silent.
-        write = put(HOSTS + record.name, encode_record(record))
-        return (await self._client.txn(Txn().when(mod_revision(alive) == found[0].mod_revision).then(write))).succeeded
+        # An earlier write that timed out may still arrive, and must not replace this one.
+        key = HOSTS + record.name
+        stored = (await self._client.get(key, keys_only=True)).first
+        txn = Txn().when(
+            mod_revision(alive) == found[0].mod_revision, mod_revision(key) == (stored.mod_revision if stored else 0)
+        )
+        return (await self._client.txn(txn.then(put(key, encode_record(record))))).succeeded

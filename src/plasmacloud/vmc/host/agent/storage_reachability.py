@@ -14,6 +14,8 @@ import msgspec
 
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, KeyValue
+from plasmacloud.control.condition_publisher import publish_conditions
+from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model.records import COPIES, HOSTS, OWNERS, SERVERS, Copies, DiskServer, HostRecord, Owner
 from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
@@ -89,7 +91,8 @@ class DiskReach:
 
     async def run(self) -> None:
         """Probe until cancelled. Raises `ClientError` if the initial read of the store fails."""
-        await run_until_first_ends(self._probes.run(), self._follow())
+        publishing = publish_conditions(self._client, self._host, "storage", lambda: conditions_of(self.answers()))
+        await run_until_first_ends(self._probes.run(), self._follow(), publishing)
 
     async def _follow(self) -> None:
         targets = ProbeTargets(self._host)
@@ -101,6 +104,15 @@ class DiskReach:
                 self._compare()
                 await asyncio.sleep(_EVERY_S)
                 await mirror.changed(revision)
+
+
+def conditions_of(reaches: Mapping[str, bool]) -> list[Condition]:
+    """Keep VMs away from a host that has lost several servers and reaches at most one, which may be its own."""
+    reached = sum(reaches.values())
+    if reached > 1 or len(reaches) - reached < 2:
+        return []
+    message = "cannot reach most storage servers"
+    return [Condition(kind="storage-cut-off", message=message, effect=Effect.AVOID, command="plasma doctor")]
 
 
 def _update(targets: ProbeTargets, records: Mapping[str, KeyValue], keys: Iterable[str]) -> None:

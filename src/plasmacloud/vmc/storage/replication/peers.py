@@ -22,6 +22,8 @@ _MAX_TOLERANCE_S: Final = 20.0
 """Guests' writes wait meanwhile, and a Linux guest resets a SCSI or SATA disk after 30 s."""
 _DIAGNOSIS_S: Final = 5.0
 """The time that servers and hosts need to confirm and publish which links are down."""
+_SELF_SUSPICION_S: Final = 60.0
+"""How long a server that has lost all its peers waits for their reports. Its own watch of the store may be stuck."""
 _BACKOFF_S: Final = 10.0
 """A mirror that breaks this soon after an interruption is attributed to it, because TCP resumes late."""
 _MAINTENANCE_S: Final = 30 * 60.0
@@ -126,12 +128,19 @@ class Peers:
         if seen.response is Response.REFUSES or name not in self._known:
             return True
         if name in self.alive:
-            return seen.is_confirmed_down and seen.down_s >= self.tolerance_s + _DIAGNOSIS_S
+            return seen.is_confirmed_down and seen.down_s >= self._limit_s(name)
         if name in self.excused(now):
             return False
         return (seen.is_down and (self.is_settled or seen.is_confirmed_down)) or now >= self._absent_since[
             name
         ] + SETTLE_S
+
+    def _limit_s(self, name: str) -> float:
+        """Return how long a server that holds its lease may be silent. Servers up to 0.3.0 report no links."""
+        remote, peer = set(filter(self._is_remote, self.alive)), self.alive[name]
+        is_alone = len({self._machines[each] for each in remote}) > 1 and remote <= self.responding(Response.SILENT)
+        awaits_report = is_alone and peer.histories and self._name not in peer.links
+        return _SELF_SUSPICION_S if awaits_report else self.tolerance_s + _DIAGNOSIS_S
 
     def remedy(self, name: str, created_at: float, broken_at: float, now: float) -> Remedy:
         """Judge a broken mirror. It is reconnected once after each interruption, so a failing disk causes no loop."""
