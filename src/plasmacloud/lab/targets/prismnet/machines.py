@@ -31,17 +31,17 @@ class Site(Machines):
         """Return the host's tunnel address in CIDR notation."""
         return f"10.78.0.{1 + self.hosts.index(host)}/24"
 
-    async def shell(self, machine: str, script: str) -> None:
+    async def _configure(self, machine: str, script: str) -> None:
         """Run a shell script on a machine. Raises `ConfigError` if it fails."""
         await asyncio.to_thread(self._run, machine, script)
 
     async def plug(self, guest: str, member: Member, gateway: str) -> None:
         """Connect a guest to its host with a veth pair and configure its address."""
-        await self.shell(guest, "ip link del eth0 2>/dev/null || true")
+        await self._configure(guest, "ip link del eth0 2>/dev/null || true")
         peer = f"peer name eth0 address {member.mac} netns {self.pid(guest)}"
-        await self.shell(member.hosts[0], f"ip link add {member.interface} up type veth {peer}")
+        await self._configure(member.hosts[0], f"ip link add {member.interface} up type veth {peer}")
         route = f"ip route add default via {gateway}"
-        await self.shell(
+        await self._configure(
             guest,
             f"{_without_offloads('eth0')}; ip link set eth0 mtu 1442 up; "
             f"ip address add {member.address}/24 dev eth0; {route}",
