@@ -1,10 +1,12 @@
 """Link probes name the right fault, choose a working network quickly, and stay cheap in a large cluster."""
 
 import random
+from unittest.mock import call, patch
 
 import pytest
 
 from plasmacloud.base.process import free_ports
+from plasmacloud.cluster.links.detours import Detours
 from plasmacloud.cluster.links.model import Fault, LinkFault, LinkReport, Network
 from plasmacloud.cluster.links.peer import WINDOW_S, Peer
 from plasmacloud.cluster.links.prober import Prober
@@ -114,6 +116,16 @@ def test_a_detour_stays_while_the_peer_does_not_answer_at_all():
     cluster.run(30, unplugged(CLUSTER, SECOND))
     cluster.run(0.3, unplugged(CLUSTER))
     assert cluster.carriers() == {SECOND}
+
+
+def test_packets_queued_for_a_failed_link_are_dropped_once_its_detour_exists():
+    cluster, detours = Simulation(CLUSTER, SECOND), Detours({CLUSTER: "a1", SECOND: "b1"})
+    cluster.run(1, unplugged(CLUSTER))
+    with patch("plasmacloud.cluster.links.detours.routes", autospec=True) as routes:
+        for _ in range(2):
+            detours.apply(cluster.machines["n1"].peers["n2"], {CLUSTER: "a2", SECOND: "b2"})
+    detour = call.set_detour("a2", "b2", "a1")
+    assert routes.mock_calls == [detour, call.drop_queued_packets("a2"), detour]
 
 
 def test_a_starved_machine_causes_no_finding_and_no_detour():

@@ -57,6 +57,8 @@ class Detours:
             self._errors.pop(key, None)
             self._carriers[key] = carrier
             if carrier is not (previous or network):
+                if any(fault.network is (previous or network) for fault in peer.faults):
+                    routes.drop_queued_packets(addresses[previous or network])
                 log.warning("traffic switched networks", peer=peer.name, traffic=network.value, via=carrier.value)
 
     def forget(self, peer: str, addresses: Addresses) -> None:

@@ -18,6 +18,8 @@ from plasmacloud.cluster.links.model import PROBE_PORT
 TABLE: Final = 7350
 _HEADER: Final = struct.Struct("IHHII")  # struct nlmsghdr
 _MESSAGE: Final = struct.Struct("8BI")  # struct rtmsg, and struct fib_rule_hdr
+_NEIGHBOUR: Final = struct.Struct("Bi4x")  # struct ndmsg
+_RTM_DELNEIGH, _NDA_DST = 29, 1
 _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_NEWRULE, _RTM_DELRULE = 24, 25, 32, 33
 _NLM_F_REQUEST, _NLM_F_ACK, _NLM_F_REPLACE, _NLM_F_EXCL, _NLM_F_CREATE = 0x1, 0x4, 0x100, 0x200, 0x400
 _RTA_DST, _RTA_GATEWAY, _RTA_PREFSRC, _RTA_TABLE = 1, 5, 7, 15
@@ -40,6 +42,18 @@ def set_detour(destination: str, gateway: str, source: str) -> None:
     """Route to ``destination`` through ``gateway``. New connections use ``source``, so they outlive the detour."""
     hop = _attribute(_RTA_GATEWAY, socket.inet_aton(gateway)) + _attribute(_RTA_PREFSRC, socket.inet_aton(source))
     _request(_RTM_NEWROUTE, _NLM_F_CREATE | _NLM_F_REPLACE, _route(destination) + hop)
+
+
+def drop_queued_packets(destination: str) -> None:
+    """Delete the ARP entries of an address, together with the packets that wait for its resolution.
+
+    After a loss of carrier, packets wait there for three seconds. TCP does not retransmit a segment that is still
+    queued on its own machine, so its connection would ignore a new route for as long as a lease lasts.
+    """
+    address = _attribute(_NDA_DST, socket.inet_aton(destination))
+    for index, _ in socket.if_nameindex():
+        with contextlib.suppress(OSError):  # Most interfaces have no such entry.
+            _request(_RTM_DELNEIGH, 0, _NEIGHBOUR.pack(socket.AF_INET, index) + address)
 
 
 def remove_detour(destination: str) -> None:
