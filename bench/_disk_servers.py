@@ -48,6 +48,8 @@ bluestore block size = 8589934592
 osd pool default size = {replicas}
 osd pool default pg autoscale mode = off
 osd crush chooseleaf type = 0
+[osd]
+admin socket = {here}/osd$id.asok
 [mon]
 public addr = v2:{host}:{port}
 """
