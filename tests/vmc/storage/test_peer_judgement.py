@@ -103,6 +103,13 @@ def test_a_host_is_avoided_only_if_it_has_lost_several_servers():
     assert [condition.effect for condition in conditions_of({"a": False, "b": False, "c": True})] == ["avoid"]
 
 
+@pytest.mark.parametrize(("zones", "blamed"), [("abb", set()), ("abc", {"s1"}), ("aab", {"s1"}), ("aaa", {"s1"})])
+def test_the_only_server_of_a_room_is_not_blamed_for_the_link_to_the_other_room(zones, blamed):
+    peers = peers_of_s1(servers(s2={"s1": "down", "s3": "ok"}), s2=silent(3), s3=silent(3))
+    peers.zones = dict(zip(("n1", "n2", "n3"), zones, strict=True))
+    assert peers.connectivity()[0] == blamed
+
+
 def test_no_server_is_blamed_when_the_network_splits_into_groups():
     peers = peers_of_s1(servers(6, s2={"s1": "down", "s3": "ok"}), s2=silent(1), s3=silent(1), s4=silent(1))
     assert len(peers.to_probe(["s2"])) == 5

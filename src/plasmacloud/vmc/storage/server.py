@@ -357,6 +357,7 @@ class PoolServer:
         self._needs_all_records = any(map(self._awaits_placement, self._records.with_new_names(self._own | self._due)))
         peers = self._monitor.peers
         peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
+        peers.zones = self._placement.inventory.zones
         peers.register(self._placement.places.active(self._name), self._placement.machines, time.monotonic())
         self._survey_peers()
         self._wake.set()
@@ -439,11 +440,16 @@ class PoolServer:
         view = self._monitor.for_disk(vm, disk, copy, view, self._placement)
         if is_member and copies is not None and copies.epoch >= copy.epoch:
             self._discard_at[disk.name] = 0.0
-        elif copies is not None and is_surplus(copies, copy, view):
+        elif copies is not None and is_surplus(copies, copy, view) and not self._may_get_back(copies):
             due = self._discard_at.setdefault(disk.name, time.monotonic() + _QUARANTINE_S)
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
             view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or is_full)
         return next_step(vm, disk.state(), copy, view)
+
+    def _may_get_back(self, copies: Copies) -> bool:
+        """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
+        is_placed = self._server in self._placement.places.servers
+        return not is_placed or self._server in self._placement.order(copies.vm)[: self._placement.wanted(copies.vm)]
 
     def _awaits_peers(self, disk: str, copies: Copies | None) -> bool:
         if copies is None or not copies.awaited:

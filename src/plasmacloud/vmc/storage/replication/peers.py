@@ -45,6 +45,7 @@ class Peers:
         self.observations: Mapping[str, Observation] = {}
         self.settings = FailoverSettings()
         self.hosts: Mapping[str, Host] = {}
+        self.zones: Mapping[str, str] = {}
         self.is_settled = True
         self.alive: Mapping[str, DiskServer] = {}
         self._name = name
@@ -108,7 +109,14 @@ class Peers:
         links = StorageLinks(reports, self._machines)
         outage_s = max((self.observations[name].down_s for name in self.responding(Response.SILENT)), default=None)
         is_tolerated = self.settings.suspension is not None or (outage_s is not None and outage_s < self.tolerance_s)
+        is_tolerated = is_tolerated or self._has_one_uplink()
         return links.poorly_connected() - ({self._name} if is_tolerated else set()), links.well_connected()
+
+    def _has_one_uplink(self) -> bool:
+        """Return whether all peers are in one other zone. The link between two zones is the fault of neither."""
+        own = self.zones.get(self._machines.get(self._name, ""))
+        others = {self.zones.get(self._machines[name]) for name in self.alive if self._is_remote(name)}
+        return own is not None and len(others) == 1 and others.isdisjoint((own, None))
 
     # -- waiting ----------------------------------------------------------------------------------------------------
 
