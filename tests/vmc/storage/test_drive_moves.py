@@ -7,13 +7,16 @@ import itertools
 import os
 import random
 import shutil
+import threading
 from types import SimpleNamespace
 
 import pytest
 from replica_rig import checksum, write
 
 from plasmacloud.base.files.identity import accept_replacement
+from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
+from plasmacloud.vmc.storage import health
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk_files import DiskFiles
 from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
@@ -22,6 +25,7 @@ from plasmacloud.vmc.storage.drives.move import Move
 from plasmacloud.vmc.storage.health import DiskHealth
 from plasmacloud.vmc.storage.settings import DriveSetting
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
+from support.wait import DEADLINE_S
 
 SIZE = 3 << 20
 DATA = random.Random(0).randbytes(SIZE // 2).ljust(SIZE, b"\0")
@@ -56,6 +60,11 @@ class Server:
     @property
     def volume(self):
         return self.files.group.volumes[""]
+
+    @property
+    def is_failing(self):
+        """Whether the server would give up its replica."""
+        return "s" in self.manager.failing_servers(SimpleNamespace(copy=self))
 
     def mover(self, target, between_parts=lambda _: None):
         return Move(self.drives.links, self.drive[target].folder, SimpleNamespace(spend=between_parts))
@@ -185,6 +194,104 @@ def test_a_drive_that_has_gone_back_in_time_is_noticed(tmp_path):
     assert Server(tmp_path).files.notes.serial == 1
     assert running.files.reattach("")
     assert running.files.notes.suspect
+
+
+@pytest.mark.parametrize("copied", ["during the move", "after the move"])
+def test_a_drive_that_goes_back_to_the_arrival_of_a_volume_is_noticed(tmp_path, copied):
+    server = Server(tmp_path).fill()
+    server.files.write_note(marks=(("mark", 1),))
+    server.files.write_serial(5)
+    server.move("b", lambda _: shutil.copytree(tmp_path / "b", tmp_path / "during the move", dirs_exist_ok=True))
+    shutil.copytree(tmp_path / "b", tmp_path / "after the move")
+    server.files.create("data", 4096)
+    assert Server(tmp_path).files.notes.serial == 5, "a volume that has just arrived is current"
+    server.files.write_serial(6)
+    shutil.rmtree(tmp_path / "b")
+    (tmp_path / copied).rename(tmp_path / "b")
+    assert 0 < Server(tmp_path).files.notes.serial < 6
+
+
+def intercept(monkeypatch, function, drive, replacement):
+    """Replace a function of `os` for the paths and descriptors on one drive."""
+    original = getattr(os, function)
+
+    def call(file, *arguments):
+        path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else str(file)
+        return replacement() if path.startswith(f"{drive.path}/") else original(file, *arguments)
+
+    monkeypatch.setattr(os, function, call)
+
+
+def io_error():
+    raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+
+def no_space():
+    return SimpleNamespace(f_bavail=0, f_blocks=1 << 20, f_frsize=4096)
+
+
+@pytest.mark.parametrize(
+    ("function", "fault", "error", "state"),
+    [("pwrite", io_error, "Input/output", "failed"), ("statvfs", no_space, "space", "full")],
+)
+def test_a_target_that_fails_or_fills_ends_only_the_move(tmp_path, monkeypatch, function, fault, error, state):
+    server = Server(tmp_path).fill()
+    monkeypatch.setattr(health, "_WRITE_EVERY_S", -1)
+
+    def break_target(_):
+        intercept(monkeypatch, function, server.drive["b"], fault)
+        assert not write(server.files.group, 0, b"later")
+
+    with pytest.raises(OSError, match=error):
+        server.move("b", break_target)
+    server.check()
+    record = server.manager.describe(DiskServer(name="s", pool="default", address="s:1"))
+    assert [drive.state.partition(":")[0] for drive in record.drives] == ["ok", "ok", state]
+    assert not record.full
+    assert not server.faults
+    assert not server.is_failing
+    assert server.drives.move_target(server.drive["a"], "b", 1) is None
+    assert server.drives.allocate(VolumeRequest(), beside=server.drive["b"]) != server.drive["b"].folder
+    assert server.drives_with_data() == ["a"]
+    assert server.volume.read(0, SIZE) == b"later" + DATA[5:]
+
+
+def test_a_volume_on_a_drive_with_errors_is_rebuilt_on_another(tmp_path, monkeypatch):
+    server = Server(tmp_path).fill()
+    monkeypatch.setattr(health, "_WRITE_EVERY_S", -1)
+    intercept(monkeypatch, "pwrite", server.drive["a"], io_error)
+    assert write(server.files.group, 0, bytes(4096)) == errno.EIO
+    server.check()
+    assert server.is_failing
+    server.drive["b"].drive_class = "a"
+    server.files.prepare_rebuild()
+    assert server.fill().drives_with_data() == ["b"]
+    assert not server.is_failing
+
+
+def test_a_hung_drive_is_reported_while_the_others_work(tmp_path, monkeypatch):
+    server, released = Server(tmp_path).fill(), threading.Event()
+    monkeypatch.setattr(health, "_WRITE_EVERY_S", -1)
+    intercept(monkeypatch, "fdatasync", server.drive["a"], lambda: released.wait(DEADLINE_S))
+    hung, other = server.drive["a"].health, server.drive["b"].health
+
+    async def main():
+        with monkeypatch.context() as patch:
+            patch.setattr(health, "_EVERY_S", 0.01)
+            patch.setattr(health, "_HUNG_S", 0.02)
+            await hung.check()
+        await other.check()
+        assert "has not responded" in hung.problem
+        assert server.is_failing
+        assert not other.problem
+        released.set()
+        await hung.check()
+        assert not server.is_failing
+
+    try:
+        asyncio.run(main())
+    finally:
+        released.set()
 
 
 def test_a_replaced_drive_is_used_once_it_is_accepted(tmp_path):

@@ -49,6 +49,7 @@ class DiskFiles:
         """The files of the volumes on further drives, available or not. The dictionary is replaced, never changed."""
         self._drives = directory.drives
         self._locating = threading.Lock()
+        self._stamping = threading.Lock()  # keeps a new file from missing a serial number; taken before `_writing`
         self.group = VolumeGroup(on_fault)
         self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
         self.record = directory.read_beside(self.name, ".history", Copies) if notes.marks else None
@@ -86,11 +87,12 @@ class DiskFiles:
         """Record a serial number on each drive of the replica, because each may go back in time by itself."""
         if self.unavailable or any(map(self._drives.has_failed, self.linked.values())):
             return
-        for target in self.linked.values():
-            write_durably(target.with_name(_SERIAL), str(serial).encode())
-        with self._writing:
-            if self.notes.marks:  # Otherwise the replica may have been removed.
-                self.write_note(serial=serial)
+        with self._stamping:
+            for target in self.linked.values():
+                _stamp(target, serial)
+            with self._writing:
+                if self.notes.marks:  # Otherwise the replica may have been removed.
+                    self.write_note(serial=serial)
 
     def write_history(self, record: Copies | None, **changes: object) -> None:
         """Change the metadata durably, and note that the replica has the history and volumes of ``record``, if given.
@@ -151,10 +153,9 @@ class DiskFiles:
         else:
             try:
                 _create_sparse(draft.file, size_bytes)
-                self.group.activity.call(self._drives.links.publish, draft, path)
+                self.group.activity.call(self.publish, volume, draft)
             finally:
                 self._drives.links.release(draft)
-                self.locate(volume)
         return self.group.add(volume, path, size_bytes)
 
     @contextlib.asynccontextmanager
@@ -180,8 +181,7 @@ class DiskFiles:
                     raise FileExistsError(errno.EEXIST, "the volume has appeared while it was being created")
                 if volume in self.linked:  # Its drive may return with the only copy of the earlier volume.
                     path.rename(_aside(path))
-                self.group.activity.call(self._drives.links.publish, draft, path)
-                self.locate(volume)
+                self.group.activity.call(self.publish, volume, draft)
                 self.adopt(volume)
         finally:
             self._drives.links.release(draft)
@@ -242,6 +242,16 @@ class DiskFiles:
         """The volumes whose drive has failed, is not mounted or was replaced."""
         return self.linked.keys() - self.group.volumes.keys()
 
+    def publish(self, volume: str, draft: Draft) -> None:
+        """Make a finished draft the volume's file. On a further drive, it gets the replica's serial number first."""
+        with self._stamping:
+            if draft.file != draft.entry:
+                _stamp(draft.file, self.notes.serial)
+            try:
+                self._drives.links.publish(draft, self.directory.path(self.name, volume))
+            finally:
+                self.locate(volume)
+
     def locate(self, volume: str) -> None:
         """Update `linked` after a volume's path has changed."""
         path = self.directory.path(self.name, volume)
@@ -299,9 +309,14 @@ class DiskFiles:
     def _serial_of(self, volume: str) -> int:
         """Return the replica's serial number, or the lower one beside a volume on a further drive."""
         try:
-            return min(self.notes.serial, int(self.linked[volume].with_name(_SERIAL).read_bytes()))
+            serial = int(self.linked[volume].with_name(_SERIAL).read_bytes())
         except (OSError, ValueError):
-            return self.notes.serial
+            serial = 0  # The drive may have gone back to a time when the file was still a draft.
+        return min(self.notes.serial, max(1, serial))  # A replica with the number 0 would not be checked.
+
+
+def _stamp(file: Path, serial: int) -> None:
+    write_durably(file.with_name(_SERIAL), str(serial).encode())
 
 
 def _aside(path: Path) -> Path:

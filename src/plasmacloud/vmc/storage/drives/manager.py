@@ -110,7 +110,7 @@ class DriveManager:
             server,
             free_bytes=sum(health.rounded_free_bytes for health in file_systems),
             total_bytes=sum(health.total_bytes for health in file_systems),
-            full=all(health.is_full for health in file_systems) or drives[0].health.free_bytes < _METADATA_BYTES,
+            full=all(drive.health.is_full for drive in available) or drives[0].health.free_bytes < _METADATA_BYTES,
             drives=tuple(_status(drive, volumes[drive]) for drive in drives if drive.is_configured or drive.files),
             moving=self._mover.moving,
             stranded=self._mover.stranded,

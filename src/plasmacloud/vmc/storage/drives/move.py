@@ -107,10 +107,7 @@ class Move:
             volume.path.with_suffix(".stage").unlink(missing_ok=True)
             volume.call(shadow.file.truncate, volume.size_bytes)
             volume.call(os.fsync, shadow.file.fileno())
-            try:
-                volume.replace_file(shadow.file, lambda: self._links.publish(draft, volume.path))
-            finally:
-                files.locate(name)
+            volume.replace_file(shadow.file, lambda: files.publish(name, draft))
         return True
 
     def _check(self, volume: Volume, shadow: _Shadow) -> None:
