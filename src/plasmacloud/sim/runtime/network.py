@@ -61,6 +61,9 @@ class Listener:
         self._network = network
         self._address = (host, port)
 
+    def setsockopt(self, level: int, option: int, value: int) -> None:
+        """Ignore a socket option. The simulated network carries streams, and has no packet sizes."""
+
     def getsockname(self) -> tuple[str, int]:
         return self._address
 
