@@ -81,7 +81,8 @@ async def run_agent(config: AgentConfig) -> None:
             await registration.done.wait()
             await guests.run()
 
-        checks, outages = HostChecks(config, qemu, keeper, plugged), StoreOutages(lambda: keeper.view)
+        checks = HostChecks(config, qemu, keeper, plugged)
+        outages = StoreOutages(client, config.host.name, lambda: keeper.view, lambda: registration.heartbeat.revision)
         parts = {
             "keeper watchdog": KeeperWatch(keeper, data_dir, config.host.lease_ttl_s).run,
             "lease support": LeaseSupport(config, client, keeper).run,
