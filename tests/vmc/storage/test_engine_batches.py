@@ -10,7 +10,7 @@ import pytest
 from replica_rig import DATA, OPEN, Replicas, checksum, write
 from volume_files import SIZE, opened
 
-from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine import change_log, wire
 from plasmacloud.vmc.storage.engine.backlog import WriteCosts
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.engine.export import DiskExport
@@ -103,6 +103,7 @@ def test_cached_and_uncached_reads_of_one_pass_return_their_own_data(replicas, m
 
 def test_scattered_writes_share_log_syncs_and_other_data_keeps_its_checksums_through_a_crash(tmp_path, monkeypatch):
     count = 512
+    monkeypatch.setattr(change_log, "time", Mock(monotonic=lambda: 0.0))
     monkeypatch.setattr(os, "fdatasync", syncs := Mock())
     group, volume = opened(tmp_path, size := count * REGION_BYTES)
     cold, *busy = random.Random(2).sample(range(count), count)
@@ -119,6 +120,19 @@ def test_scattered_writes_share_log_syncs_and_other_data_keeps_its_checksums_thr
     _, recovered = opened(tmp_path, size)
     assert recovered.regions(recovered.checkpoints()[-1]) == sorted(busy)
     assert recovered.valid_checksums(range(cold * REGION_CHUNKS, cold * REGION_CHUNKS + 1), size)
+
+
+def test_the_regions_of_a_period_that_ended_long_ago_are_not_stamped_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fdatasync", Mock())
+    group, _ = opened(tmp_path, size := 32 * REGION_BYTES)
+    monkeypatch.setattr(change_log, "time", Mock(monotonic=lambda: 0.0))
+    write(group, 0, b"x")
+    group.checkpoint()
+    monkeypatch.setattr(change_log, "time", Mock(monotonic=lambda: 60.0))
+    for region in range(1, 32):
+        write(group, region * REGION_BYTES, b"x")
+    _, recovered = opened(tmp_path, size)
+    assert recovered.regions(recovered.checkpoints()[-1]) == list(range(1, 32))
 
 
 def test_a_crash_before_a_checkpoint_is_recorded_forgets_no_write(tmp_path):

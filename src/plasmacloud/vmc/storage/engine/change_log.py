@@ -25,6 +25,7 @@ import re
 import secrets
 import struct
 import threading
+import time
 import zlib
 from array import array
 from collections.abc import Iterable
@@ -56,6 +57,8 @@ _KEPT: Final = 192
 """How many pinned checkpoints, and how many others, are remembered."""
 _BUSY_REGIONS: Final = 16
 """Once a period has written this many regions, those of the previous period are stamped in advance."""
+_BUSY_WITHIN_S: Final = 10.0
+"""That happens only this soon after the previous period, when a crash would just have counted them as written too."""
 _REGIONS_PER_NEIGHBOUR: Final = 32
 """For this many regions that a period has written, each new stamp extends to one more empty neighbour."""
 _MAX_NEIGHBOURS: Final = 256
@@ -115,6 +118,7 @@ class ChangeLog:
         self._durable = self._regions[:]  # the stamps in the file, including those made in advance
         self._written: dict[int, int] = {}  # by region: a bit for each chunk that this period has written
         self._previous: Iterable[int] = ()  # the regions of the last period with writes, until they are stamped again
+        self._previous_expires = 0.0
         self._unsaved = {self._period: self._written}  # by period: the writes that the file's pages lack
         for region, stamp in enumerate(self._regions):
             if stamp >= header.saved_below:
@@ -192,7 +196,7 @@ class ChangeLog:
     def _likely_regions(self, regions: set[int]) -> set[int]:
         """Return the regions to stamp in advance, together with these."""
         likely: set[int] = set()
-        if len(self._written) >= _BUSY_REGIONS:
+        if len(self._written) >= _BUSY_REGIONS and time.monotonic() < self._previous_expires:
             likely, self._previous = set(self._previous), ()
         span = min(len(self._written) // _REGIONS_PER_NEIGHBOUR, _MAX_NEIGHBOURS)
         for region in regions if span > 1 else ():
@@ -222,7 +226,8 @@ class ChangeLog:
 
     def end_period(self) -> int:
         """Begin a new period, and return its number. This does no I/O, so writes hardly wait for it."""
-        self._previous = array("I", self._written) or self._previous
+        if self._written:
+            self._previous, self._previous_expires = array("I", self._written), time.monotonic() + _BUSY_WITHIN_S
         self._period += 1
         self._written = self._unsaved[self._period] = {}
         return self._period
