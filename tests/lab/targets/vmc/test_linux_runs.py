@@ -15,11 +15,11 @@ if "pool" in sys.orig_argv:
     from plasmacloud.vmc.storage.engine import wire
     from plasmacloud.vmc.storage.engine.link import Link
 
-    def forward_no_flushes(self, waiter, command, flags, *rest, forward=Link.forward):
-        if command == wire.FLUSH:
+    def forward_no_flushes(self, waiter, operations, fua=False, forward=Link.forward):
+        if operations[0][0] == wire.FLUSH:
             waiter.finish()
         else:
-            forward(self, waiter, command, 0, *rest)
+            forward(self, waiter, operations)
 
     Link.forward = forward_no_flushes
     server._FLUSH_S = 3600.0  # or a periodic sync just before the power cut could hide the defect
