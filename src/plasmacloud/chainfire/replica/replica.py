@@ -40,6 +40,7 @@ from plasmacloud.chainfire.replica.lease_tasks import LeaseTasks
 from plasmacloud.chainfire.replica.peer_addresses import PeerAddresses, own_address
 from plasmacloud.chainfire.replica.proposer import Proposer
 from plasmacloud.chainfire.replica.request_stats import RequestStats
+from plasmacloud.chainfire.replica.stalled_log import StalledLog
 from plasmacloud.chainfire.replica.version_tasks import VersionTasks, own_release
 from plasmacloud.chainfire.replica.waiters import (
     LAGS,
@@ -155,6 +156,7 @@ class Replica:
         self.versions = self.version_tasks_class(self, machine=machine, newest_version=config.tuning.newest_version)
         self.leases = self.lease_tasks_class(self, first_number=data.incarnation, tick_s=_EXPIRE_TICKS * config.tick_s)
         self._readys_in_flight = 0
+        self._stalled_log = StalledLog(_EXPIRE_TICKS * config.tick_s, config.election_timeout_s)
         self._pump_scheduled = False
         self._frames_matter = False  # frames other than Raft messages have arrived
         self._running = False
@@ -462,6 +464,7 @@ class Replica:
 
     def _expire(self, now: float) -> None:
         self.space.poll()
+        self._transfer_if_disk_hangs()
         self._peer_addresses.poll(self.cluster, now)
         if self.raft.leader_id != 0:
             self._leader_known_at = now
@@ -471,6 +474,12 @@ class Replica:
         self.leases.poll(now)
         if self.raft.leader_id != 0:
             self._retry_read_rounds(self._reads.due_for_retry(now))
+
+    def _transfer_if_disk_hangs(self) -> None:
+        is_overtaken = self.is_leader and self._readys_in_flight > 0 and self.raft.commit > self.machine.applied_index
+        if self._stalled_log.must_transfer(is_overtaken=is_overtaken) and (target := self.handover_target()):
+            # Nothing is logged, because the log file is usually on the same disk.
+            self.raft.transfer_leader(target)
 
     # The pump
 
@@ -537,6 +546,7 @@ class Replica:
 
     def _on_durable(self, ready: Ready) -> None:
         self._readys_in_flight -= 1
+        self._stalled_log.write_finished()
         if self._running:
             try:
                 self._finish(ready)
