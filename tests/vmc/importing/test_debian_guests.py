@@ -85,11 +85,11 @@ def test_an_imported_guest_answers_ssh_unchanged_and_survives_its_host(up, debia
     assert in_guest(identity).splitlines() == expected
     up.plasma.ok("vm", "migrate", "db", "--within", "10m")
     wait_until(lambda: show()["protected"], "the VM is protected", timeout=BOOT_S)
-    in_guest("echo written | tee /root/new /srv/new && sync")
+    in_guest("echo written | tee /etc/new /srv/new && sync")
 
     up.cut_power(dead := show()["host"])
     wait_until(lambda: (vm := show())["host"] != dead and vm["state"] == "running", "the failover", timeout=BOOT_S)
-    assert in_guest(f"{identity} /root/new /srv/new").splitlines() == [*expected, "written", "written"]
+    assert in_guest(f"{identity} /etc/new /srv/new").splitlines() == [*expected, "written", "written"]
 
 
 @pytest.mark.parametrize("static", [True, False], ids=["static", "dhcp"])
