@@ -114,7 +114,7 @@ class PoolDirectory:
         """By disk: why `notes` could not read its metadata, until that is replaced."""
         self.drives = DriveSet(self.directory)
         self.linked: dict[str, dict[str, Path]] = {}
-        """By disk and name: the files of the volumes on further drives, as `volumes` has last seen them."""
+        """The volume files that `volumes` last found on further drives, indexed by disk and volume name."""
         self.shared = shared_lock is not None
         self.lock = open_lock(self.directory) if shared_lock is None else shared_lock
         if not self.shared:

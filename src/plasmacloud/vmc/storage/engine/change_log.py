@@ -60,7 +60,7 @@ _BUSY_REGIONS: Final = 16
 _BUSY_WITHIN_S: Final = 10.0
 """That happens only this soon after the previous period, when a crash would just have counted them as written too."""
 _REGIONS_PER_NEIGHBOUR: Final = 32
-"""For this many regions that a period has written, each new stamp extends to one more empty neighbour."""
+"""New stamps cover one more empty neighbour each time a period has written this many regions."""
 _MAX_NEIGHBOURS: Final = 256
 _STAMPS_PER_BLOCK: Final = 1024
 _ALL_CHUNKS: Final = (1 << REGION_CHUNKS) - 1

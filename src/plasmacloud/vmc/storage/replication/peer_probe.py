@@ -50,7 +50,7 @@ class Observation:
     """When the network last lost a probe or its connection."""
     down_s: float = 0.0
     witnessed_s: float = 0.0
-    """For how long the store has answered without a break during this outage."""
+    """The time for which the store has been continuously reachable during this outage."""
     loss: LossMeter = field(default_factory=LossMeter)
 
     @property

@@ -41,7 +41,7 @@ class Trial:
         self._patience_s = max(map(storm.plan.threshold, ("named_max_s", "stall_max_s"))) + _OVERTIME_S
 
     async def run(self) -> None:
-        """Raises `NotApplicable` if the fault is not injected, and `RoundFailed` if the cluster does not heal."""
+        """Run the case. Raise `NotApplicable` if no fault is injected, or `RoundFailed` if healing fails."""
         storm, case, restraint = self._storm, self._case, Restraint(self._storm)
         await storm.require("truth/false-alarm", self._is_named_early)
         await restraint.judge()
