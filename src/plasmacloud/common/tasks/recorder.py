@@ -1,0 +1,127 @@
+"""Records an operation that this process carries out.
+
+::
+
+    async with recording(client, "clone", "web1") as task:
+        task.log("copying the root disk")
+        task.result = "created web2"
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import ClientError, Txn, ops
+from plasmacloud.common.tasks.records import ALIVE, OPEN, OpenTask, TaskState, new_task, sanitize
+from plasmacloud.common.tasks.store import commit, saving
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_PUBLISH_EVERY_S: Final = 2.0
+_LEASE_S: Final = 30
+
+
+class TaskRecorder:
+    """The log and result of a running task. Its methods never block or fail.
+
+    ``result`` is the message of a task that succeeds. A task that is ``discarded`` leaves no record.
+    """
+
+    def __init__(self, entry: OpenTask) -> None:
+        self.entry = entry
+        self.result = ""
+        self.discarded = False
+        self._outcome: tuple[TaskState, str] | None = None
+
+    def log(self, text: str) -> None:
+        """Add a line to the log."""
+        self.entry = self.entry.with_line(text, time.time_ns())
+
+    def progress(self, text: str) -> None:
+        """Replace the progress message without adding to the log."""
+        self.entry = replace(self.entry, task=replace(self.entry.task, message=sanitize(text)))
+
+    def tee(self, report: Callable[[str], object] | None) -> Callable[[str], None]:
+        """Return a function that logs a line and passes it on to ``report``."""
+
+        def log_and_report(text: str) -> None:
+            self.log(text)
+            if report is not None:
+                report(text)
+
+        return log_and_report
+
+    def warn(self, text: str) -> None:
+        """Record that the task does not finish entirely as requested."""
+        self.log(text)
+        self._outcome = self._outcome or (TaskState.WARNING, text)
+
+    def fail(self, text: str) -> None:
+        """Record that the task has failed, although its block raises no error."""
+        self.log(text)
+        self._outcome = TaskState.FAILED, text
+
+    def finish(self, error: BaseException | None) -> OpenTask:
+        """Return the task's final record."""
+        state, message = _outcome_of(error) if error else self._outcome or (TaskState.SUCCEEDED, self.result)
+        return self.entry.with_result(state, message, time.time_ns())
+
+
+def _outcome_of(error: BaseException) -> tuple[TaskState, str]:
+    if isinstance(error, BaseExceptionGroup):
+        return _outcome_of(error.exceptions[0])
+    if isinstance(error, PlasmaError):
+        states = {ExitCode.OUTCOME_UNKNOWN: TaskState.INTERRUPTED, ExitCode.INTERRUPTED: TaskState.CANCELLED}
+        return states.get(error.exit_code, TaskState.FAILED), str(error)
+    if isinstance(error, OSError) and error.strerror:
+        return TaskState.FAILED, error.strerror
+    if isinstance(error, Exception):  # Its text was not written for users, and may quote any data.
+        return TaskState.FAILED, f"unexpected error: {type(error).__name__}"
+    return TaskState.CANCELLED, "stopped before it had finished"
+
+
+@contextlib.asynccontextmanager
+async def recording(
+    client: "Client", kind: str, subject: str, subject_type: str = "vm", *, delay_s: float = 0.0
+) -> AsyncIterator[TaskRecorder]:
+    """Record the block as a task, which is listed as running after ``delay_s``. An exception becomes its result.
+
+    The members of a project see the tasks of its VMs and images, so those logs must not name other projects' objects.
+    """
+    recorder = TaskRecorder(OpenTask(new_task(kind, subject, subject_type)))
+    publisher = asyncio.create_task(_publish(client, recorder, delay_s))
+    failure: BaseException | None = None
+    try:
+        yield recorder
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        try:  # The lease outlasts this write, so that a finished task never appears to be interrupted.
+            if not recorder.discarded:
+                await commit(client, saving(recorder.finish(failure)))
+        finally:
+            await cancel_all(publisher)
+        if recorder.discarded:
+            await commit(client, Txn().then(ops.delete(OPEN + recorder.entry.task.id)))
+
+
+async def _publish(client: "Client", recorder: TaskRecorder, delay_s: float) -> None:
+    """Keep the task's record current and its lease alive. After an outage of the store, both are restored."""
+    await asyncio.sleep(delay_s)
+    while True:
+        with contextlib.suppress(ClientError):
+            async with client.lease(_LEASE_S) as lease:
+                alive, published = ops.put(ALIVE + recorder.entry.task.id, b"", lease=lease.id), None
+                while not lease.lost.is_set():
+                    if (entry := recorder.entry) != published and await commit(client, saving(entry).then(alive)):
+                        published = entry
+                    await asyncio.sleep(_PUBLISH_EVERY_S)
+        await asyncio.sleep(_PUBLISH_EVERY_S)
