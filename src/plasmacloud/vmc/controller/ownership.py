@@ -283,7 +283,7 @@ class OwnerEditor:
         assert vm.current_export is not None
         return msgspec.structs.replace(
             self._move(vm),
-            proof="export",
+            proof=vm.current_export.proof,
             closed=vm.current_export.closed,
             committed_ns=since.ns,
             fenced_ns=self._now.ns,

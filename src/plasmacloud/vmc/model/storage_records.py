@@ -22,6 +22,9 @@ DEFAULT_OVERCOMMIT: Final = 3.0
 REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
 """While this key exists, absent storage servers are awaited and not replaced. A cluster shutdown sets it."""
 
+OPTIONAL_FEATURES: Final = ("replicas", "local-disk", "disk-class", "drives", "rebalance", "scrub", "promote")
+"""The settings and operations that only a pool which places its own replicas can offer."""
+
 PROTOCOL: Final = 2
 """Protocol 1 (release 0.2.0) has one volume and one secondary. Protocol 2 has any number of both."""
 
@@ -51,6 +54,11 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     image_bytes: dict[str, int] = {}  # by image: the size of a disk that is created from it, if known
     replicas: int = DEFAULT_REPLICAS  # for disks that do not set their own number
     overcommit: float = DEFAULT_OVERCOMMIT  # the limit on the sum of a server's disk sizes, relative to its capacity
+    hosts: tuple[str, ...] | None = None  # the hosts that can run its VMs now; None for all
+    health: str = ""  # how the storage system behind the pool describes its own state
+    warning: str = ""  # why that system needs attention
+    problem: str = ""  # why no host can use that system
+    unsupported: tuple[str, ...] = ()  # the members of `OPTIONAL_FEATURES` that it lacks
 
 
 class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +84,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     drives: tuple[DriveStatus, ...] = ()  # empty if it has only its data directory, without a class
     moving: VolumeMove | None = None
     stranded: dict[str, str] = {}  # by disk: why a volume cannot move to a suitable drive of this server
+    backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk
 
     def is_failing_for(self, disk: str) -> bool:
         """Return whether a drive is failing on which this server's replica of a disk depends."""
@@ -169,8 +178,18 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
         return self.size_bytes + sum(self.volumes.values())
 
 
+class RbdAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """How a guest reaches its volumes in Ceph. Its host gets the user's key from Ceph, and never from the store."""
+
+    pool: str
+    ceph_pool: str
+    disk: str
+    user: str  # without the prefix ``client.``
+    images: dict[str, tuple[str, str]]  # by volume: the namespace and the name
+
+
 class Export(msgspec.Struct, frozen=True, kw_only=True):
-    """The NBD export of a VM's disk.
+    """One generation's access to a VM's disk: an NBD export, or a Ceph user.
 
     This record is the fence proof of a failover: it is written only after the exports of all lower generations are
     closed and none of their writes can still arrive.
@@ -193,6 +212,8 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
     volume_problem: str = ""  # why a volume cannot be created or grown
+    rbd: RbdAccess | None = None  # if set, ``address`` is that of a Ceph monitor
+    proof: str = "export"  # how ``closed`` was fenced; see `Move.proof`
 
 
 def disk_name(vm: str, uuid: str) -> str:

@@ -1,0 +1,33 @@
+"""The definition of a pool whose disks are RBD images in a Ceph cluster."""
+
+from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT
+
+CEPH_POOLS: Final = "/plasmacloud/vmc/ceph-pools/v1/"
+"""The prefix of each pool's `CephPool`. It is outside the prefix of the other records, because these contain a key."""
+CEPH_CHECKS: Final = "/plasmacloud/vmc/ceph-checks/v1/"
+"""The prefix of the keys ``ID/HOST``. Each has the problem that a host found with a candidate, or is empty."""
+CEPH_CANDIDATES: Final = CEPH_POOLS + "candidates/"
+"""The prefix of the definitions that hosts only check, by a random ID and on the lease of the command that asks."""
+
+
+class CephPool(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a host needs to use a Ceph pool. No file in ``/etc/ceph`` is read."""
+
+    name: str
+    ceph_pool: str
+    user: str  # without the prefix ``client.``
+    key: str
+    options: dict[str, str]  # client options, such as ``mon_host``
+    overcommit: float = DEFAULT_OVERCOMMIT
+
+    def __repr__(self) -> str:
+        return f"CephPool({self.name!r})"  # The key must not reach a log.
+
+    @property
+    def namespace(self) -> str:
+        """The RADOS namespace of all images and objects that this pool creates."""
+        return f"plasma-{self.name}"

@@ -1,0 +1,1 @@
+"""Pools whose disks are RBD images in an existing Ceph cluster. `fence` has the safety argument."""

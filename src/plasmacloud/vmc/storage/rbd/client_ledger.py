@@ -1,0 +1,54 @@
+"""Remembers which local process each Ceph client belongs to, so that blocklist entries do not pile up.
+
+An entry must last for as long as its client could wake up, and only the client's own machine knows when that ends.
+A lost note is harmless: the entry then stays until `fence.PERMANENT_S` has passed.
+"""
+
+import contextlib
+import time
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.boot_id import boot_id
+from plasmacloud.vmc.storage.rbd.fence import blocklist
+from plasmacloud.vmc.storage.rbd.librados import Ceph, client_address
+
+AFTER_EXIT_S: Final = 86400.0
+"""Requests of a process that has exited may still wait in the network or in an OSD."""
+_FORGET_AFTER_S: Final = 7 * 86400.0
+
+
+def note_client(directory: Path, address: str, pid: int) -> None:
+    """Note the process of a registered client. ``directory`` is the pool's."""
+    with contextlib.suppress(OSError):
+        (directory / "clients").mkdir(exist_ok=True)
+        (directory / "clients" / address.replace("/", "_")).symlink_to(f"{pid} {_identity(pid)}")
+
+
+def read_blocklist(ceph: Ceph) -> set[str]:
+    """Return the blocklisted addresses. Raises `CephError`."""
+    return {client_address(entry["addr"]) for entry in ceph.command("osd blocklist ls") or ()}
+
+
+def expire_dead_clients(ceph: Ceph, directory: Path) -> None:
+    """Shorten the blocklist entries of the clients whose process has exited. Raises `CephError` or `OSError`."""
+    notes = [note for note in directory.glob("clients/*") if _has_exited(note)]
+    listed = read_blocklist(ceph) if notes else set()
+    for note in notes:
+        if (address := note.name.replace("_", "/")) in listed:
+            blocklist(ceph, address, AFTER_EXIT_S)
+        if address in listed or time.time() > note.lstat().st_mtime + _FORGET_AFTER_S:
+            note.unlink()
+
+
+def _has_exited(note: Path) -> bool:
+    pid, _, identity = str(note.readlink()).partition(" ")
+    try:
+        return _identity(int(pid)) != identity
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+def _identity(pid: int) -> str:
+    """Return the boot and the start time, which tell a process from a later one with its ID."""
+    return f"{boot_id()} {Path(f'/proc/{pid}/stat').read_text().rpartition(')')[2].split()[19]}"

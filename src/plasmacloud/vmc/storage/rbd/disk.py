@@ -1,0 +1,159 @@
+"""One disk in Ceph, as its primary sees it."""
+
+import asyncio
+import contextlib
+import os
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.storage.rbd import fence, guest_users
+from plasmacloud.vmc.storage.rbd.client_ledger import note_client
+from plasmacloud.vmc.storage.rbd.disk_record import Change, DiskRecord, Fenced, read_record, update_record
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, in_thread
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+
+_WRITER_TIMEOUT_S: Final = 120
+"""Ceph takes about half a minute to replace a frozen OSD."""
+
+T = TypeVar("T")
+
+
+class RbdDisk:
+    """One term of this server as the primary of the disk ``name``. Methods raise `PlasmaError`."""
+
+    def __init__(self, pool: RbdPool, name: str) -> None:
+        self.name = name
+        self.record = DiskRecord()
+        """The record as of this server's last access."""
+        self.lock = asyncio.Lock()
+        """Serializes the operations on the disk's contents. A fence never waits for it."""
+        self.needs_takeover = True
+        """Whether a new term must begin, because the record or one of this term's writers is in doubt."""
+        self._pool = pool
+        self._term = ""
+        self._granted = (0, "")
+
+    async def take_over(self, is_primary: Callable[[], Awaitable[bool]]) -> None:
+        """Begin a term. ``is_primary`` reads the store.
+
+        It is asked between the read and the write, so that a server that was frozen cannot displace its successor.
+        """
+        ceph, term = self._pool.ceph, f"{self._pool.server}/{secrets.token_hex(8)}"
+        predecessor = (await in_thread(read_record, ceph, self.name)).primary
+        if not await is_primary():
+            raise self._replaced()
+
+        def begin(record: DiskRecord) -> DiskRecord:
+            if record.primary != predecessor:
+                raise self._replaced()
+            return fence.replace_primary(record, term)
+
+        self.record = await in_thread(update_record, ceph, self.name, begin)
+        self._term, self.needs_takeover = term, False
+
+    async def update(self, change: Change) -> DiskRecord:
+        """Change the record, or raise `Fenced` if the term has ended. ``change`` may be called repeatedly."""
+        term = self._term
+
+        def guarded(record: DiskRecord) -> DiskRecord:
+            if record.primary != term:
+                raise self._replaced()
+            return change(record)
+
+        try:
+            record = await in_thread(update_record, self._pool.ceph, self.name, guarded)
+            self.record = max(self.record, record, key=lambda each: each.revision)
+        except (Fenced, CephError, asyncio.CancelledError):
+            self.needs_takeover |= term == self._term  # The write may still arrive, unless a new term precedes it.
+            raise
+        finally:
+            self._pool.changed(self.name)
+        return record
+
+    @contextlib.asynccontextmanager
+    async def writer(self) -> AsyncIterator[Ceph]:
+        """Yield a new connection that may write to the disk's images until the block or the term ends."""
+        await self.fence()
+        ceph = await in_thread(Ceph, self._pool.config, _WRITER_TIMEOUT_S)
+        try:
+            await self.update(lambda record: replace(record, writers=(*record.writers, ceph.address)))
+            yield ceph
+        finally:
+            await asyncio.shield(self._release(ceph))
+
+    async def _release(self, ceph: Ceph) -> None:
+        await in_thread(ceph.close)
+        doubtful = (ceph.address,) if ceph.may_still_write else ()
+        with contextlib.suppress(PlasmaError):  # The next term revokes the address.
+            await self.update(
+                lambda it: replace(it, writers=_without(it.writers, [ceph.address]), revoked=(*it.revoked, *doubtful))
+            )
+        if doubtful:
+            await in_thread(note_client, self._pool.directory, ceph.address, os.getpid())
+
+    async def fence(self) -> None:
+        """Return once no revoked client can write."""
+        record = self.record
+        if record.revoked:
+            await fence.fence_revoked(self._pool.ceph, record)
+            await self.update(lambda latest: replace(latest, revoked=_without(latest.revoked, record.revoked)))
+
+    async def close(self, successor: int = 0) -> None:
+        """Fence the open generation. The user of its ``successor`` is created meanwhile, which saves a commit."""
+        await self.update(lambda record: _with_user(fence.close_generation(record), successor))
+        await asyncio.gather(self.fence(), self.delete_users(keep=successor), self.grant(successor))
+
+    async def open(self, generation: int) -> None:
+        """Let the clients of a generation register."""
+        await self.grant(generation)
+
+        def admit(record: DiskRecord) -> DiskRecord:
+            if record.open_generation or record.revoked or record.restoring or generation != record.generation:
+                return record
+            return replace(record, open_generation=generation, opened_ns=time.time_ns())
+
+        await self.update(admit)
+
+    def user(self, generation: int) -> str:
+        return guest_users.user_name(self._pool.config.name, self.name, generation)
+
+    def needs_grant(self, generation: int) -> bool:
+        """Return whether a generation's user may lack access to one of the volumes."""
+        return bool(generation and self.record.volumes) and self._granted != (generation, self._caps())
+
+    async def grant(self, generation: int) -> None:
+        """Give a generation's user access to exactly the disk's present volumes."""
+        if not self.needs_grant(generation):
+            return
+        if generation not in self.record.users:
+            await self.update(lambda record: _with_user(record, generation))
+        caps = self._caps()
+        await in_thread(guest_users.grant, self._pool.ceph, self.user(generation), caps)
+        self._granted = generation, caps
+
+    async def delete_users(self, *, keep: int) -> None:
+        """Delete the users of all generations but one."""
+        if ended := _without(self.record.users, [keep]):
+            await asyncio.gather(*(in_thread(guest_users.delete_user, self._pool.ceph, self.user(it)) for it in ended))
+            if self._granted[0] in ended:
+                self._granted = 0, ""
+            await self.update(lambda record: replace(record, users=_without(record.users, ended)))
+
+    def _caps(self) -> str:
+        return guest_users.osd_caps(self._pool.config.ceph_pool, self.record.volumes.values())
+
+    def _replaced(self) -> Fenced:
+        return Fenced(f"another server has taken over the disk {self.name}", hint="try again")
+
+
+def _with_user(record: DiskRecord, generation: int) -> DiskRecord:
+    return replace(record, users=tuple(sorted({*record.users, generation} - {0})))
+
+
+def _without(items: tuple[T, ...], removed: Collection[T]) -> tuple[T, ...]:
+    return tuple(item for item in items if item not in removed)

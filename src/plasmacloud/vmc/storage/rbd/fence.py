@@ -1,0 +1,71 @@
+"""Fences the clients of a disk with Ceph's blocklist.
+
+RBD's exclusive lock is no fence, because any client may ask for it back. Deleting a Ceph user is none either, because
+its tickets and sessions stay valid. An image's watchers omit a client that has been frozen for 30 seconds, or that has
+not connected yet. So every client is registered before it may write:
+
+1. A client's address enters the `DiskRecord` by compare-and-swap, and only while its generation is open or its server
+   is the primary. QEMU gets a connection attached to a drive only after that.
+2. The write that closes a generation, or replaces the primary, moves those addresses to ``revoked``. A client that was
+   frozen at any point is therefore either listed there, or can never be registered.
+3. An address leaves ``revoked`` once the monitors have committed its blocklist entry. No generation is opened, and no
+   server writes, before the list is empty.
+4. New clients connect after that. Their requests carry the epoch of the new OSD map, and an OSD serves such a request
+   only once it has that map. So no old write can follow a new client's read or write of the same object.
+
+A server that was itself frozen in a fence does no harm when it continues, since it acts only on revoked addresses.
+"""
+
+import asyncio
+import errno
+import time
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring, in_thread
+
+PERMANENT_S: Final = 10 * 365 * 86400.0
+"""Ceph's default is one hour, after which a frozen client could write again. See `client_ledger` for the cleanup."""
+_LOCK: Final = "rbd_lock"
+
+
+def close_generation(record: DiskRecord) -> DiskRecord:
+    """Return the record with the clients of the open generation revoked."""
+    if not record.open_generation:
+        return record
+    revoked = (*record.revoked, *record.guests)
+    return msgspec.structs.replace(
+        record, open_generation=0, guests=(), revoked=revoked, fenced=record.guests, fenced_ns=time.time_ns()
+    )
+
+
+def replace_primary(record: DiskRecord, primary: str) -> DiskRecord:
+    """Return the record with the clients of the previous primary revoked. The guest is not affected."""
+    return msgspec.structs.replace(record, primary=primary, writers=(), revoked=(*record.revoked, *record.writers))
+
+
+async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
+    """Blocklist the revoked clients, and release their locks. Raises `CephError`.
+
+    The monitors commit about once a second, so the commands are sent together.
+    """
+    await asyncio.gather(*(in_thread(blocklist, ceph, address) for address in record.revoked))
+    await in_thread(ceph.wait_for_latest_map)
+    await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in record.volumes.values()))
+
+
+def blocklist(ceph: Ceph, address: str, expire_s: float = PERMANENT_S) -> None:
+    """Add a client to the blocklist, or change when its entry expires."""
+    if address.endswith("/0"):
+        raise CephError(errno.EINVAL, f"blocklist {address}", "that would affect every client on its machine")
+    ceph.command("osd blocklist", blocklistop="add", addr=address, expire=expire_s)
+
+
+def _break_locks(ceph: Ceph, image: RbdImage, addresses: Collection[str]) -> None:
+    with ignoring(errno.ENOENT):
+        for locker in ceph.lockers(image.namespace, image.header, _LOCK):
+            if locker.address in addresses:
+                ceph.break_lock(image.namespace, image.header, _LOCK, locker)

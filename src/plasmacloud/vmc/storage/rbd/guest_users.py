@@ -1,0 +1,59 @@
+"""The Ceph users of guests. Each generation has its own, which can reach only the objects of its VM's images."""
+
+import errno
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring
+
+_MONITOR_CAPS: Final = "allow service mon r, allow service osd r"
+"""Ceph's ``profile rbd`` would also let a guest's QEMU blocklist other clients."""
+
+
+def user_name(pool: str, disk: str, generation: int) -> str:
+    """Return the name of a generation's user, without the prefix ``client.``."""
+    return f"plasma.{pool}.{disk.replace('@', '_')}.g{generation}"
+
+
+def osd_caps(ceph_pool: str, images: Iterable[RbdImage]) -> str:
+    """Return the capabilities to write these images, and to read their parents."""
+    grants: set[str] = set()
+    for image in images:
+        grants.update(_grants(ceph_pool, image, "rwx"))
+        grants.update(grant for parent in image.parents for grant in _grants(ceph_pool, parent, "r class-read"))
+    return ", ".join(sorted(grants))
+
+
+def _grants(ceph_pool: str, image: RbdImage, access: str) -> Iterator[str]:
+    for rights, pool, prefix in (
+        ("r class-read", ceph_pool, f"rbd_id.{image.name}"),
+        ("class rbd metadata_list", ceph_pool, "rbd_info"),
+        (access, ceph_pool, image.header),
+        (access, ceph_pool, f"rbd_object_map.{image.id}"),
+        (access, image.data_pool, f"{image.data_prefix}."),
+    ):
+        if '"' in pool + image.namespace + prefix:
+            raise CephError(errno.EINVAL, f"grant access to the image {image.name!r}", "a name has a quotation mark")
+        namespace = "" if prefix == "rbd_info" else image.namespace  # This object has the pool's RBD settings.
+        yield f'allow {rights} pool="{pool}" namespace="{namespace}" object_prefix "{prefix}"'
+
+
+def grant(ceph: Ceph, user: str, caps: str) -> None:
+    """Create a user with these OSD capabilities, or change them for its later connections. Raises `CephError`."""
+    arguments = {"entity": f"client.{user}", "caps": ["mon", _MONITOR_CAPS, "osd", caps]}
+    try:
+        ceph.command("auth get-or-create", **arguments)
+    except CephError as error:
+        if error.errno != errno.EINVAL:  # The user exists with other capabilities.
+            raise
+        ceph.command("auth caps", **arguments)
+
+
+def read_key(ceph: Ceph, user: str) -> str:
+    return str(ceph.command("auth get-key", entity=f"client.{user}")["key"])
+
+
+def delete_user(ceph: Ceph, user: str) -> None:
+    with ignoring(errno.ENOENT):
+        ceph.command("auth rm", entity=f"client.{user}")

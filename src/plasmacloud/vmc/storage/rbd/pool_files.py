@@ -1,0 +1,34 @@
+"""The directory that a host keeps for each Ceph pool. Only the host's own user can enter it.
+
+::
+
+    ceph/POOL/pool.json     the `CephPool`, with its key
+    ceph/POOL/server.sock   where the pool's server answers the agent; see `guest_socket`
+    ceph/POOL/clients/      the local Ceph clients; see `client_ledger`
+"""
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.vmc.model.ceph_pools import CephPool
+
+SOCKET: Final = "server.sock"
+CONFIG: Final = "pool.json"
+
+
+def pool_directory(data_dir: Path, pool: str) -> Path:
+    return data_dir / "ceph" / pool
+
+
+def read_config(directory: Path) -> CephPool:
+    """Return the pool's definition. Raises `OSError`."""
+    return msgspec.json.decode((directory / CONFIG).read_bytes(), type=CephPool)
+
+
+def write_config(directory: Path, config: CephPool) -> None:
+    """Store the pool's definition. Raises `OSError`."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_durably(directory / CONFIG, msgspec.json.encode(config))
