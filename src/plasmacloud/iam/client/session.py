@@ -11,11 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
 
 import msgspec
 
-from plasmacloud.common.authorization.records import BadName
+from plasmacloud.common.authorization.api_paths import at as at
 from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
 from plasmacloud.common.http_api.http_client import HttpFailed, client_tls, fetch, parse_url
 from plasmacloud.iam.client.credentials import (
@@ -166,14 +165,6 @@ def alone() -> Iterator[None]:
     with open(credentials_path().with_suffix(".lock"), "w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
-
-
-def at(*parts: str) -> str:
-    """Build an API path from names, rejecting any that could escape its segment. Raises `BadName`."""
-    for part in parts:
-        if "/" in part or part in ("", ".", ".."):
-            raise BadName(f"{part!r} is not a valid name")
-    return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
 async def ask_as_user(method: str, path: str, body: object = None, *, timeout_s: float) -> Any:

@@ -109,6 +109,7 @@ class ApiConnection:
 
     def __init__(self, target: ApiTarget, session: aiohttp.ClientSession) -> None:
         self.timeout_s = target.timeout_s
+        self.copy_timeout_s = COPY_S
         self._target = target
         self._session = session
         self._renewing = asyncio.Lock()
