@@ -4,6 +4,7 @@ import signal
 from enum import Enum
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.waiting import backoff_s
 
 BACKOFF_FIRST_S = 0.5
 BACKOFF_MAX_S = 15.0
@@ -29,7 +30,7 @@ class Restarts:
         if code in PERMANENT_EXIT_CODES:
             return Ending.GIVE_UP, 0.0
         self._soon = 0 if ran_s >= STEADY_S else self._soon + 1
-        return Ending.RESTART, min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2.0 ** max(0, self._soon - 1))
+        return Ending.RESTART, backoff_s(self._soon - 1, BACKOFF_FIRST_S, BACKOFF_MAX_S)
 
 
 def describe_ending(code: int) -> str:

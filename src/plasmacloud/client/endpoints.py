@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.waiting import backoff_s
 
 DEFAULT_PORT = 2379
 
@@ -133,7 +134,7 @@ class EndpointPool:
         if (state := self._states.get(endpoint)) is None:
             return
         state.failures += 1
-        longest = min(self._backoff_max, self._backoff_first * 2.0 ** min(state.failures - 1, 30))
+        longest = backoff_s(state.failures - 1, self._backoff_first, self._backoff_max)
         state.retry_at = now + longest * self._rng.uniform(0.8, 1.0)
         state.last_error = problem
         if self._ring[self._next] == endpoint:

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.client import Client, ClientError, Leadership, Mirror, OutcomeUnknown, RequestRefused, Txn, TxnResult
 from plasmacloud.control.reconciler import Decision, Reconciler, View, Write
 
@@ -170,7 +171,7 @@ class _Term:
         if times == _TOO_OFTEN:
             log.warning("controller keeps rewriting a key; throttling it", writes=times, key=key)
         if times >= _TOO_OFTEN:
-            await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_S * 2.0 ** min(times - _TOO_OFTEN, 10)))
+            await asyncio.sleep(backoff_s(times - _TOO_OFTEN, _PAUSE_S, _PAUSE_MAX_S))
 
     def _forget_changes(self) -> None:
         self._written.clear()

@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import NamedTuple
 
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.timers import Timers
 
@@ -283,7 +284,7 @@ class Elector:
         if state is State.FOLLOWING:
             self._ask_at = self._now
         if state is State.PAUSED:
-            longest = min(self.timers.retry_max, self.timers.retry_first * 2.0 ** min(self._failures, 30))
+            longest = backoff_s(self._failures, self.timers.retry_first, self.timers.retry_max)
             self._retry_at = self._now + longest * self._rng.uniform(0.5, 1.0)
             self._failures += 1
         self.state = state

@@ -1,10 +1,10 @@
 """Creation of join tokens in the store. See `token` for their format."""
 
-import asyncio
 import time
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client
 from plasmacloud.cluster import records
 from plasmacloud.cluster.join.token import JoinToken, encode_token, name_of, new_secret
@@ -27,15 +27,12 @@ async def make_token(client: Client, authority: bytes, lifetime_s: float) -> str
 
 async def _places(client: Client) -> tuple[str, ...]:
     """Return the addresses of machines that accept joins, waiting briefly for one that has just started."""
-    deadline = time.monotonic() + _FOUND_WITHIN_S
-    while True:
+    async for _ in Polling(_FOUND_WITHIN_S, _POLL_S):
         alive = [records.decode(kv.value, MachineStatus) for kv in await client.get(records.ALIVE, prefix=True)]
         places = [str(parse_address(machine.url)) for machine in alive if machine.admits]
         if places:
             return tuple(places[:_MAX_PLACES])
-        if time.monotonic() > deadline:
-            raise PlasmaError(
-                "no machine with the CA key is running",
-                hint="`plasma server` must be running on a machine with the store role; see `plasma cluster members`",
-            )
-        await asyncio.sleep(_POLL_S)
+    raise PlasmaError(
+        "no machine with the CA key is running",
+        hint="`plasma server` must be running on a machine with the store role; see `plasma cluster members`",
+    )

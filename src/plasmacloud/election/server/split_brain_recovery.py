@@ -9,13 +9,13 @@ transaction, until ``release``. Meanwhile no guarded write is accepted anywhere,
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import Polling
 from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
 from plasmacloud.election.epochs import channel
 from plasmacloud.election.errors import ElectionError
@@ -247,10 +247,8 @@ async def _on_host(service: ElectionService, host: str, work: Callable[[Any], Aw
 
 async def _wait_for_leader(service: ElectionService) -> tuple[str, Epoch | None]:
     """Wait for a leader and return its ID and epoch, or ``("", None)`` after a timeout."""
-    deadline_s = time.monotonic() + NEW_LEADER_S
-    while time.monotonic() < deadline_s:
+    async for _ in Polling(NEW_LEADER_S, _POLL_S):
         known = service.leadership
         if known.leader_id:
             return known.leader_id, known.epoch
-        await asyncio.sleep(_POLL_S)
     return "", None

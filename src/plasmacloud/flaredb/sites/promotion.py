@@ -1,6 +1,5 @@
 """Promotion of a tenant, and the other operations that need only ChainFire."""
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -8,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn
 from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.operations import read_map
@@ -56,12 +56,7 @@ async def wait_for_stores(client: Client, revision: int, outcome: str, timeout_s
 
 
 async def poll(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
-    deadline_s = time.monotonic() + timeout_s
-    while not await condition():
-        if time.monotonic() > deadline_s:
-            return False
-        await asyncio.sleep(_POLL_S)
-    return True
+    return await wait_until(condition, timeout_s, _POLL_S)
 
 
 async def _update(client: Client, name: str, change: Callable[[Link], Txn]) -> int:

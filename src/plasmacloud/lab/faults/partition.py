@@ -3,10 +3,10 @@
 The proof is the network's count of blocked packets.
 """
 
-import asyncio
 import time
 from collections.abc import Iterable
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.sandbox.network.base import DirectedLink, isolate
@@ -32,12 +32,10 @@ class CutOff(Fault):
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
         await network.cut(isolate(self.node, rig.cluster.names))
-        deadline = time.monotonic() + _PROOF_S
-        while True:
+        async for _ in Polling(_PROOF_S, _LOOK_S):
             landed, evidence = await network.proof()
-            if landed or time.monotonic() > deadline:
+            if landed:
                 break
-            await asyncio.sleep(_LOOK_S)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
         return at_ns
 
@@ -72,12 +70,10 @@ class CutLinks(Fault):
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,))
         self._present.append(self._ways)
         await network.cut(self._ways)
-        deadline = time.monotonic() + self._lasts_s
-        while True:
+        async for _ in Polling(self._lasts_s, _LOOK_S):
             landed, said = await self.proof(rig)
-            if landed or time.monotonic() > deadline:
+            if landed:
                 break
-            await asyncio.sleep(_LOOK_S)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said}")
         return at_ns
 

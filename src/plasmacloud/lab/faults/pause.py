@@ -3,11 +3,11 @@
 The proof is that /proc shows every thread in state ``T`` (stopped), both just after SIGSTOP and just before SIGCONT.
 """
 
-import asyncio
 import signal
 import time
 
 from plasmacloud.base.process import ProcessError
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.sandbox.network.processes import all_stopped, thread_states
@@ -70,10 +70,9 @@ class Freeze(Fault):
 
 async def _wait_for_states(pid: int, *, stopped: bool) -> str:
     """Wait until all threads are stopped, or none is, and return their states even on timeout."""
-    deadline = time.monotonic() + _STATE_DEADLINE_S
-    while True:
+    async for _ in Polling(_STATE_DEADLINE_S, 0.001):
         states = thread_states(pid)
         reached = all_stopped(states) if stopped else "T" not in states
-        if reached or time.monotonic() >= deadline:
-            return states
-        await asyncio.sleep(0.001)
+        if reached:
+            break
+    return states

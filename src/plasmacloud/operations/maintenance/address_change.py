@@ -5,11 +5,9 @@ change. Every later step only brings the roles and the store in line with that f
 an interrupted change.
 """
 
-import asyncio
 import contextlib
 import os
 import signal
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
@@ -19,6 +17,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError, Txn, put
 from plasmacloud.client.ops import mod_revision
 from plasmacloud.cluster import records
@@ -110,8 +109,7 @@ class AddressChange:
 
     async def _until(self, step: Callable[[], Awaitable[str]]) -> None:
         """Repeat a step until it returns no problem."""
-        deadline_s = time.monotonic() + _STEP_S
-        while True:
+        async for _ in Polling(_STEP_S, _POLL_S):
             try:
                 problem = await step()
             except ClientError as error:
@@ -119,12 +117,10 @@ class AddressChange:
                 self._add_own_endpoint()
             if not problem:
                 return
-            if time.monotonic() > deadline_s:
-                raise ChangeUnfinished(
-                    f"the change has not finished after {_STEP_S:.0f} s: {problem}",
-                    hint="see `journalctl -u plasma`; then repeat the command, or run it with the old addresses",
-                )
-            await asyncio.sleep(_POLL_S)
+        raise ChangeUnfinished(
+            f"the change has not finished after {_STEP_S:.0f} s: {problem}",
+            hint="see `journalctl -u plasma`; then repeat the command, or run it with the old addresses",
+        )
 
     def _add_own_endpoint(self) -> None:
         """Tell the local roles the new address of their store member, which may be the only one."""

@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
@@ -195,7 +195,7 @@ def _has_ended(vm: Vm) -> bool:
 
 async def _wait(why_not: Callable[[], Awaitable[str]], within_s: float) -> str:
     """Poll until there is no reason to wait, and return the last reason on timeout."""
-    deadline_s = time.monotonic() + within_s
-    while (reason := await why_not()) and time.monotonic() < deadline_s:  # noqa: ASYNC110 - other machines are polled
-        await asyncio.sleep(_LOOK_S)
+    async for _ in Polling(within_s, _LOOK_S):
+        if not (reason := await why_not()):
+            break
     return reason

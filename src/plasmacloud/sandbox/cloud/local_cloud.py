@@ -4,7 +4,6 @@ import asyncio
 import itertools
 import secrets
 import shutil
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -13,6 +12,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.waiting import Polling
 from plasmacloud.sandbox.cloud.installation import admits_all, install, store_records, write_config
 from plasmacloud.sandbox.cloud.plan import CloudPlan
 from plasmacloud.sandbox.cloud.server import Server
@@ -115,16 +115,15 @@ class LocalCloud:
         await self._wait(servers, problems)
 
     async def _wait(self, servers: Sequence[Server], problems: Callable[[], list[str]]) -> None:
-        deadline_s = time.monotonic() + self.timeout_s
-        while pending := problems():
+        async for _ in Polling(self.timeout_s, _POLL_S):
+            if not (pending := problems()):
+                return
             for process in (server.process for server in servers if not server.process.running):
                 raise CloudError(f"{process.name} exited with status {process.returncode}: {_tail(process.log_path)}")
-            if time.monotonic() > deadline_s:
-                raise CloudError(
-                    f"the cloud is not ready after {self.timeout_s:g} s: {'; '.join(pending)}",
-                    hint=f"see the logs in {servers[0].process.log_path.parent}",
-                )
-            await asyncio.sleep(_POLL_S)
+        raise CloudError(
+            f"the cloud is not ready after {self.timeout_s:g} s: {'; '.join(pending)}",
+            hint=f"see the logs in {servers[0].process.log_path.parent}",
+        )
 
     def command(self, *arguments: str | Path, on: str | None = None) -> tuple[list[str], dict[str, str]]:
         """Return the command line and environment that run `plasma` as root of a machine.

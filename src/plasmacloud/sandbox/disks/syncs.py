@@ -6,7 +6,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.waiting import Polling
 from plasmacloud.sandbox.disks.launch import NO_IO_URING, SEPARATE_SYNCS, TRACK_WRITES, at_path
 from plasmacloud.sandbox.disks.protocol import Registration, SyncAction, SyncRequest, Syncs
 
@@ -65,9 +65,9 @@ class SupervisedSyncs:
 
     async def power_off(self, node: str) -> Syncs:
         """Wait until the killed processes of a node have ended, then remove what never reached its disk."""
-        deadline = time.monotonic() + _END_S
-        while (await self.request(node, SyncAction.LOOK)).running and time.monotonic() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)
+        async for _ in Polling(_END_S, _POLL_S):
+            if not (await self.request(node, SyncAction.LOOK)).running:
+                break
         return await self.request(node, SyncAction.POWER_OFF)
 
     async def request(

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
@@ -46,14 +47,13 @@ def kept_disks(call: Call, instance: Instance) -> set[str]:
 async def retire(call: Call, instance: Instance, record: Record) -> None:
     """Power an instance off, and make it the holder of its kept volumes. ``record`` is that of its termination."""
     await vms.stop(call.client, instance.name, force=True)
-    deadline_s = time.monotonic() + _POWER_OFF_S
-    while True:  # A guest without security groups is unrestricted, so it must be off before it leaves them.
+    # A guest without security groups is unrestricted, so it must be off before it leaves them.
+    async for _ in Polling(_POWER_OFF_S, _POLL_S):
         instance = (await call.refresh()).live_instance(instance.id)
         if not instance.spec.running and not (instance.vm.owner and instance.vm.owner.host):
             break
-        if time.monotonic() > deadline_s:
-            raise vms.Busy(f"{instance.id} is still being powered off", hint="try again")
-        await asyncio.sleep(_POLL_S)
+    else:
+        raise vms.Busy(f"{instance.id} is still being powered off", hint="try again")
     kept = kept_disks(call, instance)
     holder = replace(
         instance.spec,

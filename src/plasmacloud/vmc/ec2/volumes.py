@@ -4,7 +4,6 @@ A disk belongs to its VM's volume group, which is replicated and fails over as a
 record. It becomes a disk when it is first attached. `retained_volumes` moves it between instances.
 """
 
-import asyncio
 import contextlib
 import time
 from typing import Annotated, Final, Literal
@@ -12,6 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 from msgspec.structs import replace
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Txn
 from plasmacloud.vmc.ec2.call import Call, ClientToken
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
@@ -249,12 +249,11 @@ async def detach_volume(call: Call, asked: DetachVolume) -> Document:
 
 async def _wait_until_detached(call: Call, name: str) -> None:
     """Fail a forced detachment unless it completes, because a PCI device cannot be taken from an unwilling guest."""
-    deadline_s = time.monotonic() + _RELEASE_S
-    while name in (await call.refresh()).volumes and attachment_of(call, name):
-        if time.monotonic() > deadline_s:
-            problem = f"{name} is still detaching, because the guest has not released it; stop the instance to finish"
-            raise Ec2Error("IncorrectState", problem)
-        await asyncio.sleep(_POLL_S)
+    async for _ in Polling(_RELEASE_S, _POLL_S):
+        if not (name in (await call.refresh()).volumes and attachment_of(call, name)):
+            return
+    problem = f"{name} is still detaching, because the guest has not released it; stop the instance to finish"
+    raise Ec2Error("IncorrectState", problem)
 
 
 async def delete_volume(call: Call, asked: DeleteVolume) -> Document:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
 from plasmacloud.lab.engine.checks import Case, bad_if
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, NodeApi
@@ -141,12 +142,10 @@ async def _try_lease(endpoint: str, key: str, deadline: float) -> str:
                 if time.monotonic() > deadline:
                     return str(error)
                 await asyncio.sleep(_LOOK_S)
-        until = time.monotonic() + _GONE_S
-        while time.monotonic() < until:
+        async for _ in Polling(_GONE_S, _LOOK_S):
             with suppress(ClientError):
                 if not (await client.get(key)).kvs:
                     return ""
-            await asyncio.sleep(_LOOK_S)
     return f"the leased key still exists after {_GONE_S:g} s"
 
 

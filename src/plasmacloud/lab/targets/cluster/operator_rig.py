@@ -1,6 +1,5 @@
 """The base class of rigs that follow an operator's steps and record observations and times."""
 
-import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -9,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
@@ -57,11 +57,8 @@ class OperatorRig(ABC):
 
     async def until(self, what: str, condition: Callable[[], Awaitable[object]]) -> None:
         self.progress.doing = f"waiting until {what}"
-        deadline_s = time.monotonic() + self.plan.recovery_deadline_s
-        while not await condition():
-            if time.monotonic() > deadline_s:
-                raise WaitTimeout(f"timed out waiting until {what}")
-            await asyncio.sleep(_LOOK_S)
+        if not await wait_until(condition, self.plan.recovery_deadline_s, _LOOK_S):
+            raise WaitTimeout(f"timed out waiting until {what}")
 
     async def stop(self) -> None:
         try:

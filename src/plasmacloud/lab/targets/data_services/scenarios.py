@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import ClassVar
 
 from plasmacloud.base.files.identity import accept_replacement
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.checks import Case, check_completed, data_checks
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.recorder import LOGS
@@ -216,12 +217,10 @@ async def operate(rig: Rig, *words: str) -> None:
 
 async def wait_for_gauge(rig: Rig, gauge: str, holds: Callable[[float], bool]) -> str:
     """Wait until the gauge satisfies ``holds`` on some node, and return that node's name."""
-    deadline_s = time.monotonic() + rig.plan.recovery_deadline_s
-    while time.monotonic() < deadline_s:
+    async for _ in Polling(rig.plan.recovery_deadline_s, 0.1):
         for name in rig.cluster.running():
             if holds(await _target(rig).gauge(rig.cluster[name].spec, gauge)):
                 return name
-        await asyncio.sleep(0.1)
     raise WaitTimeout(f"metric {gauge} did not reach the expected value on any node")
 
 

@@ -1,12 +1,12 @@
 """The faults of the IAM failover suite. Each removes one dependency and records proof that it did."""
 
-import asyncio
 import signal
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Final
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.faults.resources import ShiftedClock
 from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE
 from plasmacloud.lab.targets.iam.rig import IamRig
@@ -129,13 +129,11 @@ class CutOff(IamFault):
         at_ns = self._since_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=self.hosts)
         await network.cut(self.ways(rig))
-        deadline = time.monotonic() + _PROOF_S
-        while True:
+        async for _ in Polling(_PROOF_S, _LOOK_S):
             stopped = {way: each.packets for way, each in (await network.stopped()).items() if each.packets}
             landed = {way.src for way in stopped} >= set(self.hosts)
-            if landed or time.monotonic() > deadline:
+            if landed:
                 break
-            await asyncio.sleep(_LOOK_S)
         said = "; ".join(f"{way}: {count} {network.unit} stopped" for way, count in sorted(stopped.items()))
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{network.kind}: {said or 'nothing stopped'}")
         return at_ns

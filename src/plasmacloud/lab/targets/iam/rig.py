@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.process import ManagedProcess
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.common.authorization.records import Project
 from plasmacloud.lab.engine.base_rig import BaseRig
@@ -311,11 +312,8 @@ class IamRig(BaseRig):
 
     async def poll(self, condition: Callable[[], Awaitable[bool]], *, what: str) -> None:
         """Poll until ``condition`` holds. Raises `WaitTimeout`."""
-        deadline = time.monotonic() + START_S
-        while not await condition():
-            if time.monotonic() > deadline:
-                raise WaitTimeout(f"timed out after {START_S:g} s waiting for: {what}")
-            await asyncio.sleep(_POLL_S)
+        if not await wait_until(condition, START_S, _POLL_S):
+            raise WaitTimeout(f"timed out after {START_S:g} s waiting for: {what}")
 
 
 def _aged(record: bytes, days: float) -> bytes:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.waiting import Polling, wait_until
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client import Compacted as RevisionCompacted
 from plasmacloud.lab.engine.base_rig import BaseRig
@@ -179,20 +180,13 @@ class KubernetesRig(BaseRig):
 
     async def _leader(self) -> tuple[str, int, int]:
         """Wait for the store's leader, and return its name, member ID and term."""
-        deadline = time.monotonic() + _START_S
-        while (found := await find_leader(self.store)) is None:
-            if time.monotonic() > deadline:
-                raise WaitTimeout(f"the store had no leader for {_START_S:g} s")
-            await asyncio.sleep(_POLL_S)
-        return found[0], found[1].leader, found[1].raftTerm
+        async for _ in Polling(_START_S, _POLL_S):
+            if (found := await find_leader(self.store)) is not None:
+                return found[0], found[1].leader, found[1].raftTerm
+        raise WaitTimeout(f"the store had no leader for {_START_S:g} s")
 
     async def _poll(self, condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
-        deadline = time.monotonic() + timeout_s
-        while not await condition():
-            if time.monotonic() > deadline:
-                return False
-            await asyncio.sleep(_POLL_S)
-        return True
+        return await wait_until(condition, timeout_s, _POLL_S)
 
     # -- observations ------------------------------------------------------------------------------------------
 

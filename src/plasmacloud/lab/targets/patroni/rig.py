@@ -10,6 +10,7 @@ from pathlib import Path
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.base_rig import BaseRig
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -132,11 +133,9 @@ class PatroniRig(BaseRig):
 
     async def store_leader(self) -> str:
         """Wait for the store to have a leader and return its name. Raises `WaitTimeout`."""
-        deadline = time.monotonic() + _STORE_S
-        while time.monotonic() < deadline:
+        async for _ in Polling(_STORE_S, _POLL_S):
             if leader := await find_leader(self.store):
                 return leader[0]
-            await asyncio.sleep(_POLL_S)
         raise WaitTimeout(f"the store did not elect a leader within {_STORE_S:g} s")
 
     async def settled(self, *, timeout: float | None = None) -> str:

@@ -1,10 +1,8 @@
 """The cloud of the PrismNet suites: three hosts on a `Site` that run `plasma server` with the network role."""
 
-import asyncio
 import contextlib
 import shutil
 import signal
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -13,6 +11,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.state import NetworkState, read_state
@@ -138,13 +137,12 @@ class NetworkCloud(LocalCloud):
 
 async def settled(client: Client, also: Callable[[NetworkState], object] = lambda _: True) -> NetworkState:
     """Wait until no problem is reported and every host has applied the configuration. Raises `WaitTimeout`."""
-    deadline_s, problems = time.monotonic() + _SETTLE_S, "the store does not respond"
-    while time.monotonic() < deadline_s:
+    problems = "the store does not respond"
+    async for _ in Polling(_SETTLE_S, _POLL_S):
         with contextlib.suppress(ClientError):
             state = await read_state(client)
             behind = [f"{name} is behind" for name, it in state.statuses.items() if it.revision < state.revision]
             problems = "; ".join((*judge_networks(state).problems, *behind))
             if state.hosts and not problems and also(state):
                 return state
-        await asyncio.sleep(_POLL_S)
     raise WaitTimeout(f"the networks did not settle within {_SETTLE_S:g} s: {problems or 'no host reports a problem'}")

@@ -3,12 +3,12 @@
 import asyncio
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Sequence
 
 import msgspec
 
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.prismnet import probe
 from plasmacloud.verify.history import NO_REVISION, Op, Outcome
@@ -67,14 +67,12 @@ class Flows:
 
     async def wait(self, condition: Callable[[], bool], *, timeout: float) -> bool:
         """Wait until ``condition`` holds. Returns False on timeout."""
-        deadline_s = time.monotonic() + timeout
-        while not condition():
+        async for _ in Polling(timeout, probe.EVERY_S):
+            if condition():
+                return True
             for reader in filter(asyncio.Task.done, self._readers):
                 reader.result()  # a bug in the lab must not look like packet loss
-            if time.monotonic() > deadline_s:
-                return False
-            await asyncio.sleep(probe.EVERY_S)
-        return True
+        return False
 
     async def carry(self, flows: Sequence[str], after_ns: int, *, timeout: float) -> bool:
         """Wait until each flow has echoed a packet sent after ``after_ns``. Returns False on timeout."""

@@ -17,6 +17,7 @@ import msgspec
 
 from plasmacloud.base.process import ProcessError
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.cluster import Cluster
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.server_logs import last_log_line
@@ -182,8 +183,7 @@ class SmokeTest:
 
     async def _read(self) -> AsyncIterator[Step]:
         """Read the written key as a client does, from any node that responds."""
-        deadline = time.monotonic() + _SETTLE_S
-        while True:
+        async for _ in Polling(_SETTLE_S, _PAUSE_S):
             said = []
             for name in self._cluster.names:
                 found, problem = await self._once(name, self._reads_value)
@@ -191,10 +191,7 @@ class SmokeTest:
                     yield await self._absent(name)
                     return
                 said.append(f"{name}: {problem}")
-            if time.monotonic() >= deadline:
-                yield Step("read", False, "; ".join(said))
-                return
-            await asyncio.sleep(_PAUSE_S)
+        yield Step("read", False, "; ".join(said))
 
     async def _absent(self, name: str) -> Step:
         """Check that a node reports a key that was never written as absent."""

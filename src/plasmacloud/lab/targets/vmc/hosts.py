@@ -6,7 +6,6 @@ import re
 import shutil
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.etcd_role import etcd_wrapper
@@ -295,8 +295,7 @@ class Hosts:
 
 
 async def _wait(condition: Callable[[], object], what: str) -> None:
-    deadline_s = time.monotonic() + _WAIT_S
-    while not condition():
-        if time.monotonic() > deadline_s:
-            raise WaitTimeout(f"timed out after {_WAIT_S:g} s waiting for: {what}")
-        await asyncio.sleep(_POLL_S)
+    async for _ in Polling(_WAIT_S, _POLL_S):
+        if condition():
+            return
+    raise WaitTimeout(f"timed out after {_WAIT_S:g} s waiting for: {what}")

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.tls import ClientTls
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client
 from plasmacloud.client.errors import ClientError
 from plasmacloud.lab.engine.base_rig import BaseRig
@@ -287,12 +288,7 @@ class VmRig(BaseRig):
 
     async def happens(self, condition: Callable[[], Awaitable[bool]], *, timeout: float) -> bool:
         """Poll until ``condition`` holds. Returns False on timeout."""
-        deadline = time.monotonic() + self.deadline_s(timeout)
-        while not await condition():
-            if time.monotonic() > deadline:
-                return False
-            await asyncio.sleep(_UNTIMED_POLL_S if self.plan.untimed else _POLL_S)
-        return True
+        return await wait_until(condition, self.deadline_s(timeout), _UNTIMED_POLL_S if self.plan.untimed else _POLL_S)
 
     def _role_problems(self) -> list[str]:
         servers = (server for name, server in self.hosts.cloud.servers.items() if self.machines.running(name))

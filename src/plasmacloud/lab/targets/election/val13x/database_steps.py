@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.api import HEALTHY, LOST
 from plasmacloud.lab.targets.election.val13x import names
@@ -66,15 +67,12 @@ async def _demand(rig: Val13xRig) -> None:
 
 async def streaming(rig: Val13xRig) -> None:
     """Wait until the primary reports the standby as synchronous. Raises `WaitTimeout`."""
-    deadline = time.monotonic() + _STREAMS_S
-    while True:
+    async for _ in Polling(_STREAMS_S, _POLL_S):
         found = await _standby(rig)
         if (found.state, found.sync_state) == ("streaming", "sync"):
             rig.observe(found)
             return
-        if time.monotonic() >= deadline:
-            raise WaitTimeout(f"{rig.standby.name} is not synchronous", hint=f"{found.state} {found.sync_state}")
-        await asyncio.sleep(_POLL_S)
+    raise WaitTimeout(f"{rig.standby.name} is not synchronous", hint=f"{found.state} {found.sync_state}")
 
 
 async def _standby(rig: Val13xRig) -> Standby:

@@ -1,12 +1,12 @@
 """The steps that start an election server behind a transaction-mode pooler, which the server must refuse."""
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from plasmacloud.base.process import ProcessError, free_ports
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.lab.engine.recorder import LOGS
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.election.pgbouncer import find_pgbouncer, pgbouncer
@@ -101,8 +101,5 @@ async def _opens(url: str) -> bool:
 
 
 async def _eventually(holds: Callable[[], Awaitable[Any]], what: str) -> None:
-    deadline = time.monotonic() + 10.0
-    while not await holds():
-        if time.monotonic() >= deadline:
-            raise WaitTimeout(f"timed out after 10 s waiting for: {what}")
-        await asyncio.sleep(0.05)
+    if not await wait_until(holds, 10.0, 0.05):
+        raise WaitTimeout(f"timed out after 10 s waiting for: {what}")

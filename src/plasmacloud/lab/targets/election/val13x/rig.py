@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from plasmacloud.base.process import ManagedProcess, ProcessError
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
@@ -362,12 +363,11 @@ class Val13xRig(ElectionRig):
 
 
 async def _wait_for_states(pid: int, reached: Callable[[str], bool]) -> str:
-    deadline = time.monotonic() + _STATE_DEADLINE_S
-    while True:
+    async for _ in Polling(_STATE_DEADLINE_S, 0.001):
         states = thread_states(pid)
-        if reached(states) or time.monotonic() >= deadline:
-            return states
-        await asyncio.sleep(0.001)
+        if reached(states):
+            break
+    return states
 
 
 async def _answers(database: PostgresServer) -> bool:

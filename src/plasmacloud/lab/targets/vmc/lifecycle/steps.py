@@ -3,7 +3,6 @@
 A run with fewer trials still performs all six operations, and draws the power cuts from its seed.
 """
 
-import asyncio
 import random
 import re
 import time
@@ -12,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.waiting import wait_until
 from plasmacloud.client.errors import ClientError
 from plasmacloud.guests import uefi_ticker
 from plasmacloud.lab.engine.status_poller import WaitTimeout
@@ -223,11 +223,8 @@ class Lifecycle:
 
     async def _until(self, condition: Callable[[], Awaitable[bool]], *, what: str) -> None:
         """Poll much faster than the rig does, so that the power cut falls inside a short operation."""
-        deadline = time.monotonic() + COMMAND_S
-        while not await condition():
-            if time.monotonic() > deadline:
-                raise WaitTimeout(f"timed out after {COMMAND_S:g} s waiting for: {what}")
-            await asyncio.sleep(_POLL_S)
+        if not await wait_until(condition, COMMAND_S, _POLL_S):
+            raise WaitTimeout(f"timed out after {COMMAND_S:g} s waiting for: {what}")
 
     async def _ticking(self, vm: str, *, after_boots: int = 0) -> None:
         """Wait until a VM has booted more than ``after_boots`` times, and has then written some more ticks."""

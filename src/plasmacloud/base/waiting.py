@@ -1,0 +1,51 @@
+"""Polling with a deadline, and exponential backoff.
+
+Poll only what cannot send a notification. To wait for the store, use a watch or a `Mirror`.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, Self, TypeVar
+
+T = TypeVar("T")
+_MAX_DOUBLINGS: Final = 64
+"""This keeps the power from overflowing during a long outage."""
+
+
+class Polling:
+    """Repeats the body of an ``async for`` loop, with pauses of ``every_s``, until ``timeout_s`` has passed.
+
+    The body runs at least once, and after every pause. It is never interrupted, so it must limit its own duration.
+    The loop's ``else`` clause runs on timeout. ``now`` is a monotonic clock in seconds.
+    """
+
+    def __init__(self, timeout_s: float, every_s: float, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._deadline_s = now() + timeout_s
+        self._every_s = every_s
+        self._is_first = True
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> None:
+        if self._is_first:
+            self._is_first = False
+        elif self._now() >= self._deadline_s:
+            raise StopAsyncIteration
+        else:
+            await asyncio.sleep(self._every_s)
+
+
+async def wait_until(condition: Callable[[], Awaitable[T]], timeout_s: float, every_s: float) -> T:
+    """Poll ``condition`` until its result is true, and return the last result, which is false after a timeout."""
+    async for _ in Polling(timeout_s, every_s):
+        if result := await condition():
+            break
+    return result
+
+
+def backoff_s(doublings: int, first_s: float, longest_s: float) -> float:
+    """Return ``first_s`` doubled that many times, but at most ``longest_s``. A negative count is treated as zero."""
+    return min(longest_s, first_s * 2.0 ** min(max(0, doublings), _MAX_DOUBLINGS))
