@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
@@ -19,21 +20,7 @@ PULSE: Final = "pulse"
 _SECTOR: Final = 512
 _LARGE_BYTES: Final = 10 << 10
 """This fills a jumbo frame."""
-_READ, _WRITE = 0, 1
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
-_REQUEST_MAGIC: Final = 0x25609513
-_OPTION: Final = b"IHAVEOPT"
-_EXPORT_NAME: Final = 1
-_START_TLS: Final = 5
-_INFO: Final = 6
-_DESCRIPTION: Final = 2
-_ACK: Final = 1
-_REP_INFO: Final = 3
-_NO_ZEROES: Final = 2
-_GREETING: Final = struct.Struct(">8s8sH")
-_OPTION_REPLY: Final = struct.Struct(">QIII")
-_REQUEST: Final = struct.Struct(">IHHQQI")
-_REPLY: Final = struct.Struct(">IIQ")
 
 
 class NbdReader:
@@ -52,9 +39,9 @@ class NbdReader:
         """
         large = large and self._size_bytes >= _LARGE_BYTES
         length = _LARGE_BYTES if large else _SECTOR
-        write = _REQUEST.pack(_REQUEST_MAGIC, 0, _WRITE, 1, 0, length) + bytes(length) if large else b""
-        self._writer.write(write + _REQUEST.pack(_REQUEST_MAGIC, 0, _READ, 2, 0, length))
-        await self._reader.readexactly(_REPLY.size * (2 if large else 1) + length)
+        write = wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.WRITE, 1, 0, length) + bytes(length) if large else b""
+        self._writer.write(write + wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.READ, 2, 0, length))
+        await self._reader.readexactly(wire.REPLY.size * (2 if large else 1) + length)
 
 
 @asynccontextmanager
@@ -63,8 +50,8 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
     async with greeted(address, tls) as (reader, writer, flags):
         async with asyncio.timeout(ANSWER_S):
             name = export.encode()
-            writer.write(_OPTION + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
-            details = await reader.readexactly(10 if flags & _NO_ZEROES else 134)
+            writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
+            details = await reader.readexactly(10 if flags & wire.NO_ZEROES else 134)
         connection = NbdReader(reader, writer, int.from_bytes(details[:8]))
         try:
             yield connection
@@ -79,18 +66,18 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
 async def describe(address: str, export: str, tls: PoolTls) -> str | None:
     """Return the description of an export, or None if it does not exist or the server does not respond."""
     name = export.encode()
-    question = struct.pack(">I", len(name)) + name + struct.pack(">HH", 1, _DESCRIPTION)
+    question = struct.pack(">I", len(name)) + name + struct.pack(">HH", 1, wire.INFO_DESCRIPTION)
     about = ""
     try:
         async with asyncio.timeout(ANSWER_S), greeted(address, tls) as (reader, writer, _):
-            writer.write(_OPTION + struct.pack(">II", _INFO, len(question)) + question)
+            writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_INFO, len(question)) + question)
             while True:
                 kind, data = await option_reply(reader)
-                if kind == _ACK:
+                if kind == wire.REP_ACK:
                     return about
-                if kind != _REP_INFO:
+                if kind != wire.REP_INFO:
                     return None
-                if data.startswith(_DESCRIPTION.to_bytes(2)):
+                if data.startswith(wire.INFO_DESCRIPTION.to_bytes(2)):
                     about = data[2:].decode(errors="replace")
     except (OSError, EOFError, TimeoutError):
         return None
@@ -105,12 +92,12 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
         reader, writer = await asyncio.open_connection(place.host, place.port)
     try:
         async with asyncio.timeout(ANSWER_S):
-            _, _, flags = _GREETING.unpack(await reader.readexactly(_GREETING.size))
-            writer.write(struct.pack(">I", 1 | (flags & _NO_ZEROES)))
+            _, _, flags = wire.GREETING.unpack(await reader.readexactly(wire.GREETING.size))
+            writer.write(struct.pack(">I", wire.FIXED_NEWSTYLE | (flags & wire.NO_ZEROES)))
             if context is not None:
-                writer.write(_OPTION + struct.pack(">II", _START_TLS, 0))
+                writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_STARTTLS, 0))
                 kind, _ = await option_reply(reader)
-                if kind != _ACK:
+                if kind != wire.REP_ACK:
                     raise ConnectionError("the NBD server does not support TLS")
                 await writer.start_tls(context, server_hostname=place.host)
         yield reader, writer, flags
@@ -120,5 +107,5 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
 
 async def option_reply(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the reply to an option, and return its type and data."""
-    _, _, kind, length = _OPTION_REPLY.unpack(await reader.readexactly(_OPTION_REPLY.size))
+    _, _, kind, length = wire.OPTION_REPLY.unpack(await reader.readexactly(wire.OPTION_REPLY.size))
     return kind, await reader.readexactly(length)

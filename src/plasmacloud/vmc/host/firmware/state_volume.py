@@ -19,15 +19,8 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.vmc.model.storage_records import volume_export_name
+from plasmacloud.vmc.storage.engine import wire
 
-READ, WRITE, DISCONNECT, FLUSH = range(4)
-REQUEST: Final = struct.Struct(">IHHQQI")
-REPLY: Final = struct.Struct(">IIQ")
-REQUEST_MAGIC, REPLY_MAGIC = 0x25609513, 0x67446698
-
-_OPTION: Final = struct.Struct(">8sII")
-_EXPORT_NAME, _START_TLS, _ACK = 1, 5, 1
-_NO_ZEROES: Final = 2
 _CONNECT_S: Final = 3.0
 _CHECK_EVERY_S: Final = 0.2
 
@@ -97,24 +90,24 @@ class StateVolume:
 
     def read(self, offset: int, count: int) -> bytes:
         """Read from the volume. Like `write` and `flush`, this is for use inside `persistently`."""
-        return receive(self._request(READ, offset, count), count, self._waiting)
+        return receive(self._request(wire.READ, offset, count), count, self._waiting)
 
     def write(self, offset: int, data: bytes) -> None:
-        self._request(WRITE, offset, len(data), data)
+        self._request(wire.WRITE, offset, len(data), data)
 
     def flush(self) -> None:
-        self._request(FLUSH, 0, 0)
+        self._request(wire.FLUSH, 0, 0)
 
     def _request(self, command: int, offset: int, count: int, data: bytes = b"") -> socket.socket:
         connection = self._connection
         assert connection is not None
-        unsent = memoryview(REQUEST.pack(REQUEST_MAGIC, 0, command, 0, offset, count) + data)
+        unsent = memoryview(wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, command, 0, offset, count) + data)
         while unsent:
             try:
                 unsent = unsent[connection.send(unsent) :]
             except TimeoutError:
                 self._waiting()
-        _, error, _ = REPLY.unpack(receive(connection, REPLY.size, self._waiting))
+        _, error, _ = wire.REPLY.unpack(receive(connection, wire.REPLY.size, self._waiting))
         if error:
             raise OSError(error, "the storage server failed the request")
         return connection
@@ -137,16 +130,16 @@ class StateVolume:
             connection = on_failure.enter_context(socket.create_connection((server.host, server.port), _CONNECT_S))
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            no_zeroes = receive(connection, 18)[-1] & _NO_ZEROES
-            connection.sendall(struct.pack(">I", 1 | no_zeroes))
+            no_zeroes = receive(connection, wire.GREETING.size)[-1] & wire.NO_ZEROES
+            connection.sendall(struct.pack(">I", wire.FIXED_NEWSTYLE | no_zeroes))
             if location.tls:
-                connection.sendall(_OPTION.pack(b"IHAVEOPT", _START_TLS, 0))
-                if struct.unpack(">QIII", receive(connection, 20))[2] != _ACK:
+                connection.sendall(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_STARTTLS, 0))
+                if wire.OPTION_REPLY.unpack(receive(connection, wire.OPTION_REPLY.size))[2] != wire.REP_ACK:
                     raise ConnectionError("the NBD server does not support TLS")
                 context = ClientTls(self._tls, protocols=()).context
                 connection = on_failure.enter_context(context.wrap_socket(connection, server_hostname=server.host))
             name = volume_export_name(location.export, self._name).encode()
-            connection.sendall(_OPTION.pack(b"IHAVEOPT", _EXPORT_NAME, len(name)) + name)
+            connection.sendall(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
             receive(connection, 10 if no_zeroes else 134)
             connection.settimeout(_CHECK_EVERY_S)
             on_failure.pop_all()

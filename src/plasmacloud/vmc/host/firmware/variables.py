@@ -6,8 +6,8 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.vmc.host.firmware import state_volume as nbd
 from plasmacloud.vmc.host.firmware.state_volume import StateVolume, receive
+from plasmacloud.vmc.storage.engine import wire
 
 _GREETING: Final = struct.Struct(">8sQQI124x")
 _OLD_STYLE: Final = 0x00420281861253
@@ -76,19 +76,19 @@ def serve_variables(guest: socket.socket, volume: StateVolume, template: Path) -
     while True:
         if not flash.is_durable and not select.select([guest], [], [], _FLUSH_AFTER_S)[0]:
             flash.store(flush=True)
-        magic, _, command, cookie, offset, count = nbd.REQUEST.unpack(receive(guest, nbd.REQUEST.size))
+        magic, _, command, cookie, offset, count = wire.REQUEST.unpack(receive(guest, wire.REQUEST.size))
         if (
-            magic != nbd.REQUEST_MAGIC
+            magic != wire.REQUEST_MAGIC
             or offset + count > len(content)
-            or command not in (nbd.READ, nbd.WRITE, nbd.FLUSH)
+            or command not in (wire.READ, wire.WRITE, wire.FLUSH)
         ):
             return
-        if command == nbd.WRITE:
+        if command == wire.WRITE:
             flash.write(offset, receive(guest, count))
-        elif command == nbd.FLUSH and not flash.is_durable:
+        elif command == wire.FLUSH and not flash.is_durable:
             flash.store(flush=True)
-        data = flash.content[offset : offset + count] if command == nbd.READ else b""
-        guest.sendall(nbd.REPLY.pack(nbd.REPLY_MAGIC, 0, cookie) + data)
+        data = flash.content[offset : offset + count] if command == wire.READ else b""
+        guest.sendall(wire.REPLY.pack(wire.REPLY_MAGIC, 0, cookie) + data)
 
 
 def _load(volume: StateVolume, template: bytes) -> bytes:

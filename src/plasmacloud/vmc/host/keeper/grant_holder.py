@@ -5,7 +5,6 @@ threads exchange immutable values through `GrantHolder.wanted` and `GrantHolder.
 """
 
 import asyncio
-import struct
 import threading
 from collections.abc import Mapping
 from typing import Final
@@ -16,6 +15,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client.leases import boottime_s
 from plasmacloud.vmc.model.grants import GRANT_OPTION, GRANT_S, GrantReply, GrantRequest, Instance, is_covered
+from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.nbd import greeted, option_reply
 from plasmacloud.vmc.storage.tls import PoolTls
 
@@ -77,7 +77,7 @@ class GrantHolder:
         request = msgspec.json.encode(GrantRequest(tuple(replies)))
         try:
             async with asyncio.timeout(_ANSWER_WITHIN_S), greeted(address, self._tls) as (reader, writer, _):
-                writer.write(b"IHAVEOPT" + struct.pack(">II", GRANT_OPTION, len(request)) + request)
+                writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, GRANT_OPTION, len(request)) + request)
                 kind, data = await option_reply(reader)
             if kind != GRANT_OPTION:
                 return

@@ -1,20 +1,18 @@
 """Tests a guest's volumes over connections of the agent's own, to tell a hung QEMU from one that waits for them."""
 
 import asyncio
-import struct
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.vmc.host.firmware.state_volume import FLUSH, READ, REPLY, REQUEST, REQUEST_MAGIC
 from plasmacloud.vmc.model.records import DiskServer, Export
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
+from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.nbd import greeted
 from plasmacloud.vmc.storage.tls import PoolTls, address_of
 
 _TIMEOUT_S: Final = 2.0
 _READ_BYTES: Final = 1 << 15
 """This is more than a jumbo frame, so that an MTU mismatch fails the test."""
-_EXPORT_NAME, _NO_ZEROES = 1, 2
 
 
 async def storage_works(export: Export, tls: PoolTls) -> bool:
@@ -31,10 +29,10 @@ async def storage_works(export: Export, tls: PoolTls) -> bool:
 
 async def _read_and_flush(address: str, name: bytes, tls: PoolTls) -> None:
     async with greeted(address, tls) as (reader, writer, flags):
-        writer.write(b"IHAVEOPT" + struct.pack(">II", _EXPORT_NAME, len(name)) + name)
-        size = int.from_bytes((await reader.readexactly(10 if flags & _NO_ZEROES else 134))[:8])
-        for command, count in ((READ, min(size, _READ_BYTES)), (FLUSH, 0)):
-            writer.write(REQUEST.pack(REQUEST_MAGIC, 0, command, 0, 0, count))
-            if error := REPLY.unpack(await reader.readexactly(REPLY.size))[1]:
+        writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
+        size = int.from_bytes((await reader.readexactly(10 if flags & wire.NO_ZEROES else 134))[:8])
+        for command, count in ((wire.READ, min(size, _READ_BYTES)), (wire.FLUSH, 0)):
+            writer.write(wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, command, 0, 0, count))
+            if error := wire.REPLY.unpack(await reader.readexactly(wire.REPLY.size))[1]:
                 raise OSError(error, "the storage server failed the request")
             await reader.readexactly(count)

@@ -18,6 +18,7 @@ import msgspec
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.service.importing.description import SourceError
 from plasmacloud.vmc.service.importing.disk_files import DiskFiles
+from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.images.protocol import READ_BYTES, Extent
 from plasmacloud.vmc.storage.images.volume_io import split_extents
 
@@ -27,9 +28,11 @@ _KEEPALIVE_S: Final = 5.0
 _BLOCK_BYTES: Final = 64 << 10
 _ACTIVATE: Final = 'export LISTEN_FDS=1 LISTEN_PID=$$; exec "$@" 3<&0 </dev/null'
 """Passes standard input as the listening socket, because a confined program cannot create one."""
-_NBD_HANDSHAKE: Final = struct.pack(">I8sII", 3, b"IHAVEOPT", 1, 0)
+_NBD_HANDSHAKE: Final = struct.pack(
+    ">I8sII", wire.FIXED_NEWSTYLE | wire.NO_ZEROES, wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, 0
+)
 """The client's flags, and the option that selects the default export."""
-_NBD_HANDSHAKE_REPLY_BYTES, _NBD_REQUEST_MAGIC = 28, 0x25609513
+_NBD_HANDSHAKE_REPLY_BYTES: Final = 28
 
 
 class _Mapping(msgspec.Struct):
@@ -136,7 +139,9 @@ class DiskData:
                 raise self._unreadable(await stop() or "qemu-nbd does not answer") from error
 
         async def read(offset: int, length: int) -> bytes:
-            reply = await exchange(struct.pack(">IHHQQI", _NBD_REQUEST_MAGIC, 0, 0, 0, offset, length), 16)
+            reply = await exchange(
+                wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.READ, 0, offset, length), wire.REPLY.size
+            )
             if any(reply[4:8]):
                 raise self._unreadable(f"the data at offset {offset} is damaged")
             return await exchange(b"", length)
