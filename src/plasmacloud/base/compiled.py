@@ -48,6 +48,7 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.chainfire.services.kv": "the handlers of the requests",
     "plasmacloud.chainfire.state.state_machine": "executes every write, on every member",
     "plasmacloud.chainfire.services.validate": "validates every request",
+    "plasmacloud.chainfire.replica.tick_timer": "runs for every message between members",
     "plasmacloud.chainfire.replica.waiters": "imported by the above: the waiter types",
     "plasmacloud.raft.codec": "every message between members",
     "plasmacloud.raft.core": "every iteration of the replica loop",

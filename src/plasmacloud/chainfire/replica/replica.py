@@ -2,14 +2,11 @@
 
 All decisions are made elsewhere: in `raft` (leadership and commit), `ProposalQueue` and `ReadQueue` (pending requests),
 and `StateMachine` (commands). This module moves bytes between them, the log, the peers and the clients, on one event
-loop. Proposing and applying have their own modules (`proposer`, `applier`).
+loop. Proposing, applying and ticking have their own modules (`proposer`, `applier`, `tick_timer`).
 
 Requests, frames and completed disk writes that arrive in one event loop iteration are only queued. One run of the
 *pump* then serves them together: one log entry for all commands, one disk write, one frame to each follower and one
 read round. Higher load makes the batches larger, so the cost per request falls.
-
-An idle member does not wake up for every Raft tick. It sleeps until the next tick that has an effect, and delivers the
-ticks that are due before it handles any event, so Raft sees the same sequence. A follower then wakes only for messages.
 
 Durability order: an entry or a vote is acknowledged (``Ready.after_sync``, and the leader's own share in the commit
 index through ``Raft.advance``) only once the log reports it on disk. The applied state is written later, in
@@ -41,6 +38,7 @@ from plasmacloud.chainfire.replica.peer_addresses import PeerAddresses, own_addr
 from plasmacloud.chainfire.replica.proposer import Proposer
 from plasmacloud.chainfire.replica.request_stats import RequestStats
 from plasmacloud.chainfire.replica.stalled_log import StalledLog
+from plasmacloud.chainfire.replica.tick_timer import TickTimer
 from plasmacloud.chainfire.replica.version_tasks import VersionTasks, own_release
 from plasmacloud.chainfire.replica.waiters import (
     LAGS,
@@ -165,11 +163,7 @@ class Replica:
         self._leader_known_at = self._loop.time()
         self._leaderless = False  # no leader for longer than a failover takes
         self._ticks = 0
-        self._tick_s = config.tick_s
-        self._next_tick_at = 0.0
-        self._tick_handle: asyncio.TimerHandle | None = None
-        self._timer_at = 0.0
-        self._timer_ticks = 1  # the ticks that are due when the timer fires; more than one while idle
+        self._timer = TickTimer(config.tick_s, self._deliver_ticks)
         self.on_tick: Callable[[float], None] | None = None  # called with the time after ticks were delivered
         self.min_match_index = 0  # every member has the log up to here
         self.snapshots: SnapshotFlow | None = None  # set by the server before `start`
@@ -182,8 +176,7 @@ class Replica:
         self.follow_members()
         await self.transport.start(self.config.listen_peer.host, self.config.listen_peer.port)
         self._running = True
-        self._next_tick_at = self._loop.time() + max(self.config.tick_s, quiet_s)
-        self._set_timer(1)
+        self._timer.start(quiet_s)
         self.wake()
 
     def submit(self, kind: int, body: bytes, waiter: Waiter, user: bytes = b"") -> None:
@@ -286,7 +279,7 @@ class Replica:
 
     async def hand_over(self, target: int, timeout: float) -> bool:
         """Transfer leadership; True when another member leads before the timeout. Only on the leader."""
-        self._catch_up()
+        self._timer.catch_up()
         self.raft.transfer_leader(target)
         self.wake()
         deadline = self._loop.time() + timeout
@@ -308,8 +301,7 @@ class Replica:
         self.requests.stop()
         self.leases.close()
         self._running = False
-        if self._tick_handle is not None:
-            self._tick_handle.cancel()
+        self._timer.stop()
         self._proposer.close()
         await self.transport.close()
 
@@ -339,8 +331,7 @@ class Replica:
             self._pump()
 
     def _on_frame(self, sender: int, frame: bytes) -> None:
-        if self._timer_ticks > 1:
-            self._catch_up()
+        self._timer.catch_up()
         kind = frame[:1]
         if kind == frames.RAFT:
             message = decode_message(frame[1:])
@@ -381,7 +372,7 @@ class Replica:
 
     def _on_peer_lost(self, member_id: int) -> None:
         if self._running:
-            self._catch_up()
+            self._timer.catch_up()
             self.raft.peer_lost(member_id)
             self.wake()
 
@@ -403,25 +394,9 @@ class Replica:
 
     # Time
 
-    def _tick(self) -> None:
-        self._tick_handle = None
-        self._deliver_ticks(self._timer_ticks, self._loop.time())
-
-    def _catch_up(self) -> None:
-        """Deliver the ticks that an idle member has slept through so far."""
-        now = self._loop.time()
-        if self._timer_ticks > 1 and now >= self._next_tick_at:
-            self._deliver_ticks(min(self._timer_ticks, 1 + int((now - self._next_tick_at) / self._tick_s)), now)
-
-    def _deliver_ticks(self, count: int, now: float) -> None:
+    def _deliver_ticks(self, count: int, missed: int, now: float) -> None:
         if not self._running:
             return
-        # Ticks beyond the planned ones are missed: time in which this process did not run is no evidence against the
-        # leader.
-        last_at = self._next_tick_at + (count - 1) * self._tick_s
-        missed = max(0, int((now - last_at) / self._tick_s))
-        self._next_tick_at = max(last_at + self._tick_s, now)
-        self._timer_ticks = 1
         polls = (self._ticks + count) // _EXPIRE_TICKS > self._ticks // _EXPIRE_TICKS
         self._ticks += count
         try:
@@ -437,7 +412,7 @@ class Replica:
         except Exception as error:  # noqa: BLE001 - see _fail
             self._fail(error)
             return
-        self._set_timer(self._idle_ticks())
+        self._timer.schedule(self._idle_ticks())
         late = self.leases.waits or self.requests.is_due(now)
         if late or self.raft.has_ready() or self._reads.has_waiting:
             self.wake()
@@ -451,16 +426,6 @@ class Replica:
         ):
             return 1
         return min(self.raft.quiet_ticks(), _EXPIRE_TICKS if self.is_leader else _FOLLOWER_TICKS)
-
-    def _set_timer(self, ticks: int) -> None:
-        at = self._next_tick_at + (ticks - 1) * self._tick_s
-        self._timer_ticks = ticks
-        if self._tick_handle is not None:
-            if at == self._timer_at:
-                return
-            self._tick_handle.cancel()
-        self._timer_at = at
-        self._tick_handle = self._loop.call_at(at, self._tick)
 
     def _expire(self, now: float) -> None:
         self.space.poll()
@@ -484,14 +449,13 @@ class Replica:
     # The pump
 
     def _pump(self) -> None:
-        if self._timer_ticks > 1:
-            self._catch_up()
+        self._timer.catch_up()
         self._pump_scheduled = self._frames_matter = False
         if self._running:
             try:
                 self._serve()
-                if self._timer_ticks > 1:
-                    self._set_timer(self._idle_ticks())
+                if self._timer.planned > 1:
+                    self._timer.schedule(self._idle_ticks())
             except Exception as error:  # noqa: BLE001 - see _fail
                 self._fail(error)
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from plasmacloud.chainfire.mvcc.records import RecordMissing
 from plasmacloud.raft.membership import ConfState
 from plasmacloud.raft.state import StateRole
+from plasmacloud.sim.invariants.applied_states import AppliedStates
 from plasmacloud.sim.invariants.durability import (
     check_candidate,
     check_departed,
@@ -86,8 +86,7 @@ class Observer:
         self._terms = {0}  # terms that have had a candidate
         self._entries: dict[int, int] = {}  # committed: index -> term
         self._committed_in: dict[int, int] = {}  # index -> term of the first member to see it committed
-        self._states: dict[int, tuple[object, ...]] = {}  # applied index -> checksums
-        self._hashes: dict[int, bytes] = {}
+        self._states = AppliedStates(_KEPT)
         self._confs: dict[int, ConfState] = {}  # index of a membership entry -> resulting configuration
         self.latest_conf = ConfState()
         self._latest_at = -1  # the index at which `latest_conf` took effect
@@ -261,7 +260,7 @@ class Observer:
             check_segments(member)
         if member.wal.log_mark is not seen.mark:
             seen.mark = member.wal.log_mark
-            check_mark(member, self._states, seen.floor)
+            check_mark(member, self._states.checksums, seen.floor)
 
     def _begin(self, member: "RunningMember") -> Seen:
         """Start tracking a new incarnation, and check that it remembers what earlier ones promised."""
@@ -362,7 +361,7 @@ class Observer:
         if member.checkpointer._saved is not seen.saved:
             seen.saved = member.checkpointer._saved
             if raft.id not in self._lost:
-                check_saved(member, self._states)
+                check_saved(member, self._states.checksums)
 
     def _check_term(self, raft: "Raft", seen: Seen) -> None:
         """Check that a new term was started by a candidate with a pre-vote majority or by a leadership transfer.
@@ -530,34 +529,15 @@ class Observer:
             return  # the checksum already includes part of the next entry
         if member.raft.id in self._lost:
             return  # it may have bootstrapped again on an empty disk with another release, and takes no part
-        store = machine.store
-        cluster = machine.cluster
-        checksums = (machine.applied_term, store.change_crc, store.revision, cluster.version, cluster.conf)
-        self.on_version(cluster.version)
-        known = self._states.setdefault(applied, checksums)
-        if known != checksums:
-            raise Violation(
-                "state machine safety",
-                f"at index {applied}, member {member.raft.id:x} has (term, checksum, revision, version, configuration) "
-                f"{checksums}, but another member had {known}",
-            )
-        self._states.pop(applied - _KEPT, None)
+        self.on_version(machine.cluster.version)
+        self._states.compare_checksums(member, applied)
         check_departed(member)
         if applied % _HASH_EVERY == 0:
             self.compare_states(member)
 
     def compare_states(self, member: "RunningMember") -> None:
         """Compare the member's full state hash with that of other members at the same applied index."""
-        machine = member.machine
-        try:
-            digest = machine.state_hash()
-        except RecordMissing as missing:
-            raise Violation("state machine safety", f"{member.raft.id:x}: {missing}") from missing
-        if self._hashes.setdefault(machine.applied_index, digest) != digest:
-            raise Violation(
-                "state machine safety", f"the members' state hashes differ at index {machine.applied_index}"
-            )
-        self._hashes.pop(machine.applied_index - _KEPT, None)
+        self._states.compare_hashes(member)
         check_store(self.model, member)
 
     def _note_conf(self, applied: int, conf: ConfState) -> None:
