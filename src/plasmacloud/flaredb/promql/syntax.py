@@ -1,4 +1,8 @@
-"""PromQL parsing: queries into syntax trees, selectors into label matchers, and durations."""
+"""PromQL parsing: queries into syntax trees, selectors into label matchers, and durations.
+
+The library ``promql-parser`` is not used, because it rejects some valid expressions, and because a deeply nested query
+overflows its native stack, which kills the process.
+"""
 
 import contextlib
 import math

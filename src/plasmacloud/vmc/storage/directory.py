@@ -310,12 +310,3 @@ def write_durably(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
     except OSError:
         path.unlink(missing_ok=True)
         raise
-
-
-def sync_file(path: Path) -> None:
-    """Make all completed writes to a file durable, including those of other processes. Raises ``OSError``."""
-    descriptor = os.open(path, os.O_RDWR)
-    try:
-        os.fdatasync(descriptor)
-    finally:
-        os.close(descriptor)

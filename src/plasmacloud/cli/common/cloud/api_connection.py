@@ -2,6 +2,9 @@
 
 A request goes to a server that has just answered a health check, so a dead or frozen server gets none. It is sent to
 another server only if it certainly changed nothing. Otherwise the error says that the outcome is unknown.
+
+The health checks race, unlike those of `CircuitBreaker`. A command is too short-lived to remember a frozen server, and
+its user may be too far away for the breaker's short probe.
 """
 
 import asyncio
