@@ -78,7 +78,14 @@ COMPONENTS: Final = (
     ),
     Component(
         "The whole cluster",
-        ("cluster-shutdown", "cluster-upgrade", "cluster-links", "disaster-recovery", "site-loss"),
+        (
+            "cluster-shutdown",
+            "cluster-upgrade",
+            "cluster-upgrade-previous",
+            "cluster-links",
+            "disaster-recovery",
+            "site-loss",
+        ),
         "**Not survived**: if all disks are lost, so is everything written since the last backup.\n\n"
         "**What to do**: [restore the cluster](../how-to/restore.md).",
     ),

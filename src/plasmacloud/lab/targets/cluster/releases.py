@@ -1,4 +1,4 @@
-"""Virtual environments with the previous and the current release, between which `plasma upgrade` switches."""
+"""Virtual environments with an earlier and the current release, between which `plasma upgrade` switches."""
 
 import io
 import site
@@ -11,15 +11,18 @@ from typing import Final
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
 
-COMMIT: Final = "efec9cf3a7ef2a44bd4b34f8a1d941e651209e7d"
-"""Release 0.2.0, the first with `plasma upgrade`."""
+COMMITS: Final = {
+    "0.2.0": "efec9cf3a7ef2a44bd4b34f8a1d941e651209e7d",
+    "0.3.0": "147f9a182ff34976767f55f3dfb85525349a3c5d",
+}
+"""The earlier releases that have `plasma upgrade`."""
 _SOURCE: Final = Path(plasmacloud.__file__).parent.parent
 
 
-def why_no_history() -> str | None:
-    """Return why the previous release cannot be taken from Git, or None if it can."""
+def why_no_history(release: str) -> str | None:
+    """Return why an earlier release cannot be taken from Git, or None if it can."""
     try:
-        _git("cat-file", "-e", COMMIT)
+        _git(release, "cat-file", "-e", COMMITS[release])
     except ConfigError as error:
         return str(error)
     return None
@@ -30,9 +33,9 @@ def current_environment(folder: Path) -> Path:
     return _environment(folder, _SOURCE)
 
 
-def previous_environment(folder: Path) -> Path:
-    """Create an environment that runs the previous release with the current libraries. Raises `ConfigError`."""
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", COMMIT, "src/plasmacloud"))) as archive:
+def previous_environment(folder: Path, release: str) -> Path:
+    """Create an environment that runs an earlier release with the current libraries. Raises `ConfigError`."""
+    with tarfile.open(fileobj=io.BytesIO(_git(release, "archive", COMMITS[release], "src/plasmacloud"))) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         archive.extractall(folder)
     return _environment(folder, folder / "src")
@@ -62,8 +65,8 @@ def _environment(folder: Path, source: Path) -> Path:
     return folder
 
 
-def _git(*words: str) -> bytes:
+def _git(release: str, *words: str) -> bytes:
     try:
         return subprocess.run(["git", "-C", _SOURCE.parent, *words], check=True, capture_output=True, timeout=60).stdout
     except (OSError, subprocess.SubprocessError):
-        raise ConfigError(f"the Git history of plasmacloud with commit {COMMIT[:7]} is not available") from None
+        raise ConfigError(f"the Git history of plasmacloud with release {release} is not available") from None

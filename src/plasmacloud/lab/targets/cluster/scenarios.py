@@ -31,6 +31,10 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.run_request import RunRequest
 
 _DEADLINE_S = 180.0
+_UPGRADE_MUST_HOLD = (
+    "three machines are upgraded from release {} with `plasma upgrade` under running Linux guests: no guest "
+    "restarts, and no transaction is lost"
+)
 
 
 class OperatorSuite(Suite):
@@ -132,17 +136,21 @@ class DisasterRecovery(_ClusterSuite):
 
 class ClusterUpgrade(_ClusterSuite):
     name = "cluster-upgrade"
-    must_hold = (
-        "three machines are upgraded from release 0.2.0 with `plasma upgrade` under running Linux guests: no guest "
-        "restarts, and no transaction is lost"
-    )
+    release = "0.2.0"
+    must_hold = _UPGRADE_MUST_HOLD.format(release)
     checks = ("data", "no-restart", "disks-sound", "upgraded")
 
     def missing(self) -> str | None:
-        return super().missing() or why_no_history()
+        return super().missing() or why_no_history(self.release)
 
     async def steps(self, rig: ClusterRig) -> None:
-        await drive_upgrade(rig)
+        await drive_upgrade(rig, self.release)
+
+
+class ClusterUpgradeFromPrevious(ClusterUpgrade):
+    name = "cluster-upgrade-previous"
+    release = "0.3.0"
+    must_hold = _UPGRADE_MUST_HOLD.format(release)
 
 
 class ClusterLinks(_ClusterSuite):
@@ -157,7 +165,7 @@ class ClusterLinks(_ClusterSuite):
         await drive_links(rig)
 
 
-CLUSTER_SUITES = (ClusterShutdown(), DisasterRecovery(), ClusterUpgrade(), ClusterLinks())
+CLUSTER_SUITES = (ClusterShutdown(), DisasterRecovery(), ClusterUpgrade(), ClusterUpgradeFromPrevious(), ClusterLinks())
 
 
 def _measurements(directory: Path) -> Measurements:

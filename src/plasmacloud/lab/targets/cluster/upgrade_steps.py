@@ -1,6 +1,6 @@
-"""The steps of ``cluster-upgrade``: three machines go from the previous release to this one under Linux guests.
+"""The steps of ``cluster-upgrade``: three machines go from an earlier release to this one under Linux guests.
 
-The upgraded cluster is then closed, while the supervisors of the previous release are still running.
+The upgraded cluster is then closed, while the supervisors of that release are still running.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 _VMS = ("db1", "db2")
 
 
-async def drive_upgrade(rig: ClusterRig) -> None:
+async def drive_upgrade(rig: ClusterRig, release: str) -> None:
     rig.progress.doing = "preparing both releases and the guest"
     image = await asyncio.to_thread(linux.ensure_image)
     new = await asyncio.to_thread(current_environment, rig.data / "new")
-    rig.use_python(await asyncio.to_thread(previous_environment, rig.data / "old") / "bin" / "python")
+    rig.use_python(await asyncio.to_thread(previous_environment, rig.data / "old", release) / "bin" / "python")
     await rig.init_and_join(rig.roles_flag)
     await rig.plasma("h1", "image", "import", image, "--as", "guest")
     for vm in _VMS:
