@@ -1,10 +1,16 @@
 """Placement spreads, fits what can be fitted, always answers alike, and says why."""
 
+from types import SimpleNamespace
+
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
+from plasmacloud.vmc.controller import capacity
 from plasmacloud.vmc.controller.placement import CPUS_SHARED, Demand, HostCapacity, place
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord, VmSpec
 
 
 def room(host: str, memory_mib: int = 1000, taken_mib: int = 0, cpus: int = 4) -> HostCapacity:
@@ -111,3 +117,30 @@ def test_a_vm_whose_disk_is_reached_over_tls_needs_a_host_with_a_certificate() -
     assert choice.host == "h2"
     assert "h1 has no certificate, and the disk requires TLS" in choice.why
     assert place([Demand(vm="a", cpus=1, memory_mib=100)], rooms)["a"].host == "h1"
+
+
+def test_the_host_with_the_disk_is_preferred_unless_it_is_much_fuller() -> None:
+    vm = Demand(vm="a", cpus=1, memory_mib=100, disk_hosts=("lost", "h3", "h2"))
+    near, far = (place([vm], [room("h1"), room("h2"), room("h3", taken_mib=mib)])["a"] for mib in (90, 110))
+    assert (near.host, far.host) == ("h3", "h1")
+    assert near.why.endswith("h3 has a replica of its disk")
+
+
+def test_a_vm_does_not_go_to_its_disk_if_another_vm_would_then_not_fit() -> None:
+    first = Demand(vm="a", cpus=1, memory_mib=600, disk_hosts=("h2",))
+    choices = place([first, demand("b", 500, cpus=8)], [room("h1"), room("h2", cpus=8)])
+    assert (choices["a"].host, choices["b"].host) == ("h1", "h2")
+
+
+def test_only_new_vms_fail_over_to_the_host_of_their_secondary() -> None:
+    stored = {records.POOLS + "default": PoolRecord(name="default", address="h2:1")}
+    for host in ("h1", "h2", "h3"):
+        stored[records.SERVERS + host] = DiskServer(name=f"on-{host}", pool="default", address=f"{host}:1", host=host)
+    for name in ("new", "old"):
+        spec = stored[records.VMS + name] = VmSpec(name=name, uuid="u", image="", near_disk=name == "new")
+        stored[records.COPIES + spec.disk] = Copies(
+            vm=name, uuid="u", pool="default", epoch=1, server="on-h1", replica="on-h3", in_sync=True
+        )
+    view = {key: SimpleNamespace(value=records.encode_record(each), mod_revision=1) for key, each in stored.items()}
+    asked = capacity.demands(InventoryReader().read(view), {"new": "", "old": ""})
+    assert [place([each], [room("h2"), room("h3")])[each.vm].host for each in asked] == ["h3", "h2"]

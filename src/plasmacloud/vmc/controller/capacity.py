@@ -75,6 +75,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             hardware=vm.spec.hardware,
             cpu_model=vm.spec.cpu_model,
             devices=vm.spec.devices,
+            disk_hosts=_disk_hosts(inventory, vm.spec),
         )
         for name, host in avoid.items()
         if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
@@ -97,7 +98,12 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         cpu_model=running_cpu_model(vm),
         devices=vm.running_devices or vm.spec.devices,
         optional=not reasons_to_leave(vm, inventory),
+        disk_hosts=_disk_hosts(inventory, vm.spec),
     )
+
+
+def _disk_hosts(inventory: Inventory, spec: VmSpec) -> tuple[str, ...]:
+    return inventory.disk_hosts.get(spec.disk, ()) if spec.near_disk else ()
 
 
 def reasons_to_leave(vm: Vm, inventory: Inventory) -> list[Condition]:

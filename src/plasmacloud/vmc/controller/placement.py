@@ -5,6 +5,9 @@ that would be least loaded in memory and CPUs afterwards, so VMs spread out and 
 VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group, and among those
 to the zone with the fewest. Ties are broken by host name, so the result is deterministic.
 
+The host that has a VM's disk counts as slightly less loaded, because the guest's reads then need no network. Moving the
+VM to its disk is free, whereas moving the primary replica pauses the guest.
+
 A host with a condition or on probation is the last resort, and one that cannot start guests gets none.
 
 Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, but no VM has more vCPUs than its host
@@ -26,6 +29,7 @@ from plasmacloud.vmc.model.host_health import PROBATION, affecting, bridges_used
 from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, network_of
 
 CPUS_SHARED: Final = 4
+_DISK_ADVANTAGE: Final = 0.1  # by how much the host with a VM's disk may be fuller than another
 _NAMED: Final = 5  # maximum number of hosts named in an explanation
 
 
@@ -77,6 +81,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     failed_on: tuple[str, ...] = ()  # a host for each failed attempt; those with the fewest are preferred
     needs_restart_on: frozenset[str] = frozenset()  # the hosts that it cannot migrate to, which are the last resort
     optional: bool = False  # it runs well where it is, so it does not move to a host that it would have to leave
+    disk_hosts: tuple[str, ...] = ()  # the hosts with its replicas; the first that fits is preferred
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,9 +94,18 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 def place(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> Mapping[str, Choice]:
     """Return a `Choice` for each VM by name. Each choice reserves its capacity before the next is made."""
+    demands, rooms = sorted(demands, key=_turn), list(rooms)
+    plans = [_place_in_order(demands, rooms)]
+    if not all(choice.host for choice in plans[0].values()) and any(demand.disk_hosts for demand in demands):
+        # A faster disk for one VM must not leave another without a host.
+        plans.append(_place_in_order([msgspec.structs.replace(each, disk_hosts=()) for each in demands], rooms))
+    return min(plans, key=lambda plan: [not choice.host for choice in plan.values()])
+
+
+def _place_in_order(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> dict[str, Choice]:
     free = {room.host: room for room in sorted(rooms, key=lambda room: room.host)}
     choices: dict[str, Choice] = {}
-    for demand in sorted(demands, key=_turn):
+    for demand in demands:
         choice = _choose(demand, tuple(free.values()))
         choices[demand.vm] = choice
         if choice.host:
@@ -109,6 +123,7 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
     if not fitting:
         return Choice(vm=demand.vm, why=_why_nowhere(demand, rooms))
     occupied = zones_of_group(demand, rooms)
+    disk_host = next((host for host in demand.disk_hosts if any(room.host == host for room in fitting)), "")
     fitting.sort(
         key=lambda room: (
             bool(conditions_for(demand, room, Effect.MIGRATE)),
@@ -119,7 +134,7 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
             _of_its_kind(demand, room),
             crowding(room.zone, occupied),
             bool(room.conditions) and any(each.kind == PROBATION for each in room.conditions),
-            fullness(with_demand(room, demand)),
+            fullness(with_demand(room, demand)) - (_DISK_ADVANTAGE if room.host == disk_host else 0.0),
             room.host,
         )
     )
@@ -249,6 +264,8 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
     parts += [
         f"{it.host} {each.summary}" for it in fitting[:_NAMED] for each in conditions_for(demand, it, Effect.NOTE)
     ]
+    if fitting[0].host in demand.disk_hosts:
+        parts.append(f"{fitting[0].host} has a replica of its disk")
     by_zone = Counter(zones_of_group(demand, rooms))
     parts += [f"zone {zone} has {count} of that group" for zone, count in sorted(by_zone.items())[:_NAMED]]
     if fitting[0].host not in demand.needs_restart_on:

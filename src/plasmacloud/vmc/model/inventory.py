@@ -16,7 +16,9 @@ from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
+    Copies,
     Departure,
+    DiskServer,
     Drain,
     Export,
     HostLease,
@@ -155,6 +157,8 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     zones: dict[str, str] = {}
     conditions: dict[str, tuple[Condition, ...]] = {}
     """The conditions of each machine that has any, whether or not it is a host."""
+    disk_hosts: dict[str, tuple[str, ...]] = {}
+    """By disk: the hosts whose live storage server has an in-sync replica, beginning with the primary's."""
 
 
 _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
@@ -169,6 +173,8 @@ _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
     records.REPORTS: (Report, Vm, "report"),
     records.ARRIVALS: (MigrationTarget, Vm, "arrival"),
     records.DEPARTURES: (Departure, Vm, "departure"),
+    records.COPIES: (Copies, Copies, "record"),
+    records.SERVERS: (DiskServer, DiskServer, "record"),
 }
 """By key prefix: the record type, the object that it belongs to, and the field that holds it."""
 
@@ -191,7 +197,7 @@ class InventoryReader:
 
     def read(self, view: View) -> Inventory:
         before, self._known = self._known, {}
-        found: dict[type[Any], dict[str, dict[str, Any]]] = {Host: {}, PoolRecord: {}, Vm: {}}
+        found: dict[type[Any], dict[str, dict[str, Any]]] = {owner: {} for _, owner, _ in _FIELDS.values()}
         zone_records, condition_records = [], []
         for key, kv in view.items():
             known = before.get(key, _NEW)
@@ -218,8 +224,17 @@ class InventoryReader:
             pools={name: fields["record"] for name, fields in pools if "record" in fields},
             vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
             zones=decode_zones(zone_records),
+            disk_hosts=_disk_hosts(
+                (fields["record"] for fields in found[Copies].values() if "record" in fields),
+                (fields["record"] for fields in found[DiskServer].values() if "record" in fields),
+            ),
         )
         return _with_conditions(inventory, decode_reports(condition_records))
+
+
+def _disk_hosts(disks: Iterable[Copies], servers: Iterable[DiskServer]) -> dict[str, tuple[str, ...]]:
+    hosts = {server.name: server.host for server in servers if server.host and not server.problem}
+    return {each.disk: tuple(hosts[name] for name in each.complete if name in hosts) for each in disks} if hosts else {}
 
 
 def _history(view: View, host: str) -> HostHistory | None:

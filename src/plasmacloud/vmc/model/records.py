@@ -246,6 +246,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The target of the latest migration request. Empty means any host."""
     local_disk: bool = False
     """Whether the disk follows the VM to hosts that run a server of its pool."""
+    near_disk: bool = False
+    """Whether placement prefers the hosts that have its disk. It is set for VMs launched since release 0.4.0."""
     priority: Annotated[int, msgspec.Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
     """VMs with a higher priority are placed and started first."""
     after: tuple[str, ...] = ()

@@ -125,6 +125,7 @@ async def launch(
         priority=priority,
         after=await check_after(client, name, after),
         spread=spread,
+        near_disk=True,
         network=card.network,
         segment=card.segment,
         screen=screen,

@@ -41,7 +41,7 @@ PREFIXES: Final = (
 
 async def read_inventory(client: "Client") -> Inventory:
     """Read all hosts, pools and VMs at one revision."""
-    return InventoryReader().read(await read_keys(client, *PREFIXES))
+    return InventoryReader().read(await read_keys(client, *PREFIXES, records.COPIES, records.SERVERS))
 
 
 async def read_moves(client: "Client", vm: str) -> tuple[Move, ...]:
