@@ -53,6 +53,15 @@ class Channel:
         self._tls = _Tls(self._socket, context, server_hostname)
         self._start = self._end = 0
 
+    def preload(self, data: bytes) -> None:
+        """Begin a new channel with the data that another process has already received from its connection."""
+        self._buffer, self._start, self._end = memoryview(data), 0, len(data)
+
+    def detach(self) -> socket.socket:
+        """Give up an unencrypted connection without ending it, so that it can be passed to another process."""
+        with self._closing:
+            return socket.socket(fileno=self._socket.detach())
+
     def end_handshake(self) -> None:
         """Remove the timeout. From here on, the owner ends a wait with `shut_down`."""
         self._socket.settimeout(None)

@@ -19,17 +19,21 @@ class GuestLoad:
     def __init__(self) -> None:
         self._requests = 0
         self._window_ends = 0.0
-        self._busy_until = 0.0
+        self._busy_until = memoryview(bytearray(8)).cast("d")
+
+    def share(self, memory: memoryview) -> None:
+        """Keep the verdict in these 64 bytes, which all processes of the server share."""
+        self._busy_until = memory.cast("d")
 
     def count(self, requests: int, now: float) -> None:
         if now > self._window_ends:
             self._requests, self._window_ends = 0, now + _WINDOW_S
         self._requests += requests
         if self._requests >= _BUSY_REQUESTS:
-            self._busy_until = now + _WINDOW_S
+            self._busy_until[0] = now + _WINDOW_S
 
     def pause_s(self, began: float, now: float) -> float:
-        return min(now - began, _LONGEST_PAUSE_S) if now < self._busy_until else 0.0
+        return min(now - began, _LONGEST_PAUSE_S) if now < self._busy_until[0] else 0.0
 
 
 GUEST_LOAD: Final = GuestLoad()
