@@ -12,4 +12,4 @@ from support.lab import lab_timeout, require, run_lab
 @pytest.mark.parametrize("name", ["cluster-shutdown", "disaster-recovery"])
 def test_the_suite_passes(name: str, tmp_path: Path) -> None:
     require(name)
-    run_lab(tmp_path / "evidence", name)
+    assert run_lab(tmp_path / "evidence", name).result()["faults"] == 1

@@ -19,6 +19,7 @@ from plasmacloud.lab.targets.cluster.operator_rig import OperatorRig
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines
+from plasmacloud.verify.events import FaultInjected
 
 NAMES: Final = ("h1", "h2", "h3")
 _STATUS_S: Final = 2.0
@@ -129,6 +130,7 @@ class ClusterRig(OperatorRig):
     async def power_cycle(self, *, wipe: bool = False) -> None:
         """Cut the power of all machines, and boot them with nothing running. ``wipe`` also empties their disks."""
         await self._cloud.power_off(*NAMES)
+        self.record(FaultInjected, fault="destroy" if wipe else "reboot", nodes=tuple(NAMES))
         self._keep_logs()
         self._boots += 1
         for host in NAMES:

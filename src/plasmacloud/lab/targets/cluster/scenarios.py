@@ -24,7 +24,7 @@ from plasmacloud.lab.targets.cluster.upgrade_steps import drive_upgrade
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check, Verdict, shorten
-from plasmacloud.verify.events import Observed
+from plasmacloud.verify.events import FaultInjected, Observed
 
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
@@ -81,6 +81,9 @@ class OperatorSuite(Suite):
     def counts(self, case: Case, directory: Path) -> WriteCounts:
         found = _measurements(directory)
         return WriteCounts(found.acknowledged, 0, 0, found.lost, found.acknowledged - found.lost)
+
+    def totals(self, case: Case, directory: Path) -> dict[str, int]:
+        return {"faults": sum(isinstance(event, FaultInjected) for event in case.record.events)}
 
     def reports(self, judgement: "ScenarioResult") -> dict[str, bytes]:
         return {}
