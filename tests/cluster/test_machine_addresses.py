@@ -7,7 +7,7 @@ from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cluster.address_edit import with_addresses
-from plasmacloud.cluster.certificate_renewal import check_addresses
+from plasmacloud.cluster.certificate_renewal import address_warnings, check_addresses
 from plasmacloud.cluster.join.admission import NETWORKS_PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.join.server import hosts_of
 from plasmacloud.cluster.machine_config import MachineConfig
@@ -37,6 +37,21 @@ def test_an_unusable_address_is_reported_with_its_line(tmp_path, value):
     (file := tmp_path / "server.toml").write_text(FILE.replace('"10.0.2.1"', f'"{value}"'))
     with pytest.raises(ConfigError, match=r"server\.toml:3: storage-address: "):
         read_server(file)
+
+
+@pytest.mark.parametrize(
+    ("address", "listen", "lacking"),
+    [("10.0.0.1", "0.0.0.0", []), ("10.0.0.1", "10.0.0.8", ["10.0.0.8"]), ("10.0.0.9", "127.0.0.1", ["10.0.0.9"])],
+)
+def test_a_listener_that_the_certificate_lacks_causes_a_warning(tmp_path, address, listen, lacking):
+    pki.init_authority(tmp_path)
+    certificate = pki.issue(tmp_path, "n1", ["10.0.0.1"])
+    text = FILE.replace('"10.0.0.1"', f'"{address}"').replace("10.0.2.1:", f"{listen}:")
+    (file := tmp_path / "server.toml").write_text(f'pki = "{tmp_path}"\n{text}')
+    machine, roles = read_server(file)
+    assert address_warnings(machine, [role.argv for role in roles]) == [
+        f"{certificate.path} is not valid for {host}, so TLS clients will refuse that address" for host in lacking
+    ]
 
 
 def test_an_address_that_the_certificate_lacks_is_reported(tmp_path):

@@ -4,13 +4,16 @@ The local clock only decides when to renew. A renewed certificate is valid whene
 cannot lock the machine out.
 """
 
-from collections.abc import Sequence
+import contextlib
+import itertools
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import msgspec
 
 from plasmacloud.base import pki
+from plasmacloud.base.address import is_loopback, parse_address
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
@@ -57,6 +60,29 @@ def check_addresses(machine: MachineConfig) -> None:
         raise ConfigError(
             f"{file} is not valid for {address}", hint=f"run: plasma cluster set-address --storage-address {address}"
         )
+
+
+def address_warnings(machine: MachineConfig, commands: Iterable[Sequence[str]]) -> list[str]:
+    """Return a warning for each address of the machine, or in its roles' command lines, that its certificate lacks.
+
+    These are not errors, because clients may reach such an address by a name that the certificate has.
+    """
+    file = Path(machine.pki, f"{machine.name}.crt")
+    if not machine.pki or not file.exists():
+        return []
+    hosts = {machine.address}
+    for command in commands:
+        flags = dict(itertools.pairwise(command))
+        if Path(flags.get("--tls-cert", file)).absolute() == file.absolute():
+            for flag in flags.keys() & {"--listen", "--listen-client", "--listen-peer"}:
+                with contextlib.suppress(ConfigError):  # The role decides which other forms it accepts.
+                    hosts.add(parse_address(flags[flag]).host)
+    covered = {*pki.read_certificate(file).hosts, "0.0.0.0", "::"}
+    return [
+        f"{file} is not valid for {host}, so TLS clients will refuse that address"
+        for host in sorted(hosts - covered)
+        if not is_loopback(host) and f"*.{host.partition('.')[2]}" not in covered
+    ]
 
 
 async def add_hosts(client: Client, directory: Path, name: str, hosts: Sequence[str]) -> None:

@@ -247,7 +247,7 @@ def test_a_host_that_cannot_start_a_vm_is_avoided() -> None:
     cluster.decide()
     now = InventoryReader().read(cluster.store.view)
     assert [each.what for each in events_between(before, now)] == [
-        "ended by itself (exit 1: Cannot allocate memory): generation 2 goes to h2"
+        "could not be started (exit 1: Cannot allocate memory): generation 2 goes to h2"
     ]
     assert reason_of(now.vms["web"], now) == "retrying after a failure: exit 1: Cannot allocate memory"
     cluster.settle()

@@ -163,7 +163,7 @@ def test_a_copy_that_takes_too_long_is_given_up() -> None:
     cluster.now_s += time_limit_s(100)
     cluster.decide()
     assert cluster.where() == {"a": "running h1"}
-    assert "could not copy its memory in time" in cluster.owner("a").stayed
+    assert "could not copy its memory in time: h2 never became ready" in cluster.owner("a").stayed
 
 
 def test_a_drained_host_hands_its_vms_over_while_they_run_and_shuts_them_down_only_if_that_fails() -> None:

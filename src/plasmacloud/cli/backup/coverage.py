@@ -7,6 +7,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.backup.resume import remind_of_silence
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -27,10 +28,14 @@ def status(settings: Settings) -> int:
     from plasmacloud.operations.backup.records import EXCLUDED, LOST
     from plasmacloud.operations.health.snapshot_watcher import read_snapshot
     from plasmacloud.operations.health.verdict import format_elapsed
+    from plasmacloud.vmc.service.tasks import read_tasks
 
     async def work(client: "Client") -> list[dict[str, Any]]:
         await remind_of_silence(client)
         sources, snapshot = await read_sources(client, settings.tls), await read_snapshot(client)
+        for task in await read_tasks(client) if settings.output == "table" else ():
+            if task.kind == "backup":
+                errors.say(f"{task.id} is running: {task.says}")
         reports = snapshot.backups
         states = dict.fromkeys(sources, "ok")
         states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")

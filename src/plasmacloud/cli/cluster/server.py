@@ -106,9 +106,11 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
         _become_accepted_release(file)
     machine, roles = read_server(file)
     if check or reload:
-        from plasmacloud.cluster.certificate_renewal import check_addresses
+        from plasmacloud.cluster.certificate_renewal import address_warnings, check_addresses
 
         check_addresses(machine)
+        for warning in address_warnings(machine, (role.argv for role in roles)):
+            click.echo(f"warning: {warning}; see `plasma cluster set-address --help`", err=True)
     if check:
         click.echo(
             f"{file} is valid: {machine.name} at {machine.address} runs {', '.join(role.name for role in roles)}"

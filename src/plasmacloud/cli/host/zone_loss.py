@@ -30,7 +30,7 @@ def show_zone_loss(settings: CloudSettings, name: str | None) -> int:
         table(["ZONE", "VM", "GOES TO", "WHY"], rows)
         click.echo()
     for zone in zones:
-        state = "is down" if not zone.alive else "may die" if zone.may_die else "must not die"
+        state = "is down" if not zone.alive else "is safe to lose" if zone.may_die else "must not die"
         click.echo(safe(f"zone {zone.name} ({', '.join(zone.machines)}) {state}"))
         for problem in zone.problems:
             click.echo(f"  - {safe(problem)}")

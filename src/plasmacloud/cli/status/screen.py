@@ -72,7 +72,7 @@ def _hosts(now: Overview) -> Iterator[str]:
         if line.may_die is None:
             word, colour = f"✕ {line.status.state}", "red"
         else:
-            word, colour = ("✓ may die", "green") if line.may_die else ("! must not die", "yellow")
+            word, colour = ("✓ safe to lose", "green") if line.may_die else ("! must not die", "yellow")
         left = f"{name:<{widths[0]}}  {size:<{widths[1]}}  "
         room = COLUMNS - len(left) - len(word) - 2
         says = textwrap.shorten(safe(line.says), max(room, 12), placeholder=" …")

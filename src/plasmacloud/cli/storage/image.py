@@ -209,6 +209,8 @@ def delete(settings: CloudSettings, name: str, pool: str, force: bool) -> None:
 
 def _note(row: Mapping[str, Any]) -> str:
     missing = f"missing on {', '.join(row['missing_at'])} until it has been copied there" if row["missing_at"] else ""
+    if re.search(r" has no boot (sector|code)\b", row["problem"] or ""):  # It may have been imported with --data-disk.
+        return missing or "not bootable; usable as a data disk"
     return row["problem"] or missing or ("needs UEFI" if row["needs_uefi"] else "-")
 
 

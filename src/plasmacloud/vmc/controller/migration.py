@@ -116,7 +116,7 @@ def was_booted(owner: Owner) -> bool:
 
 
 def time_limit_s(memory_mib: int) -> float:
-    """Return the timeout of a memory copy. Beyond it, the guest is assumed to dirty memory too fast to converge."""
+    """Return the timeout of a memory copy."""
     return 120.0 + memory_mib / 10
 
 
@@ -146,3 +146,16 @@ def transfer(owner: Owner, arrival: MigrationTarget | None, departure: Departure
         arrival if arrival is not None and (arrival.uuid, arrival.generation) == wanted else None,
         departure if departure is not None and (departure.uuid, departure.generation) == wanted else None,
     )
+
+
+def explain_timeout(owner: Owner, state: Transfer) -> str:
+    """Return why a migration has timed out, as far as the reports of its hosts show."""
+    if state.arrival is None:
+        return f"{owner.next_host} never became ready to receive it; see `plasma host show {owner.next_host}`"
+    if state.departure is None or not state.departure.copied_bytes:
+        return f"it has reported no data sent to {owner.next_host}"
+    if state.departure.complete:
+        return f"{owner.next_host} did not confirm that it had loaded the memory"
+    if state.departure.throttle_percent or state.departure.copied_bytes > owner.memory_mib << 20:
+        return "the guest dirties it too fast, or the network is too slow"
+    return f"only {state.departure.copied_bytes >> 20} MiB were sent; check {owner.next_host} and the network"

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.vmc.controller.migration import time_limit_s, transfer
+from plasmacloud.vmc.controller.migration import explain_timeout, time_limit_s, transfer
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
 from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState
@@ -235,9 +235,7 @@ def _migrating(vm: Vm, owner: Owner, host: HostState, age_s: float, rules: Rules
     left_s = time_limit_s(owner.memory_mib) - age_s
     if left_s > 0:
         return Wait(left_s)
-    reason = (
-        f"{owner.host} could not copy its memory in time: the guest dirties it too fast, or the network is too slow"
-    )
+    reason = f"{owner.host} could not copy its memory in time: {explain_timeout(owner, state)}"
     return Change(event=Event.STAYED, failures=owner.failures, reason=reason)
 
 
@@ -300,13 +298,13 @@ def _ended(owner: Owner, report: Report, failures: int, rules: Rules) -> Step:
     failures += 1
     times = f" {failures} times in a row, the last time" if failures > 1 else ""
     reason = f"exited unexpectedly{times}: {report.status or 'for an unknown reason'}"
+    cause = Cause.ENDED if report.running_ns else Cause.NOT_STARTED
     if failures > len(rules.backoff_s):
-        cause = Cause.ENDED if report.running_ns else Cause.NOT_STARTED
         return Change(event=Event.GAVE_UP, keep_host=False, reason=reason, cause=cause, failures=failures)
     if _backoff_s(failures, rules) == 0:
         avoid = "" if report.running_ns else owner.host
-        return NeedHost(cause=Cause.ENDED, avoid=avoid, failures=failures)
-    return Change(event=Event.HELD, keep_host=False, reason=reason, cause=Cause.ENDED, failures=failures)
+        return NeedHost(cause=cause, avoid=avoid, failures=failures)
+    return Change(event=Event.HELD, keep_host=False, reason=reason, cause=cause, failures=failures)
 
 
 def _backoff_s(failures: int, rules: Rules) -> float:
