@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 _LEASE_S: Final = 5
 _FROZEN_WITHIN_S: Final = 25.0
-_POLL_S: Final = 0.02
 
 
 @contextlib.asynccontextmanager
@@ -46,11 +45,11 @@ def _can_freeze(report: Report) -> bool:
 
 async def _becomes_frozen(client: "Client", vm: str, request: str) -> bool:
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_FROZEN_WITHIN_S):
-            while (report := await _report(client, vm)) is not None and _can_freeze(report):
+        async with asyncio.timeout(_FROZEN_WITHIN_S), client.mirror([key := records.REPORTS + vm]) as mirror:
+            while key in mirror.view and _can_freeze(report := records.decode_record(mirror.view[key].value, Report)):
                 if request in (report.guest.frozen, report.guest.not_frozen):
                     return report.guest.not_frozen != request
-                await asyncio.sleep(_POLL_S)
+                await mirror.changed(mirror.revision)
     return False
 
 

@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 _HEAD_BYTES: Final = 4096
 _KNOWN_S: Final = 5.0
 _PAUSES_S: tuple[float, ...] = (0.3, 1.0, 3.0)
-_LOOK_S: Final = 0.05
 
 
 async def image_servers(
@@ -251,13 +250,13 @@ async def _receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) 
 async def until_known(client: "Client", pool: str, name: str, image: ImageInfo | None = None) -> None:
     """Wait until the pool's record lists a newly imported image, as ``image`` describes it if that is given."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_KNOWN_S):
+        async with asyncio.timeout(_KNOWN_S), client.mirror([POOLS + pool]) as mirror:
             while True:
-                record = (await client.get(POOLS + pool)).first
+                record = mirror.view.get(POOLS + pool)
                 known = None if record is None else decode_record(record.value, PoolRecord)
                 if known is None or (name in known.images and (image is None or _describes(known, image))):
                     return
-                await asyncio.sleep(_LOOK_S)
+                await mirror.changed(mirror.revision)
 
 
 def _describes(pool: PoolRecord, image: ImageInfo) -> bool:
