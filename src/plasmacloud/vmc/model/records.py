@@ -195,6 +195,7 @@ class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     tls: bool = False  # whether it uses TLS
     server: str = ""  # `DiskServer.name`; empty in release 0.2.0
     imports_snapshots: bool = False  # whether it understands `ImportSnapshot`
+    shared: bool = False  # whether all servers of the pool use the same stored images, so that any one speaks for all
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True):

@@ -49,7 +49,7 @@ class OpenDisk(RemoteVolumes):
 
 @contextlib.asynccontextmanager
 async def open_disk(
-    client: "Client", spec: VmSpec, tls: "TlsFiles | None", *, since: str = ""
+    client: "Client", spec: VmSpec, tls: "TlsFiles | None", *, since: str = "", keep_checkpoint: bool = True
 ) -> AsyncIterator[OpenDisk]:
     """Fix a point in time of all volumes. Raises `ImageRefused`, also from a read that a failover interrupts."""
     await refuse_during_rollback(client, spec)
@@ -58,7 +58,7 @@ async def open_disk(
         async def attempt(place: ImageEndpoint, disk: str) -> OpenDisk:
             connection = await stack.enter_async_context(Connection(place))
             async with frozen(client, spec.name) as quiesced:
-                opened = await connection.ask(ReadDisk(disk=disk, since=since))
+                opened = await connection.ask(ReadDisk(disk=disk, since=since, keep_checkpoint=keep_checkpoint))
             return OpenDisk(connection, opened, quiesced=quiesced)
 
         yield await on_primary(client, spec, tls, attempt)

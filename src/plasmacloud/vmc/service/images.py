@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
@@ -56,6 +57,7 @@ async def image_servers(
             _context(tls, server.address) if server.tls else None,
             server.server,
             server.imports_snapshots,
+            server.shared,
         )
         found.setdefault(server.pool, []).append(place)
     if not found:
@@ -75,12 +77,39 @@ def _context(tls: "TlsFiles | None", address: str) -> ssl.SSLContext:
 
 async def list_everywhere(places: list[ImageEndpoint]) -> Mapping[str, tuple[ImageInfo, ...]]:
     """Return the images on each server, by address."""
+    if _is_shared(places):
+        _, images = await _first_to_respond(places)
+        return {place.address: images for place in places}
     answers = await asyncio.gather(*(ask(place, ListImages()) for place in places))
     return {place.address: answer.images for place, answer in zip(places, answers, strict=True)}
 
 
+def _is_shared(places: list[ImageEndpoint]) -> bool:
+    return len(places) > 1 and all(place.shared for place in places)
+
+
+async def _first_to_respond(places: list[ImageEndpoint]) -> tuple[ImageEndpoint, tuple[ImageInfo, ...]]:
+    """Return the first server that lists its images, with those images. Raises `ImageRefused` if none does."""
+    requests = {asyncio.create_task(ask(place, ListImages())): place for place in places}
+    try:
+        pending = set(requests)
+        while True:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            request = min(done, key=lambda each: each.exception() is not None)
+            if request.exception() is None or not pending:
+                return requests[request], request.result().images
+    finally:
+        await cancel_all(*requests)
+
+
+async def _recipients(places: list[ImageEndpoint]) -> list[ImageEndpoint]:
+    """Return the servers that must carry out a change of the pool's images."""
+    return [(await _first_to_respond(places))[0]] if _is_shared(places) else places
+
+
 async def delete_everywhere(places: list[ImageEndpoint], name: str) -> None:
     """Delete an image from all servers that have it. Raises `ImageRefused` if none does."""
+    places = await _recipients(places)
     there = await list_everywhere(places)
     having = [place for place in places if name in {image.name for image in there[place.address]}]
     answers = await asyncio.gather(
@@ -100,7 +129,7 @@ async def import_everywhere(
 ) -> ImageInfo:
     """Upload an image to all servers, calling ``progress`` with the bytes sent so far. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
-        servers = [await stack.enter_async_context(Connection(place)) for place in places]
+        servers = [await stack.enter_async_context(Connection(place)) for place in await _recipients(places)]
 
         async def say(message: bytes) -> Answer:
             return (await asyncio.gather(*(server.say(message) for server in servers)))[0]
@@ -112,7 +141,7 @@ async def import_everywhere(
             await say((HOLE + len(part)).to_bytes(4) if is_hole else len(part).to_bytes(4) + part)
             arrived += len(part)
             progress(arrived)
-        (image,) = (await say((0).to_bytes(4))).images
+        (image,) = (await servers[0].follow(await say((0).to_bytes(4)), lambda _: None)).images
         return image
 
 

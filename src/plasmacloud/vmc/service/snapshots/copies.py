@@ -141,7 +141,8 @@ async def open_volume(
     """Yield the volumes of a VM or of its snapshot, and the name of the one that is ``disk``. Raises `PlasmaError`."""
     spec, _ = await read_spec(client, vm)
     saved = await find_snapshot(client, spec, snapshot) if snapshot else None
-    async with open_disk(client, spec, tls) if saved is None else open_snapshot(client, saved, tls) as volumes:
+    source = open_disk(client, spec, tls, keep_checkpoint=False) if saved is None else open_snapshot(client, saved, tls)
+    async with source as volumes:
         yield volumes, volume_named(volumes.sizes, disk, vm)
 
 

@@ -41,11 +41,15 @@ def check_bootable(qemu: Qemu, image: Image) -> bool:
 
     Raises `UnbootableImageError` if it cannot boot at all, and `ImageError` if it cannot be read.
     """
-    subject = f"the image {image.path.name}"
+    return check_image_head(_read_head(qemu, image), f"the image {image.path.name}", is_iso=image.is_iso)
+
+
+def check_image_head(head: bytes, subject: str, *, is_iso: bool) -> bool:
+    """Do the same as `check_disk_head`, but explain how to use an ISO file."""
     try:
-        return check_disk_head(_read_head(qemu, image), subject)
+        return check_disk_head(head, subject)
     except UnbootableImageError:
-        if not image.is_iso:
+        if not is_iso:
             raise
         hint = "launch a VM from the image `blank`, and insert this one with --cdrom"
         raise UnbootableImageError(f"{subject} is an ISO file, which boots only from a CD drive", hint=hint) from None

@@ -40,6 +40,7 @@ class ImageEndpoint(NamedTuple):
     context: ssl.SSLContext | None = None
     server: str = ""
     imports_snapshots: bool = False
+    shared: bool = False
 
 
 class ConnectionLost(ImageRefused):

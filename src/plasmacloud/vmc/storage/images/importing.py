@@ -12,6 +12,7 @@ from pathlib import Path
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.images.formats import ENDINGS, VOLUME_ENDING, Image, ImageError, recognise
@@ -23,33 +24,45 @@ from plasmacloud.vmc.storage.images.volume_io import KEPT_FREE_BYTES, SYNC_BYTES
 
 def check_new_name(catalog: ImageCatalog, name: str, *, replace: bool) -> None:
     """Raise `ImageRefused` unless a new image may have this name."""
+    check_name_has_no_suffix(name)
+    catalog.check_free(name, replace=replace)
+
+
+def check_name_has_no_suffix(name: str) -> None:
+    """Raise `ImageRefused` if the name is invalid, or could be mistaken for the file of another image."""
     if short_name(check_image_name(name)).endswith(ENDINGS):
         raise ImageRefused(f"{name!r} is the name of a file", hint="name the image without a suffix")
-    catalog.check_free(name, replace=replace)
 
 
 async def receive_image(catalog: ImageCatalog, qemu: Qemu, wanted: ImportImage, session: Session) -> None:
     """Receive an image and add it to the catalog. Raises `PlasmaError`, `OSError` and the errors of `Session`."""
     check_new_name(catalog, wanted.name, replace=wanted.replace)
-    announced_bytes = 0 if wanted.raw else wanted.size_bytes  # A volume may consist mostly of holes.
-    _check_space(catalog.directory, announced_bytes)
     allowance = await catalog.allowance(wanted.name)
-    counts = int(not wanted.temporary)
-    allowance.check(wanted.size_bytes * counts)
     with catalog.draft(wanted.name, VOLUME_ENDING if wanted.raw else "") as draft:
-        arriving = _IncomingImage(draft)
-        await session.respond(Answer(holes=True))
-        while data := await session.receive_part():
-            _check_space(catalog.directory, max(announced_bytes - arriving.size_bytes, len(data)))
-            allowance.check((arriving.size_bytes + len(data)) * counts)
-            await asyncio.to_thread(arriving.add, data)
-            await session.respond(Answer())
-        await asyncio.to_thread(arriving.finish)
-        version = arriving.check(wanted)
-        image = await _validate(qemu, draft, must_boot=wanted.must_boot)
+        image, version = await receive_file(draft, allowance, qemu, wanted, session)
         await catalog.add(
             wanted.name, draft, image.ending, version, replace=wanted.replace, counts=not wanted.temporary
         )
+
+
+async def receive_file(
+    draft: Path, allowance: ImageAllowance, qemu: Qemu, wanted: ImportImage, session: Session
+) -> tuple[Image, str]:
+    """Receive an image into a new file and validate it. Return the image and its SHA-256."""
+    announced_bytes = 0 if wanted.raw else wanted.size_bytes  # A volume may consist mostly of holes.
+    _check_space(draft.parent, announced_bytes)
+    counts = int(not wanted.temporary)
+    allowance.check(wanted.size_bytes * counts)
+    arriving = _IncomingImage(draft)
+    await session.respond(Answer(holes=True))
+    while data := await session.receive_part():
+        _check_space(draft.parent, max(announced_bytes - arriving.size_bytes, len(data)))
+        allowance.check((arriving.size_bytes + len(data)) * counts)
+        await asyncio.to_thread(arriving.add, data)
+        await session.respond(Answer())
+    await asyncio.to_thread(arriving.finish)
+    version = arriving.check(wanted)
+    return await _validate(qemu, draft, must_boot=wanted.must_boot), version
 
 
 async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:

@@ -89,6 +89,8 @@ class ReadDisk(msgspec.Struct, frozen=True, kw_only=True, tag="read-disk"):
 
     disk: str
     since: str = ""
+    keep_checkpoint: bool = True
+    """Whether a later request may name this moment. In Ceph, a checkpoint takes space."""
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot"):

@@ -51,8 +51,8 @@ _ARRIVE_S: Final = 20.0
 """The time within which this server starts to fetch the snapshot of a clone."""
 _PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
 _LOOK_S: Final = 0.2
-_SYSTEM_IMAGE_BYTES = 64 << 20
-_SYSTEM_MEMORY_MIB = 1024
+SYSTEM_IMAGE_BYTES = 64 << 20
+SYSTEM_MEMORY_MIB = 1024
 _INSPECT_S: Final = 30.0
 
 Progress = Callable[[str], None]
@@ -86,8 +86,8 @@ def default_memory(directory: Path) -> dict[str, int]:
     found = minimum_memory(directory)
     for name in list_images(directory):
         with contextlib.suppress(OSError):  # it has just been deleted
-            if any(file.stat().st_size > _SYSTEM_IMAGE_BYTES for file in files_of(directory, name)[:1]):
-                found[name] = _SYSTEM_MEMORY_MIB
+            if any(file.stat().st_size > SYSTEM_IMAGE_BYTES for file in files_of(directory, name)[:1]):
+                found[name] = SYSTEM_MEMORY_MIB
     return found
 
 
@@ -127,27 +127,27 @@ async def make_disk(
     try:
         if name in BUILT_IN:
             data, least = BUILT_IN[name]
-            size_bytes = _size(name, least, size_bytes)
+            size_bytes = volume_size(name, least, size_bytes)
             await asyncio.to_thread(write_durably, draft, data, size_bytes=size_bytes)
         elif not name or (name == BLANK and is_built_in(directory, name)):
             if not size_bytes:
                 raise ImageError("a blank disk needs a size: delete the VM, and launch it with --disk SIZE")
-            await asyncio.to_thread(write_durably, draft, b"", size_bytes=_size(name, 0, size_bytes))
+            await asyncio.to_thread(write_durably, draft, b"", size_bytes=volume_size(name, 0, size_bytes))
         elif (cloned := parse_snapshot_image(name)) is not None:
             source = await _await_snapshot(SnapshotFiles(directory.parent), *cloned, progress)
-            size_bytes = _size(name, source.stat().st_size, size_bytes)
+            size_bytes = volume_size(name, source.stat().st_size, size_bytes)
             await _clone(source, draft, "a snapshot", progress, verifier)
             await asyncio.to_thread(_finish, draft, size_bytes)
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
-            size_bytes = _size(name, source.stat().st_size, size_bytes)
+            size_bytes = volume_size(name, source.stat().st_size, size_bytes)
             draft.write_bytes(b"")
             await asyncio.to_thread(copy_sparse, source, draft)
             await asyncio.to_thread(_finish, draft, size_bytes)
         else:
             image = await _find_verified(directory, name, verifier)
             least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes
-            size_bytes = _size(name, least, size_bytes)
+            size_bytes = volume_size(name, least, size_bytes)
             if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
                 await asyncio.to_thread(check_bootable, qemu, image)
             if image.format == "raw":
@@ -196,7 +196,8 @@ async def _clone(source: Path, draft: Path, origin: str, progress: Progress, ver
     await clone_file(source, draft, CopyProgress(report), verifier)
 
 
-def _size(name: str, least: int, wanted: int) -> int:
+def volume_size(name: str, least: int, wanted: int) -> int:
+    """Return the size of a volume whose image has ``least`` bytes, in whole sectors. Raises `ImageError`."""
     least = -(-least // SECTOR_BYTES) * SECTOR_BYTES
     if wanted and wanted < least:
         raise ImageError(
@@ -238,12 +239,12 @@ async def disk_size(qemu: Qemu, image: Image) -> int:
 def known_disk_size(qemu: Qemu, image: Image) -> int:
     """Return the size of a disk that is created from an image, or 0 if the image cannot be read. Blocks."""
     if image.size_bytes is not None:
-        return _size("", image.size_bytes, 0)
+        return volume_size("", image.size_bytes, 0)
     try:
         argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
         confined, env = qemu.confined(argv, read=[image.path]), qemu.full_environment()
         said = subprocess.run(confined, env=env, capture_output=True, timeout=_INSPECT_S, check=True).stdout
-        return _size("", msgspec.json.decode(said, type=_Inspected).size, 0)
+        return volume_size("", msgspec.json.decode(said, type=_Inspected).size, 0)
     except (ImageError, OSError, subprocess.SubprocessError, msgspec.MsgspecError):
         return 0
 

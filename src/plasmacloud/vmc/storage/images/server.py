@@ -1,27 +1,25 @@
-"""The TCP server for a pool's images and snapshots, which speaks `protocol`. It publishes its address in the store."""
+"""Answers the requests of `protocol` for a built-in pool's images and snapshots."""
 
 import asyncio
 import contextlib
-import os
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final, Protocol
 
 from plasmacloud.base.address import Address
-from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls
-from plasmacloud.client import Client, ClientError
-from plasmacloud.vmc.model.records import IMAGE_SERVERS, ImageServer, encode_record
+from plasmacloud.client import Client
+from plasmacloud.vmc.model.records import ImageServer
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.images.formats import VOLUME_ENDING, ImageError
 from plasmacloud.vmc.storage.images.importing import check_new_name, receive_image
+from plasmacloud.vmc.storage.images.listener import serving_requests
 from plasmacloud.vmc.storage.images.peers import Peers
 from plasmacloud.vmc.storage.images.protocol import (
-    LINE_BYTES,
     NOT_HERE,
     PART_BYTES,
     Answer,
@@ -44,8 +42,6 @@ from plasmacloud.vmc.storage.images.volume_io import CopyProgress, Verifier, clo
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.tls import PoolTls
 
-_LEASE_S: Final = 3
-_RETRY_S: Final = 0.5
 _CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
 
 CopyDisk = Callable[[str, Path, Callable[[], Awaitable[None]]], Awaitable[bool]]
@@ -83,40 +79,17 @@ async def receiving_images(
     """
     catalog = ImageCatalog(client, pool, directory, Peers(client, pool, name, peer_tls or PoolTls()), stored)
     handler = _RequestHandler(catalog, qemu, snapshots, copy_disk)
-    try:
-        server = await asyncio.start_server(
-            handler.open, listen.host, listen.port, limit=LINE_BYTES, ssl=None if tls is None else tls.context
-        )
-    except OSError as error:
-        why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-        where = f"{listen.host}, port {listen.port}" if listen.port else listen.host
-        hint = "check that the address belongs to this machine and that --image-port is free"
-        raise ConfigError(f"cannot listen for image imports on {where}: {why}", hint=hint) from error
-    address = str(Address(advertise.host, advertise.port or server.sockets[0].getsockname()[1]))
-    record = ImageServer(
-        pool=pool, address=address, tls=tls is not None, server=name, imports_snapshots=snapshots is not None
-    )
-    tasks = [asyncio.create_task(_register(client, record)), asyncio.create_task(catalog.follow())]
-    try:
-        yield
-    finally:
-        server.close()
-        await cancel_all(*tasks, *handler.busy)
-
-
-async def _register(client: Client, server: ImageServer) -> None:
-    """Keep the server's address registered in the store."""
-    record = encode_record(server)
-    while True:
-        with contextlib.suppress(ClientError):
-            async with client.lease(_LEASE_S) as lease:
-                await client.put(f"{IMAGE_SERVERS}{server.pool}/{server.address}", record, lease=lease.id)
-                await lease.lost.wait()
-        await asyncio.sleep(_RETRY_S)
+    record = ImageServer(pool=pool, address="", server=name, imports_snapshots=snapshots is not None)
+    async with serving_requests(client, record, handler.answer, listen=listen, advertise=advertise, tls=tls):
+        following = asyncio.create_task(catalog.follow())
+        try:
+            yield
+        finally:
+            await cancel_all(following)
 
 
 class _RequestHandler:
-    """Handles each request in its own task."""
+    """Answers requests from the pool's directory."""
 
     def __init__(
         self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler | None, copy_disk: CopyDisk | None
@@ -128,50 +101,27 @@ class _RequestHandler:
         self._scanning = asyncio.Lock()
         self._snapshots = snapshots
         self._copy_disk = copy_disk
-        self.busy: set[asyncio.Task[None]] = set()
 
-    async def open(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self.busy.add(task)
-        try:
-            session = Session(reader, writer)
-            await session.respond(await self._answer(await session.receive(Request), session))
-        except (OSError, EOFError, ValueError) as error:  # The client disconnected, or does not speak this protocol.
-            log.debug("an image request was aborted", problem=str(error))
-        except asyncio.CancelledError:
-            pass  # The server is stopping; asyncio would log the cancellation as an error.
-        finally:
-            self.busy.discard(task)
-            writer.close()
-
-    async def _answer(self, request: Request, session: Session) -> Answer:
-        try:
-            match request:
-                case ListImages():
-                    return Answer(images=await self._describe(*list_images(self._directory)))
-                case DeleteImage(name=name):
-                    if is_built_in(self._directory, name):
-                        raise ImageRefused(f"the image {name} is built in and cannot be deleted")
-                    await self._catalog.delete(check_image_name(name))
-                    log.info("deleted an image", image=name)
-                case SendDisk(disk=disk):
-                    await self._send(disk, session)
-                case ReadImage(name=name):
-                    check_image_name(name)
-                    await session.serve_volumes(self._catalog.open(request))
-                case ImportImage() | SaveImage():
-                    return Answer(images=(await self._add(request, session),))
-                case _ if self._snapshots is None:
-                    raise ImageRefused(NOT_HERE)
-                case _:
-                    await self._snapshots.handle(request, session)
-        except PlasmaError as error:
-            return Answer(problem=str(error), hint=error.hint or "")
-        except OSError as error:
-            if isinstance(error, ConnectionError | TimeoutError):
-                raise
-            return Answer(problem=f"cannot access the pool's directory: {error.strerror or error}")
+    async def answer(self, request: Request, session: Session) -> Answer:
+        match request:
+            case ListImages():
+                return Answer(images=await self._describe(*list_images(self._directory)))
+            case DeleteImage(name=name):
+                if is_built_in(self._directory, name):
+                    raise ImageRefused(f"the image {name} is built in and cannot be deleted")
+                await self._catalog.delete(check_image_name(name))
+                log.info("deleted an image", image=name)
+            case SendDisk(disk=disk):
+                await self._send(disk, session)
+            case ReadImage(name=name):
+                check_image_name(name)
+                await session.serve_volumes(self._catalog.open(request))
+            case ImportImage() | SaveImage():
+                return Answer(images=(await self._add(request, session),))
+            case _ if self._snapshots is None:
+                raise ImageRefused(NOT_HERE)
+            case _:
+                await self._snapshots.handle(request, session)
         return Answer()
 
     async def _add(self, request: ImportImage | SaveImage, session: Session) -> ImageInfo:

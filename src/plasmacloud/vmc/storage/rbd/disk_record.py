@@ -1,7 +1,7 @@
 """The record that Ceph keeps of each disk. It outranks the store, which may have been restored from a backup."""
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -34,6 +34,23 @@ class RbdImage(msgspec.Struct, frozen=True, kw_only=True):
         return f"rbd_header.{self.id}"
 
 
+class SavedVolume(msgspec.Struct, frozen=True):
+    """An image as of the RBD snapshot with the number ``snap_id`` or, with 0, as it is now."""
+
+    image: RbdImage
+    snap_id: int = 0
+
+
+class RbdSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A point in time of a disk: a VM's snapshot, a backup's checkpoint, or the source of an export."""
+
+    purpose: Literal["snapshot", "checkpoint", "export"]
+    volumes: dict[str, SavedVolume]
+    is_complete: bool = False  # False while it is being taken or deleted
+    since: str = ""  # of a checkpoint: the one that its backup continues
+    created_s: float = 0.0
+
+
 class DiskRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A disk's images, and every client that may write to them. No guest can read or change this record."""
 
@@ -52,6 +69,9 @@ class DiskRecord(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[str, RbdImage] = {}  # the complete volumes, by name
     restored: str = ""  # see `Copies.restored`
     restoring: str = ""  # see `Copies.restoring`
+    retired: tuple[RbdImage, ...] = ()  # unfinished and deleted volumes, which are removed once no snapshot has them
+    snapshots: dict[str, RbdSnapshot] = {}  # by ID, oldest first
+    store_id: int = 0  # the cluster ID of the last store whose spec was known to describe these volumes
 
     @property
     def sizes(self) -> dict[str, int]:

@@ -11,11 +11,34 @@ from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
 from plasmacloud.vmc.storage.rbd.librados import Ceph, client_address, ignoring, load_library
 
 _FEATURES: Final = 1 | 4 | 8 | 16 | 32  # layering, exclusive-lock, object-map, fast-diff and deep-flatten
+_FAST_DIFF: Final = 16
+_OPTION_FEATURES, _OPTION_CLONE_FORMAT = 1, 12
 _MAX_WATCHERS: Final = 1024
+_MAX_SNAPSHOTS: Final = 4096
+_ExtentCallback: Final = ctypes.CFUNCTYPE(c_int, c_uint64, c_size_t, c_int, c_void_p)
 
 
 class _Watcher(ctypes.Structure):
     _fields_ = (("address", c_char_p), ("id", c_int64), ("cookie", c_uint64))
+
+
+class _Snapshot(ctypes.Structure):
+    _fields_ = (("id", c_uint64), ("size", c_uint64), ("name", c_char_p))
+
+
+class _LinkedImage(ctypes.Structure):
+    _fields_ = (
+        ("pool_id", c_int64),
+        ("pool", c_char_p),
+        ("namespace", c_char_p),
+        ("id", c_char_p),
+        ("name", c_char_p),
+        ("is_in_trash", ctypes.c_bool),
+    )
+
+
+class _ParentSnapshot(ctypes.Structure):
+    _fields_ = (("id", c_uint64), ("kind", c_int), ("name", c_char_p))
 
 
 def library() -> ctypes.CDLL:
@@ -31,9 +54,22 @@ def create_namespace(ceph: Ceph) -> None:
             ceph.call("create an RBD namespace", library().rbd_namespace_create, ceph.context(""), name)
 
 
-def create_image(ceph: Ceph, name: str, size_bytes: int) -> None:
-    arguments = ceph.context(), name.encode(), c_uint64(size_bytes), c_uint64(_FEATURES), byref(c_int())
+def create_image(ceph: Ceph, name: str, size_bytes: int, namespace: str | None = None) -> None:
+    arguments = ceph.context(namespace), name.encode(), c_uint64(size_bytes), c_uint64(_FEATURES), byref(c_int())
     ceph.call(f"create the RBD image {name}", library().rbd_create2, *arguments)
+
+
+def clone_image(ceph: Ceph, parent: RbdImage, snapshot: str, name: str, namespace: str) -> None:
+    """Create a copy-on-write clone. With clone format 2, Ceph itself keeps the parent for as long as it is needed."""
+    source = ceph.context(parent.namespace), parent.name.encode(), snapshot.encode()
+    target, options = (ceph.context(namespace), name.encode()), c_void_p()
+    library().rbd_image_options_create(byref(options))
+    try:
+        library().rbd_image_options_set_uint64(options, _OPTION_FEATURES, c_uint64(_FEATURES))
+        library().rbd_image_options_set_uint64(options, _OPTION_CLONE_FORMAT, c_uint64(2))
+        ceph.call(f"clone the RBD image {parent.name}", library().rbd_clone3, *source, *target, options)
+    finally:
+        library().rbd_image_options_destroy(options)
 
 
 def remove_image(ceph: Ceph, name: str, namespace: str | None = None) -> None:
@@ -90,6 +126,69 @@ class Image:
     def write(self, offset: int, data: bytes) -> None:
         self._call("write to", "rbd_write", c_uint64(offset), c_size_t(len(data)), data)
 
+    def write_zeroes(self, offset: int, count: int) -> None:
+        """Free a range of less than 2 GiB. Unlike a discard, this also zeroes its unaligned ends."""
+        self._call("write to", "rbd_write_zeroes", c_uint64(offset), c_size_t(count), 0, 0)
+
+    def flush(self) -> None:
+        self._call("flush", "rbd_flush")
+
+    def grow(self, size_bytes: int) -> None:
+        if size_bytes > self.size():
+            self._call("resize", "rbd_resize", c_uint64(size_bytes))
+
+    def parent(self) -> tuple[str, str, str] | None:
+        """Return the pool, the namespace and the ID of the image that this one is a clone of."""
+        image, snapshot = _LinkedImage(), _ParentSnapshot()
+        with ignoring(errno.ENOENT):
+            self._call("inspect", "rbd_get_parent", byref(image), byref(snapshot))
+            try:
+                return image.pool.decode(), image.namespace.decode(), image.id.decode()
+            finally:
+                library().rbd_linked_image_spec_cleanup(byref(image))
+                library().rbd_snap_spec_cleanup(byref(snapshot))
+        return None
+
+    def snapshots(self) -> dict[str, int]:
+        """Return the number of each snapshot by name, including those of groups. Later ones have higher numbers."""
+        entries = (_Snapshot * _MAX_SNAPSHOTS)()
+        count = self._call("list the snapshots of", "rbd_snap_list", entries, byref(c_int(_MAX_SNAPSHOTS)))
+        try:
+            return {entry.name.decode(errors="replace"): entry.id for entry in entries[:count]}
+        finally:
+            library().rbd_snap_list_end(entries)
+
+    def create_snapshot(self, name: str) -> None:
+        self._call("take a snapshot of", "rbd_snap_create", name.encode())
+
+    def remove_snapshot(self, name: str) -> None:
+        with ignoring(errno.ENOENT):
+            self._call(f"delete the snapshot {name} of", "rbd_snap_remove", name.encode())
+
+    def select_snapshot(self, snap_id: int) -> None:
+        """Make all further calls refer to a snapshot."""
+        self._call("open a snapshot of", "rbd_snap_set_by_id", c_uint64(snap_id))
+
+    def has_fast_diff(self) -> bool:
+        """Return whether the image has an object map that tracks changes, and Ceph has not flagged it as invalid."""
+        features, flags = c_uint64(), c_uint64()
+        self._call("inspect", "rbd_get_features", byref(features))
+        self._call("inspect", "rbd_get_flags", byref(flags))
+        return bool(features.value & _FAST_DIFF) and not flags.value
+
+    def written_objects(self, since: str = "") -> list[tuple[int, int]]:
+        """Return the extents of the image's own objects, or of those written or discarded after a snapshot."""
+        extents: list[tuple[int, int]] = []
+
+        def collect(offset: int, length: int, _exists: int, _argument: object) -> int:
+            extents.append((offset, length))
+            return 0
+
+        include_parent, whole_objects = 0, 1
+        scope = since.encode() or None, c_uint64(0), c_uint64(self.size()), include_parent, whole_objects
+        self._call("list the data of", "rbd_diff_iterate2", *scope, _ExtentCallback(collect), None)
+        return extents
+
     def watchers(self) -> set[str]:
         """Return the addresses of the clients that have the image open for writing, and were recently heard from."""
         watchers, count = (_Watcher * _MAX_WATCHERS)(), c_size_t(_MAX_WATCHERS)
@@ -98,3 +197,39 @@ class Image:
             return {client_address(watcher.address.decode()) for watcher in watchers[: count.value]}
         finally:
             library().rbd_watchers_list_cleanup(watchers, count)
+
+
+class Group:
+    """Images of one namespace whose snapshots are taken at the same point in time."""
+
+    def __init__(self, ceph: Ceph, name: str, namespace: str) -> None:
+        self._ceph, self._name, self._context = ceph, name, ceph.context(namespace)
+
+    def _call(self, action: str, function: str, *arguments: object) -> None:
+        group = self._context, self._name.encode()
+        self._ceph.call(f"{action} the RBD group {self._name}", library()[function], *group, *arguments)
+
+    def create(self) -> None:
+        with ignoring(errno.EEXIST):
+            self._call("create", "rbd_group_create")
+
+    def remove(self) -> None:
+        """Delete the group and its snapshots, but not its images."""
+        with ignoring(errno.ENOENT):
+            self._call("delete", "rbd_group_remove")
+
+    def add_image(self, image: RbdImage) -> None:
+        member = self._ceph.context(image.namespace), image.name.encode()
+        with ignoring(errno.EEXIST):
+            self._call(f"add {image.name} to", "rbd_group_image_add", *member)
+
+    def remove_image(self, image: RbdImage) -> None:
+        with ignoring(errno.ENOENT):
+            self._call(f"remove {image.name} from", "rbd_group_image_remove_by_id", self._context, image.id.encode())
+
+    def create_snapshot(self, name: str) -> None:
+        self._call("take a snapshot of", "rbd_group_snap_create", name.encode())
+
+    def remove_snapshot(self, name: str) -> None:
+        with ignoring(errno.ENOENT):
+            self._call("delete a snapshot of", "rbd_group_snap_remove", name.encode())

@@ -1,0 +1,197 @@
+"""What an RBD pool's server does with data: it changes volumes, answers the image protocol, and cleans up."""
+
+import asyncio
+import collections
+import contextlib
+import functools
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import ClientError, Txn, mod_revision, put
+from plasmacloud.client.mirror import Mirror
+from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record, encode_record
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.images.listener import serving_requests
+from plasmacloud.vmc.storage.images.protocol import (
+    Answer,
+    DeleteImage,
+    ImageRefused,
+    ImportImage,
+    ListImages,
+    ReadImage,
+    Request,
+    SaveImage,
+    SendDisk,
+)
+from plasmacloud.vmc.storage.images.session import Session
+from plasmacloud.vmc.storage.rbd.data.catalog import catalog_prefix, list_images, reconcile_catalog, with_images
+from plasmacloud.vmc.storage.rbd.data.disk_cleanup import DiskCleanup
+from plasmacloud.vmc.storage.rbd.data.image_requests import ImageRequests
+from plasmacloud.vmc.storage.rbd.data.library import Library
+from plasmacloud.vmc.storage.rbd.data.library_cleanup import LibraryCleanup
+from plasmacloud.vmc.storage.rbd.data.snapshot_requests import SnapshotRequests
+from plasmacloud.vmc.storage.rbd.data.usage import Usage
+from plasmacloud.vmc.storage.rbd.data.volume_steps import TrustStore, next_step
+from plasmacloud.vmc.storage.rbd.data.volumes import VolumeWriter
+from plasmacloud.vmc.storage.rbd.disk import RbdDisk
+from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.replication.state import AmendSpec
+
+_LOOK_S: Final = 1.0
+_REFRESH_S: Final = 15.0
+_RETRY_S: Final = 3.0
+
+
+class PoolContents:
+    """The volumes, snapshots and images of a pool, as one server handles them."""
+
+    def __init__(self, pool: RbdPool) -> None:
+        self._pool = pool
+        self._usage = Usage()
+        self._library = Library(pool, self._usage.cleanup_due.set)
+        self._library_cleanup = LibraryCleanup(pool, self._library)
+        self._images = ImageRequests(pool, self._library)
+        self._snapshots = SnapshotRequests(pool, self._library, self._usage)
+        self._jobs: dict[str, asyncio.Task[None]] = {}  # by description
+        self._errors: dict[str, ErrorThrottle] = {}
+        self._store_id = 0
+        self._refresh_at = 0.0
+
+    def describe(self, record: PoolRecord) -> PoolRecord:
+        """Return the pool's record with its images."""
+        return with_images(record, self._library.record)
+
+    def has_work(self, spec: VmSpec, record: DiskRecord) -> bool:
+        """Return whether `work` has something to do."""
+        return next_step(spec, record, self._store_id or record.store_id) is not None
+
+    async def work(self, disk: RbdDisk, spec: VmSpec, progress: Callable[[str], None]) -> None:
+        """Bring a disk's volumes in line with its VM's spec. Raises `PlasmaError` and `OSError`.
+
+        The spec is read again for each step, because an outdated one could delete a later volume of the same name.
+        """
+        client, key = self._pool.client, VMS + spec.name
+        async with disk.writer() as ceph:
+            volumes = VolumeWriter(self._pool, self._usage, disk, ceph, progress)
+            while (answer := await client.get(key)).first is not None:
+                spec, self._store_id = decode_record(answer.first.value, VmSpec), answer.header.cluster_id
+                if spec.deleted or (spec.disk, spec.pool) != (disk.name, self._pool.config.name):
+                    return
+                match next_step(spec, disk.record, self._store_id):
+                    case None:
+                        return
+                    case TrustStore(store_id):
+                        await disk.update(functools.partial(replace, store_id=store_id))
+                    case AmendSpec(amended):
+                        unchanged = mod_revision(key) == answer.first.mod_revision
+                        await client.txn(Txn().when(unchanged).then(put(key, encode_record(amended))))
+                    case step:
+                        await volumes.execute(step)
+
+    async def remove(self, disk: RbdDisk) -> None:
+        """Delete the data of a VM that is deleted and fenced. Raises `PlasmaError`."""
+        with self._usage.using(disk.name):
+            if (cleanup := self._jobs.get(_cleanup_of(disk))) is not None:
+                await asyncio.wait({cleanup})
+            await DiskCleanup(self._pool, self._usage, disk).remove_disk()
+            self._library_cleanup.note_deleted_clone()
+
+    async def run(self) -> None:
+        """Answer requests and clean up until cancelled. Raises `ConfigError` if it cannot listen."""
+        pool = self._pool
+        record = ImageServer(pool=pool.config.name, address="", server=pool.server, imports_snapshots=True, shared=True)
+        async with serving_requests(
+            pool.client, record, self._answer, listen=pool.listen, advertise=pool.advertise, tls=pool.server_tls
+        ):
+            try:
+                while True:
+                    with contextlib.suppress(ClientError):  # The server logs that the store is unreachable.
+                        async with pool.client.mirror([SNAPSHOTS, catalog_prefix(pool)]) as mirror:
+                            await self._follow(mirror)
+                    await asyncio.sleep(_LOOK_S)
+            finally:
+                await cancel_all(*self._jobs.values())
+
+    async def _answer(self, request: Request, session: Session) -> Answer:
+        match request:
+            case ListImages():
+                return Answer(images=list_images(await self._library.read()))
+            case ImportImage():
+                return Answer(images=(await self._images.receive(request, session),))
+            case SaveImage():
+                return Answer(images=(await self._images.save(request, session),))
+            case ReadImage():
+                await self._images.send(request, session)
+            case DeleteImage():
+                await self._images.delete(request.name)
+            case SendDisk():
+                raise ImageRefused(
+                    "a Ceph pool does not support the backups of release 0.2.0", hint="upgrade the client"
+                )
+            case _:
+                await self._snapshots.handle(request, session)
+        return Answer()
+
+    async def _follow(self, mirror: Mirror) -> None:
+        mirror.subscribe(self._records_changed)
+        self._refresh_at = 0.0
+        decoded: object = None
+        while True:
+            self._usage.cleanup_due.clear()
+            await mirror.changed(mirror.revision, 0)  # This raises an error if the mirror has failed.
+            if (view := mirror.view) is not decoded:
+                decoded, by_disk = view, collections.defaultdict[str, list[Snapshot]](list)
+                for snapshot in decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS)):
+                    if snapshot.pool == self._pool.config.name:
+                        by_disk[snapshot.disk].append(snapshot)
+            for disk in self._pool.disks.values():
+                cleanup = DiskCleanup(self._pool, self._usage, disk)
+                if not disk.needs_takeover and disk.name not in self._usage and cleanup.is_due(by_disk[disk.name]):
+                    self._start(_cleanup_of(disk), functools.partial(cleanup.run, by_disk[disk.name]))
+            if time.monotonic() >= self._refresh_at:
+                self._start("read the pool's images", self._refresh)
+            if self._library_cleanup.is_due():
+                self._start("delete unused images", self._library_cleanup.run)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LOOK_S):
+                    await self._usage.cleanup_due.wait()
+
+    def _records_changed(self, keys: Iterable[str]) -> None:
+        if not all(key.startswith(SNAPSHOTS) for key in keys):
+            self._refresh_at = 0.0
+        self._usage.cleanup_due.set()
+
+    async def _refresh(self) -> None:
+        self._refresh_at = time.monotonic() + _REFRESH_S
+        self._store_id = (await self._pool.client.get(SNAPSHOTS)).header.cluster_id
+        await reconcile_catalog(self._pool, self._library)
+        if any(draft.image_name for draft in self._library.record.drafts.values()):
+            self._refresh_at = 0.0  # No record of the store changes when a draft becomes an image.
+
+    def _start(self, description: str, job: Callable[[], Awaitable[None]]) -> None:
+        """Run a job in the background unless it is running."""
+
+        async def attempt() -> None:
+            try:
+                await job()
+                if description in self._errors:
+                    self._errors.pop(description).succeeded()
+            except PlasmaError as error:
+                self._errors.setdefault(description, ErrorThrottle(description)).failed(error)
+                await asyncio.sleep(_RETRY_S)
+            finally:
+                del self._jobs[description]
+
+        if description not in self._jobs:
+            self._jobs[description] = asyncio.create_task(attempt())
+
+
+def _cleanup_of(disk: RbdDisk) -> str:
+    return f"delete unused data of the disk {disk.name}"

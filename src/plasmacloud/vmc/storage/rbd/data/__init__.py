@@ -1,0 +1,1 @@
+"""The data of an RBD pool: its volumes, snapshots and images."""

@@ -1,0 +1,188 @@
+"""Answers the requests that import, save, read and delete the images of an RBD pool."""
+
+import contextlib
+import secrets
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.images.allowance import ImageAllowance, read_allowance
+from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_image_head
+from plasmacloud.vmc.storage.images.formats import ISO_ENDING, VOLUME_ENDING, Image
+from plasmacloud.vmc.storage.images.importing import check_name_has_no_suffix, receive_file
+from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, ImportImage, ReadImage, SaveImage
+from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, make_disk, volume_size
+from plasmacloud.vmc.storage.images.session import Session
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, VolumeSource
+from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
+from plasmacloud.vmc.storage.rbd.data.catalog import BUILT_IN_NAMES, catalog_prefix, charge_quota, reconcile_catalog
+from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, Library, LibraryRecord, StoredImage, read_library
+from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
+from plasmacloud.vmc.storage.rbd.data.reading import open_source
+from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot
+from plasmacloud.vmc.storage.rbd.data.writing import create_copy
+from plasmacloud.vmc.storage.rbd.disk_record import SavedVolume
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+
+_HEAD_BYTES: Final = 64 << 10
+_FILE: Final = "file"
+
+log = get_logger("pool")
+
+
+class ImageRequests:
+    """One server's handlers. Methods raise `PlasmaError`, `OSError` and the errors of `Session`."""
+
+    def __init__(self, pool: RbdPool, library: Library) -> None:
+        self._pool, self._library = pool, library
+        self._incoming = pool.directory / "incoming"
+        shutil.rmtree(self._incoming, ignore_errors=True)
+
+    async def receive(self, request: ImportImage, session: Session) -> ImageInfo:
+        """Import a file. It passes through a local directory, where a confined QEMU without a key converts it."""
+        allowance, progress = await self._check_new(request), CopyProgress()
+        async with entered(self._scratch_directory()) as directory:
+            path = directory / (request.name + (VOLUME_ENDING if request.raw else ""))
+            image, version = await receive_file(path, allowance, self._pool.qemu, request, session)
+            source = await session.reporting(self._convert(image), progress)
+            kind = "iso" if image.is_iso else image.format
+            parts = ROOT, _FILE if _FILE in source.sizes else ROOT
+            storing = self._store(request, source, parts, kind, image.ending, version, progress)
+            return await session.reporting(storing, progress)
+
+    async def save(self, request: SaveImage, session: Session) -> ImageInfo:
+        """Make an image of a snapshot's volume."""
+        allowance, progress = await self._check_new(request), CopyProgress()
+        snapshot = await find_snapshot(self._pool, request.id)
+        if request.volume not in snapshot.sizes:
+            raise ImageRefused(f"there is no volume {request.volume!r}")
+        allowance.check(snapshot.sizes[request.volume])
+        async with connected(self._pool.config) as ceph, open_snapshot(ceph, snapshot) as source:
+            parts = request.volume, request.volume
+            storing = self._store(request, source, parts, "raw", VOLUME_ENDING, secrets.token_hex(16), progress)
+            return await session.reporting(storing, progress)
+
+    async def send(self, request: ReadImage, session: Session) -> None:
+        """Serve the file of an image as it was imported."""
+        image = (await self._library.read()).find(request.name)
+
+        def look_up() -> dict[str, SavedVolume]:
+            is_current = read_library(ceph).find(request.name) == image
+            if image is None or not is_current or request.version not in ("", image.version):
+                raise ImageRefused(f"the image {request.name!r} does not exist, or has been replaced")
+            return {ROOT: SavedVolume(replace(image.file, size_bytes=image.info.file_bytes))}
+
+        async with connected(self._pool.config) as ceph, open_source(ceph, look_up) as source:
+            await session.serve_volumes(source)
+
+    async def delete(self, name: str) -> None:
+        """Delete an image. Ceph keeps its data for as long as a volume is a clone of it."""
+
+        def remove(record: LibraryRecord) -> LibraryRecord:
+            if (image := record.find(name)) is not None:
+                return record.without_image(image.info.name)
+            if name in BUILT_IN_NAMES:
+                raise ImageRefused(f"the image {name} is built in and cannot be deleted")
+            raise ImageRefused(f"there is no image {name!r}", hint="see `plasma image list`")
+
+        await self._library.update(remove)
+        await reconcile_catalog(self._pool, self._library)
+        log.info("deleted an image", image=name)
+
+    @contextlib.contextmanager
+    def _scratch_directory(self) -> Iterator[Path]:
+        self._incoming.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=self._incoming) as directory:
+            yield Path(directory)
+
+    async def _check_new(self, request: ImportImage | SaveImage) -> ImageAllowance:
+        check_name_has_no_suffix(request.name)
+        _check_free(await self._library.read(), request)
+        return await read_allowance(self._pool.client, catalog_prefix(self._pool) + request.name)
+
+    async def _convert(self, image: Image) -> FileSource:
+        if image.format == "raw":
+            return FileSource({ROOT: image.path})
+        path, raw = image.path, image.path.with_name(".converted.raw")
+        with path.open("rb") as lock:
+            await make_disk(
+                self._pool.qemu,
+                path.parent,
+                path.name,
+                0,
+                raw,
+                progress=lambda _: None,
+                lock=lock.fileno(),
+                must_boot=False,
+            )
+        return FileSource({ROOT: raw, _FILE: path})
+
+    async def _store(
+        self,
+        request: ImportImage | SaveImage,
+        source: VolumeSource,
+        parts: tuple[str, str],
+        kind: str,
+        ending: str,
+        version: str,
+        progress: CopyProgress,
+    ) -> ImageInfo:
+        """Copy an image into Ceph and publish it. ``parts`` names the source's volumes with the disk and the file."""
+        name, draft_id, (disk, file) = request.name, secrets.token_hex(8), parts
+        if not source.sizes[disk]:
+            raise ImageRefused("this image is empty")
+        needs_uefi, unbootable = _inspect(
+            name, ending, await source.read(disk, 0, min(_HEAD_BYTES, source.sizes[disk]))
+        )
+        problem = "" if ending == ISO_ENDING else unbootable
+        info = ImageInfo(name=name, format=kind, file_bytes=source.sizes[file], problem=problem, needs_uefi=needs_uefi)
+        async with self._library.drafting(draft_id, parts, name) as planned, connected(self._pool.config) as ceph:
+            copies = {
+                part: await create_copy(ceph, entry, volume_size(name, source.sizes[part], 0), source, part, progress)
+                for part, entry in planned.items()
+            }
+            async with entered(open_owned(ceph, copies[disk])) as base:
+                await call(base.create_snapshot, BASE_SNAPSHOT)
+            image = StoredImage(
+                info=info,
+                base=copies[disk],
+                file=copies[file],
+                ending=ending,
+                version=version,
+                quota_bytes=0 if isinstance(request, ImportImage) and request.temporary else info.file_bytes,
+                unbootable=unbootable,
+            )
+            await self._publish(request, draft_id, image)
+        log.info("imported an image", image=name, format=kind, bytes=info.file_bytes)
+        return info
+
+    async def _publish(self, request: ImportImage | SaveImage, draft_id: str, image: StoredImage) -> None:
+        def add(record: LibraryRecord) -> LibraryRecord:
+            _check_free(record, request)
+            record.draft(draft_id)  # Another server may have begun to delete it.
+            record = record.without_draft(draft_id, discard=False).without_image(request.name)
+            return replace(record, images=record.images | {request.name: image})
+
+        await charge_quota(self._pool, image)
+        await self._library.update(add)
+
+
+def _check_free(record: LibraryRecord, request: ImportImage | SaveImage) -> None:
+    if request.name in BUILT_IN:
+        raise ImageRefused(f"the image {request.name} is built in", hint="choose another name")
+    if request.name in record.images and not request.replace:
+        raise ImageRefused(f"the image {request.name!r} already exists", hint="pass --replace, or choose another name")
+
+
+def _inspect(name: str, ending: str, head: bytes) -> tuple[bool, str]:
+    """Return whether an image needs UEFI, and why it cannot be a root disk."""
+    try:
+        return check_image_head(head, f"the image {name}", is_iso=ending == ISO_ENDING), ""
+    except UnbootableImageError as error:
+        return False, f"{error}; {error.hint}"

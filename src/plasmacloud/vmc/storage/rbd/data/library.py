@@ -1,0 +1,149 @@
+"""The record of the RBD images that belong to no disk: the pool's VM images, and the uploads of restores and imports.
+
+It is one object in Ceph, which all servers change by compare-and-swap. An RBD image is listed as a draft before it is
+created, and as garbage until it is deleted, so an interruption leaks nothing.
+"""
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused
+from plasmacloud.vmc.storage.rbd.data.calls import call
+from plasmacloud.vmc.storage.rbd.data.owned_images import planned_image
+from plasmacloud.vmc.storage.rbd.disk_record import RbdImage, SavedVolume
+from plasmacloud.vmc.storage.rbd.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+
+BASE_SNAPSHOT: Final = "base"
+_OBJECT: Final = "library"
+_PADDING_BYTES: Final = 8192
+_ATTEMPTS: Final = 100
+
+
+class StoredImage(msgspec.Struct, frozen=True, kw_only=True):
+    """A VM image. Volumes are clones of the `BASE_SNAPSHOT` of ``base``, which never changes."""
+
+    info: ImageInfo
+    base: RbdImage
+    file: RbdImage  # the imported file, for backups; it is ``base`` if that file is raw
+    ending: str
+    version: str
+    quota_bytes: int
+    unbootable: str = ""
+
+
+class Draft(msgspec.Struct, frozen=True, kw_only=True):
+    """RBD images that a server writes. A complete one is an upload, which stays while a snapshot record names it."""
+
+    server: str
+    images: dict[str, RbdImage]
+    image_name: str = ""  # of the VM image that it will become
+    is_complete: bool = False
+
+
+class LibraryRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the object."""
+
+    revision: int = 0
+    images: dict[str, StoredImage] = {}
+    drafts: dict[str, Draft] = {}  # by ID, which for an upload is that of its snapshot
+    garbage: tuple[RbdImage, ...] = ()
+
+    def find(self, name: str) -> StoredImage | None:
+        """Return an image by its name, with or without the suffix of its format."""
+        return self.images.get(name) or next((it for key, it in self.images.items() if key + it.ending == name), None)
+
+    def draft(self, draft_id: str) -> Draft:
+        """Return a draft, or raise `ImageRefused`."""
+        if draft_id not in self.drafts:
+            raise ImageRefused("the uploaded data has been discarded", hint="try again")
+        return self.drafts[draft_id]
+
+    def without_draft(self, draft_id: str, *, discard: bool = True) -> "LibraryRecord":
+        drafts = dict(self.drafts)
+        draft = drafts.pop(draft_id, None)
+        return replace(
+            self, drafts=drafts, garbage=(*self.garbage, *(draft.images.values() if draft and discard else ()))
+        )
+
+    def without_image(self, name: str) -> "LibraryRecord":
+        images = dict(self.images)
+        image = images.pop(name, None)
+        return replace(self, images=images, garbage=(*self.garbage, *({image.base, image.file} if image else ())))
+
+
+def read_library(ceph: Ceph) -> LibraryRecord:
+    """Return the record. Blocks, and raises `PlasmaError`."""
+    return _decode(ceph.read(_OBJECT))
+
+
+def uploaded_volumes(ceph: Ceph, snapshot_id: str) -> dict[str, SavedVolume]:
+    """Return the volumes of an upload. Blocks, and raises `PlasmaError`."""
+    return {volume: SavedVolume(image) for volume, image in read_library(ceph).draft(snapshot_id).images.items()}
+
+
+class Library:
+    """One server's access to the record. ``changed`` is called when cleanup may be due. Methods raise `PlasmaError`."""
+
+    def __init__(self, pool: RbdPool, changed: Callable[[], None]) -> None:
+        self.record = LibraryRecord()
+        """The record as of this server's last access."""
+        self.active_drafts: set[str] = set()
+        self._pool, self._changed = pool, changed
+
+    async def read(self) -> LibraryRecord:
+        return self._remember(await in_thread(read_library, self._pool.ceph))
+
+    async def update(self, change: Callable[[LibraryRecord], LibraryRecord]) -> LibraryRecord:
+        """Apply a change atomically. ``change`` may be called repeatedly."""
+        for _ in range(_ATTEMPTS):
+            stored = await in_thread(self._pool.ceph.read, _OBJECT)
+            before = _decode(stored)
+            after = replace(change(before), revision=before.revision + 1)
+            content = msgspec.json.encode(after)
+            content += b" " * (-len(content) % _PADDING_BYTES)  # A full pool refuses to enlarge an object.
+            if await call(self._pool.ceph.compare_and_swap, _OBJECT, stored, content):
+                self._changed()
+                return self._remember(after)
+        raise ImageRefused("other requests keep changing the pool's images", hint="try again")
+
+    @contextlib.asynccontextmanager
+    async def drafting(
+        self, draft_id: str, parts: Iterable[str], image_name: str = ""
+    ) -> AsyncIterator[dict[str, RbdImage]]:
+        """Yield an image to create for each part. They are safe from cleanup until the block ends."""
+        label = f"image.{image_name}" if image_name else f"upload.{draft_id}"
+        images = {part: planned_image(self._pool.config.namespace, label) for part in parts}
+        draft = Draft(server=self._pool.server, images=images, image_name=image_name)
+        taken = ImageRefused(f"there is already a snapshot with the ID {draft_id}")
+
+        def add(record: LibraryRecord) -> LibraryRecord:
+            if draft_id in record.drafts:
+                raise taken
+            return replace(record, drafts=record.drafts | {draft_id: draft})
+
+        if draft_id in self.active_drafts:
+            raise taken
+        self.active_drafts.add(draft_id)
+        try:
+            await self.update(add)
+            yield images
+        finally:
+            self.active_drafts.remove(draft_id)
+            self._changed()
+
+    def _remember(self, record: LibraryRecord) -> LibraryRecord:
+        self.record = max(self.record, record, key=lambda each: each.revision)
+        return record
+
+
+def _decode(stored: bytes | None) -> LibraryRecord:
+    try:
+        return LibraryRecord() if stored is None else msgspec.json.decode(stored, type=LibraryRecord)
+    except msgspec.MsgspecError as error:
+        raise PlasmaError(f"the record of the pool's images in Ceph is damaged: {error}") from error

@@ -1,0 +1,68 @@
+"""Reads and changes the store's records of an RBD pool's snapshots. Everything here raises `PlasmaError`."""
+
+import contextlib
+import functools
+from contextlib import AbstractAsyncContextManager
+from typing import TypeVar
+
+import msgspec
+
+from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, snapshot_image, was_imported_to
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.rbd.data.library import uploaded_volumes
+from plasmacloud.vmc.storage.rbd.data.reading import RbdSource, open_source
+from plasmacloud.vmc.storage.rbd.data.snapshots import saved_volumes
+from plasmacloud.vmc.storage.rbd.librados import Ceph
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.snapshots.steps import Uses, find_uses
+
+Record = TypeVar("Record", VmSpec, Copies)
+
+
+def is_upload(snapshot: Snapshot) -> bool:
+    return was_imported_to(snapshot_image(snapshot.id, ""), snapshot.taker)
+
+
+async def read_snapshots(pool: RbdPool) -> list[Snapshot]:
+    snapshots = decode_snapshots(await pool.client.get(SNAPSHOTS, prefix=True))
+    return [snapshot for snapshot in snapshots if snapshot.pool == pool.config.name]
+
+
+async def find_snapshot(pool: RbdPool, snapshot_id: str) -> Snapshot:
+    for snapshot in await read_snapshots(pool):
+        if snapshot.id == snapshot_id and snapshot.sizes:
+            return snapshot
+    raise ImageRefused(f"the pool {pool.config.name} has no snapshot {snapshot_id}; it may have been deleted")
+
+
+def open_snapshot(ceph: Ceph, snapshot: Snapshot) -> AbstractAsyncContextManager[RbdSource]:
+    """Open the volumes of a snapshot, which any server of the pool can do."""
+    if is_upload(snapshot):
+        return open_source(ceph, functools.partial(uploaded_volumes, ceph, snapshot.id))
+    return open_source(ceph, functools.partial(saved_volumes, ceph, snapshot.disk, snapshot.id))
+
+
+async def read_uses(pool: RbdPool, snapshots: list[Snapshot]) -> dict[str, Uses]:
+    """Return what needs each snapshot, by ID."""
+    if not snapshots:
+        return {}
+    return find_uses(snapshots, await _read_all(pool, VMS, VmSpec), await _read_all(pool, COPIES, Copies))
+
+
+async def swap_snapshot(client: Client, before: Snapshot, after: Snapshot | None) -> bool:
+    """Replace or delete a record if it is unchanged, and return whether it was."""
+    stored = await client.get(before.key)
+    if stored.first is None or decode_snapshots(stored) != [before]:
+        return False
+    write = delete(before.key) if after is None else put(before.key, msgspec.json.encode(after))
+    return (await client.txn(Txn().when(mod_revision(before.key) == stored.first.mod_revision).then(write))).succeeded
+
+
+async def _read_all(pool: RbdPool, prefix: str, kind: type[Record]) -> list[Record]:
+    records = []
+    for stored in await pool.client.get(prefix, prefix=True):
+        with contextlib.suppress(msgspec.MsgspecError):
+            records.append(msgspec.json.decode(stored.value, type=kind))
+    return [record for record in records if record.pool == pool.config.name]

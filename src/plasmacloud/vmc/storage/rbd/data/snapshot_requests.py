@@ -1,0 +1,178 @@
+"""Answers the requests that take, read and upload snapshots, and that read a disk for a backup or an export."""
+
+import asyncio
+import contextlib
+import errno
+import functools
+import secrets
+import time
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Txn, missing, mod_revision, put
+from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
+from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.storage.images.protocol import (
+    GAVE_WAY,
+    NOT_HERE,
+    READ_BYTES,
+    Answer,
+    CheckRollback,
+    ImageRefused,
+    ImportSnapshot,
+    ReadDisk,
+    ReadSnapshot,
+    SnapshotRequest,
+    TakeSnapshot,
+    WriteExtents,
+)
+from plasmacloud.vmc.storage.images.session import Session
+from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
+from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
+from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
+from plasmacloud.vmc.storage.rbd.data.reading import open_source
+from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot, swap_snapshot
+from plasmacloud.vmc.storage.rbd.data.snapshots import marker_name, saved_volumes, take_snapshot
+from plasmacloud.vmc.storage.rbd.data.usage import Usage
+from plasmacloud.vmc.storage.rbd.disk_record import Fenced, RbdImage, RbdSnapshot
+from plasmacloud.vmc.storage.rbd.librados import CephError
+from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+
+_CAPTURE_S: Final = 50.0
+"""A host thaws a guest's file systems after a minute, so a later snapshot would not be quiesced."""
+_UPLOAD_IDLE_S: Final = 600.0
+"""A restore may wait for its backup destination between two writes."""
+
+log = get_logger("pool")
+
+
+class SnapshotRequests:
+    """The `SnapshotHandler` of an RBD pool. Whatever a failed request leaves behind is deleted by the cleanup."""
+
+    def __init__(self, pool: RbdPool, library: Library, usage: Usage) -> None:
+        self._pool, self._library, self._usage = pool, library, usage
+        self._naming = asyncio.Lock()
+
+    async def handle(self, request: SnapshotRequest, session: Session) -> None:
+        """Answer a request, except for its last response. Raises `PlasmaError` and the errors of `Session`."""
+        if isinstance(request, ReadDisk):
+            await self._read_disk(request, session)
+            return
+        if not SNAPSHOT_ID.fullmatch(request.id):
+            raise ImageRefused(f"{request.id!r} is not a valid snapshot ID")
+        with self._usage.using(request.id):
+            match request:
+                case TakeSnapshot():
+                    await self._take(request, session)
+                case ImportSnapshot():
+                    await self._receive(request, session)
+                case ReadSnapshot() | CheckRollback():
+                    snapshot = await find_snapshot(self._pool, request.id)
+                    async with connected(self._pool.config) as ceph, open_snapshot(ceph, snapshot) as source:
+                        if isinstance(request, ReadSnapshot):
+                            await session.serve_volumes(source)
+
+    async def _capture(self, name: str, snapshot_id: str, template: RbdSnapshot) -> RbdSnapshot:
+        if (disk := self._pool.disk_named(name)) is None:
+            raise ImageRefused(NOT_HERE)
+        try:
+            async with asyncio.timeout(_CAPTURE_S), disk.lock:
+                return await take_snapshot(disk, snapshot_id, template)
+        except TimeoutError:
+            hint = "check Ceph's health with `plasma pool list`, and try again"
+            raise ImageRefused(f"Ceph did not take the snapshot within {_CAPTURE_S:.0f} s", hint=hint) from None
+        except (Fenced, CephError) as error:
+            if isinstance(error, Fenced) or error.errno == errno.ESHUTDOWN:
+                raise ImageRefused(GAVE_WAY) from error  # The client repeats its request to the next primary.
+            raise
+
+    async def _take(self, request: TakeSnapshot, session: Session) -> None:
+        async with self._naming:
+            reserved = await self._reserve(request)
+        taken = await self._capture(request.disk, request.id, RbdSnapshot(purpose="snapshot", volumes={}))
+        session.check_connected()
+        await session.respond(Answer())
+        sizes = {volume: saved.image.size_bytes for volume, saved in taken.volumes.items()}
+        if not await swap_snapshot(
+            self._pool.client, reserved, replace(reserved, sizes=sizes, holders=reserved.servers)
+        ):
+            raise ImageRefused(GAVE_WAY)
+        log.info("took a snapshot", disk=request.disk, snapshot=request.name)
+
+    async def _reserve(self, request: TakeSnapshot) -> Snapshot:
+        client, server = self._pool.client, self._pool.server
+        stored = (await client.get(COPIES + request.disk)).first
+        if stored is None or (copies := decode_record(stored.value, Copies)).server != server or copies.deleted:
+            raise ImageRefused(NOT_HERE)
+        others = decode_snapshots(await client.get(f"{SNAPSHOTS}{copies.uuid}/", prefix=True))
+        if any(other.name == request.name and not other.deleted for other in others):
+            raise ImageRefused(f"there is already a snapshot {request.name!r}", hint="choose another name")
+        fields = msgspec.structs.asdict(request) | {"uuid": copies.uuid, "pool": copies.pool}
+        snapshot = Snapshot(**fields, taker=server, servers=(server,), created_ns=time.time_ns())
+        txn = Txn().when(missing(snapshot.key), mod_revision(COPIES + request.disk) == stored.mod_revision)
+        if not (await client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
+            raise ImageRefused(GAVE_WAY)
+        return snapshot
+
+    async def _read_disk(self, request: ReadDisk, session: Session) -> None:
+        checkpoint, since = secrets.token_hex(8), request.since
+        template = RbdSnapshot(purpose="checkpoint" if request.keep_checkpoint else "export", volumes={}, since=since)
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(self._usage.using(checkpoint, since))
+            await self._capture(request.disk, checkpoint, template)
+            ceph = await stack.enter_async_context(connected(self._pool.config))
+            look_up = functools.partial(saved_volumes, ceph, request.disk)
+            source = await stack.enter_async_context(open_source(ceph, lambda: look_up(checkpoint)))
+            if since:
+                try:
+                    base = await stack.enter_async_context(open_source(ceph, lambda: look_up(since)))
+                    source.track_changes_since(base, marker_name(since))
+                except PlasmaError as error:
+                    log.info(
+                        "a backup has lost its checkpoint, and reads all data", disk=request.disk, reason=str(error)
+                    )
+            await session.serve_volumes(source, checkpoint)
+
+    async def _receive(self, request: ImportSnapshot, session: Session) -> None:
+        async with self._library.drafting(request.id, request.sizes) as planned:
+            images = await self._receive_volumes(planned, request.sizes, session)
+
+            def complete(record: LibraryRecord) -> LibraryRecord:
+                upload = replace(record.draft(request.id), images=images, is_complete=True)
+                return replace(record, drafts=record.drafts | {request.id: upload})
+
+            await self._library.update(complete)
+            await session.respond(Answer())
+            await session.receive(WriteExtents, _UPLOAD_IDLE_S)  # The client stores the record before it disconnects.
+
+    async def _receive_volumes(
+        self, planned: dict[str, RbdImage], sizes: dict[str, int], session: Session
+    ) -> dict[str, RbdImage]:
+        async with connected(self._pool.config) as ceph, contextlib.AsyncExitStack() as stack:
+            images = {}
+            for volume, entry in planned.items():
+                await call(create_image, ceph, entry.name, sizes[volume])
+                images[volume] = await stack.enter_async_context(entered(open_owned(ceph, entry)))
+            await session.respond(Answer())
+            while (write := await session.receive(WriteExtents, _UPLOAD_IDLE_S)).extents:
+                total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
+                if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
+                    raise ImageRefused("a write is too large, or lies outside its volume")
+                await call(_write, images[write.volume], write, await session.receive_bytes(total))
+                await session.respond(Answer())
+            for image in images.values():
+                await call(image.flush)
+            return {volume: await call(image.describe) for volume, image in images.items()}
+
+
+def _write(image: Image, write: WriteExtents, data: bytes) -> None:
+    position = 0
+    for offset, length in write.extents:
+        if (part := data[position : position + length]) != bytes(length):
+            image.write(offset, part)
+        position += length

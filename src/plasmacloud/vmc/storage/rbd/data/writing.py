@@ -1,0 +1,58 @@
+"""Fills new RBD images, and rolls volumes back. Everything here raises `PlasmaError`."""
+
+import asyncio
+
+from plasmacloud.vmc.storage.images.protocol import Extent
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, VolumeSource
+from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
+from plasmacloud.vmc.storage.rbd.data.extents import differences
+from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
+from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, in_batches
+from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
+from plasmacloud.vmc.storage.rbd.librados import Ceph
+from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
+
+
+async def create_copy(
+    ceph: Ceph, planned: RbdImage, size_bytes: int, source: VolumeSource, volume: str, progress: CopyProgress
+) -> RbdImage:
+    """Create an image with the data of a volume, leaving out zeros, and return its entry."""
+    await call(create_image, ceph, planned.name, size_bytes, planned.namespace)
+    extents = await source.extents(volume)
+    progress.total_bytes += sum(length for _, length in extents)
+    async with entered(open_owned(ceph, planned)) as image:
+        for batch in in_batches(extents):
+            parts = await _read_all(source, volume, batch)
+            await call_each(lambda part: _overwrite(image, *part, bytes(len(part[1]))), parts)
+            progress.advance(sum(length for _, length in batch))
+        await call(image.flush)
+        return await call(image.describe)
+
+
+async def roll_back(live: VolumeReader, saved: VolumeReader, marker: str, progress: CopyProgress) -> None:
+    """Make a volume equal to a snapshot by ordinary writes, which may be interrupted and repeated.
+
+    RBD's own rollback would visit every object of the virtual size, and shrink a volume that has grown.
+    """
+    extents = await call(live.may_differ_from, saved, marker)
+    progress.total_bytes += sum(length for _, length in extents)
+    for batch in in_batches(extents):
+        await call_each(
+            lambda extent: _overwrite(live.image, extent[0], saved.read(*extent), live.read(*extent)), batch
+        )
+        progress.advance(sum(length for _, length in batch))
+    await call(live.image.flush)
+
+
+async def _read_all(source: VolumeSource, volume: str, extents: list[Extent]) -> list[tuple[int, bytes]]:
+    reads = {offset: asyncio.create_task(source.read(volume, offset, length)) for offset, length in extents}
+    await asyncio.gather(*reads.values(), return_exceptions=True)  # No read may outlast the source.
+    return [(offset, read.result()) for offset, read in reads.items()]
+
+
+def _overwrite(image: Image, offset: int, data: bytes, present: bytes) -> None:
+    for start, length in differences(data, present):
+        if (part := data[start : start + length]) == bytes(length):
+            image.write_zeroes(offset + start, length)
+        else:
+            image.write(offset + start, part)
