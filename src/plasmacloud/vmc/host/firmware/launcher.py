@@ -16,7 +16,7 @@ from plasmacloud.vmc.host.config import StoreConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.firmware import state_process
 from plasmacloud.vmc.host.firmware.ovmf import SWTPM, find_ovmf
-from plasmacloud.vmc.host.firmware.state_volume import Location
+from plasmacloud.vmc.host.firmware.state_volume import CephLocation, Location
 from plasmacloud.vmc.host.firmware.tpm import swtpm_command
 from plasmacloud.vmc.host.guest_files import private_directory
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
@@ -24,6 +24,7 @@ from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED as STATE_PROCESS_DIED
 from plasmacloud.vmc.model.devices import VARIABLES_VOLUMES, Devices
 from plasmacloud.vmc.model.records import Export
+from plasmacloud.vmc.storage.rbd.pool_files import pool_directory
 
 """The process cannot be replaced under a running guest, because the TPM's volatile state has ended with it."""
 
@@ -98,7 +99,11 @@ class StateProcesses:
 
     def _write_location(self, stem: str, export: Export) -> None:
         file, new = self._private(stem, "location"), self._private(stem, "new-location")
-        location = msgspec.json.encode(Location(export.address, export.name, export.tls))
+        ceph = None
+        if export.rbd is not None:
+            directory = pool_directory(self._data_dir.path.absolute(), export.rbd.pool)
+            ceph = CephLocation(str(directory), export.rbd.disk, export.generation)
+        location = msgspec.json.encode(Location(export.address, export.name, export.tls, ceph))
         if not file.exists() or file.read_bytes() != location:
             new.write_bytes(location)
             new.replace(file)

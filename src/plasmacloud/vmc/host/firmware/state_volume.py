@@ -1,4 +1,4 @@
-"""A blocking NBD client for a small volume, which follows the volume to other servers and never gives up.
+"""A blocking client for a small volume, which follows the volume to other servers and never gives up.
 
 QEMU cannot retry a write to its flash memory, and swtpm fails permanently after one failed write. So both write through
 this client, which returns only when the storage server has acknowledged, or the guest has ended.
@@ -11,15 +11,18 @@ import struct
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.engine import wire
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.host.firmware.rbd_state_volume import RbdStateVolume
 
 _CONNECT_S: Final = 3.0
 _CHECK_EVERY_S: Final = 0.2
@@ -27,12 +30,21 @@ _CHECK_EVERY_S: Final = 0.2
 T = TypeVar("T")
 
 
-class Location(msgspec.Struct, frozen=True):
+class CephLocation(msgspec.Struct, frozen=True):
+    """A generation of a disk in the Ceph pool whose files are in ``directory``."""
+
+    directory: str
+    disk: str
+    generation: int
+
+
+class Location(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where a guest's volumes are exported. The agent keeps this in a file."""
 
     address: str
     export: str
     tls: bool
+    ceph: CephLocation | None = None
 
 
 class GuestEnded(Exception):
@@ -66,6 +78,8 @@ class StateVolume:
         self._guest = select.poll()
         self._guest.register(guest, select.POLLRDHUP)
         self._connection: socket.socket | None = None
+        self._rbd: RbdStateVolume | None = None  # replaces the NBD connection
+        self._is_connected = False
         self._location = b""  # the content of the file when the connection was made
 
     @property
@@ -77,26 +91,35 @@ class StateVolume:
         """Repeat ``work`` until it succeeds. Its argument says whether the connection is new."""
         while True:
             try:
-                new = self._connection is None
+                new = not self._is_connected
                 if new:
                     self._connect()
+                    self._is_connected = True
                 return work(new)
-            except (OSError, ConfigError):
+            except (OSError, PlasmaError):
                 if self._connection is not None:
                     self._connection.close()
-                self._connection = None
+                self._connection, self._is_connected = None, False
                 self._check_guest()
                 time.sleep(_CHECK_EVERY_S)
 
     def read(self, offset: int, count: int) -> bytes:
         """Read from the volume. Like `write` and `flush`, this is for use inside `persistently`."""
+        if self._rbd is not None:
+            return self._rbd.read(offset, count)
         return receive(self._request(wire.READ, offset, count), count, self._waiting)
 
     def write(self, offset: int, data: bytes) -> None:
-        self._request(wire.WRITE, offset, len(data), data)
+        if self._rbd is not None:
+            self._rbd.write(offset, data)
+        else:
+            self._request(wire.WRITE, offset, len(data), data)
 
     def flush(self) -> None:
-        self._request(wire.FLUSH, 0, 0)
+        if self._rbd is not None:
+            self._rbd.flush()
+        else:
+            self._request(wire.FLUSH, 0, 0)
 
     def _request(self, command: int, offset: int, count: int, data: bytes = b"") -> socket.socket:
         connection = self._connection
@@ -125,6 +148,15 @@ class StateVolume:
     def _connect(self) -> None:
         self._location = self._location_file.read_bytes()
         location = msgspec.json.decode(self._location, type=Location)
+        if (ceph := location.ceph) is None:
+            self._connect_nbd(location)
+            return
+        from plasmacloud.vmc.host.firmware.rbd_state_volume import RbdStateVolume
+
+        self._rbd = self._rbd or RbdStateVolume(Path(ceph.directory), ceph.disk, self._name, self._check_guest)
+        self._rbd.open(ceph.generation)
+
+    def _connect_nbd(self, location: Location) -> None:
         server = parse_address(location.address)
         with contextlib.ExitStack() as on_failure:
             connection = on_failure.enter_context(socket.create_connection((server.host, server.port), _CONNECT_S))

@@ -145,7 +145,6 @@ class PoolContents:
         decoded: object = None
         while True:
             self._usage.cleanup_due.clear()
-            await mirror.changed(mirror.revision, 0)  # This raises an error if the mirror has failed.
             if (view := mirror.view) is not decoded:
                 decoded, by_disk = view, collections.defaultdict[str, list[Snapshot]](list)
                 for snapshot in decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS)):

@@ -2,6 +2,7 @@
 
 import errno
 import functools
+import random
 import time
 from typing import Final
 
@@ -13,12 +14,13 @@ from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
 from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import read_snapshots, read_uses, swap_snapshot
 from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
-from plasmacloud.vmc.storage.rbd.librados import Ceph, ignoring
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 
 _ABSENT_S: Final = 900.0
 """After this time, the drafts of an absent server are treated like this server's own."""
 _RETRY_S: Final = 600.0
+_BUSY_RETRY_S: Final = 10.0
 
 
 class LibraryCleanup:
@@ -68,8 +70,14 @@ class LibraryCleanup:
             await library.update(functools.partial(LibraryRecord.without_draft, draft_id=draft_id))
 
     async def _delete(self, ceph: Ceph, entry: RbdImage) -> None:
-        with ignoring(errno.ENOTEMPTY, errno.EBUSY):  # It has clones, or another server has it open.
+        try:
             await call(delete_owned, ceph, entry)
+        except CephError as error:
+            if error.errno == errno.EBUSY:  # Another server has it open, perhaps to delete it too.
+                self._retry_at[entry] = time.monotonic() + random.uniform(0, _BUSY_RETRY_S)
+            elif error.errno != errno.ENOTEMPTY:  # It has clones.
+                raise
+        else:
             await self._library.update(
                 lambda it: replace(it, garbage=tuple(each for each in it.garbage if each != entry))
             )
