@@ -4,8 +4,6 @@ import contextlib
 import sys
 from typing import Final
 
-from msgspec.structs import asdict
-
 from plasmacloud.lab.targets.cluster.partial_failures.cases import CASES, FaultCase
 from plasmacloud.lab.targets.cluster.partial_failures.outcome import FILE, Outcome, judge_outcome
 from plasmacloud.lab.targets.cluster.partial_failures.staging import clear_scene, set_scene
@@ -17,7 +15,6 @@ from plasmacloud.lab.targets.cluster.storm.faults import equipment_for
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
-from plasmacloud.verify.events import UnsyncedDropped
 from plasmacloud.verify.files import encode_lines
 
 _UNUSED_ROLES: Final = ("objects", "metrics", "backup", "identity")
@@ -51,9 +48,7 @@ class PartialFailureRig(DeploymentRig):
                 with contextlib.suppress(Unavailable):
                     self._journal.save_records(await storm.api.keys("/plasmacloud/vmc/"))
                 await self._discard_cluster()
-            while storm.deployment.dropped:
-                machine, dropped = storm.deployment.dropped.pop(0)
-                self.record(UnsyncedDropped, node=machine, **asdict(dropped))
+            self._record_power_cuts()
             outcome.problems += [f"{it.rule}: {it.text}" for it in self.workload.findings if it.round == number]
             self.workload.acknowledged += storm.consoles.writes
             self.workload.rounds += 1

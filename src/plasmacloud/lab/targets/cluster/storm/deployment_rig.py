@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import asdict
+
 from plasmacloud.guests.scribe import disk_content
 from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.plan import ScenarioPlan
@@ -18,7 +20,7 @@ from plasmacloud.lab.targets.cluster.storm.inventory import IMAGE
 from plasmacloud.lab.targets.cluster.storm.journal import Journal
 from plasmacloud.lab.targets.cluster.storm.state import Storm
 from plasmacloud.sandbox.cloud.local_cloud import CloudError
-from plasmacloud.verify.events import AnyEvent
+from plasmacloud.verify.events import AnyEvent, UnsyncedDropped
 
 
 class DeploymentRig:
@@ -64,7 +66,14 @@ class DeploymentRig:
         equipment = equipment_for(steps) & deployment.equipment
         return Storm(self.plan, deployment, api, Consoles(deployment.directory), self._journal, equipment)
 
+    def _record_power_cuts(self) -> None:
+        """Add to the evidence what the power cuts since the last call have dropped."""
+        while self._cluster is not None and self._cluster[0].dropped:
+            machine, dropped = self._cluster[0].dropped.pop(0)
+            self.record(UnsyncedDropped, node=machine, **asdict(dropped))
+
     async def _discard_cluster(self) -> None:
+        self._record_power_cuts()
         if self._cluster is not None:
             (deployment, api), self._cluster = self._cluster, None
             deployment.close(self._recorder.directory / LOGS / deployment.directory.name)
