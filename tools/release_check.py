@@ -50,6 +50,8 @@ def all_steps() -> Steps:
         "package": ("./dev", "package", "test"),
     }
     steps |= {f"lab/{name}": (*lab, name) for name in (*SUITES, *SCENARIOS)}
+    canaries = (name for name, suite in SUITES.items() if suite.target == "vmc-canary")
+    steps |= {f"lab/{name}": (sys.executable, "tools/run_canary.py", *lab, name) for name in canaries}
     for target, names in COMPLETE.on_targets.items():
         general = (name for name in names if not SCENARIOS[name].only_on)
         steps |= {f"lab/{name}-on-{target}": (*lab, name, f"--target={target}") for name in general}
