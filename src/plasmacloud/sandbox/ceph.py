@@ -17,12 +17,14 @@ from typing import Final
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.sandbox.network.base import LOOPBACK
+from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.sandbox.tools import environment
 
 POOL: Final = "vms"
 _TIMEOUT_S: Final = 120.0
 _PROGRAMS: Final = ("ceph", "ceph-mon", "ceph-osd", "rbd")
 _ALLOW_ALL: Final = dict.fromkeys(("mon", "osd", "mgr"), "allow *")
+_POOL_MONITOR_CAPS: Final = "allow r, allow command 'osd blocklist', allow service auth rwx"
 _CLIENT_CONFIG: Final = """[global]
 fsid = {fsid}
 mon_host = [v2:{monitor}]
@@ -93,6 +95,11 @@ class LocalCeph:
         self._daemon_config = directory / "daemons.conf"
         self._environment = {name: value for name, value in environment().items() if not name.startswith("CEPH_")}
 
+    @classmethod
+    def on(cls, machines: Machines, name: str, directory: Path) -> "LocalCeph":
+        """Return a cluster on a simulated machine that is running."""
+        return cls(directory, address=machines.address(name), inside=machines.inside(name))
+
     def start(self) -> None:
         """Create the cluster and wait until its pool accepts writes. Raises `ConfigError`.
 
@@ -127,6 +134,11 @@ class LocalCeph:
         _write_secret(keyring, _keyring_entry(f"client.{name}", capabilities))
         self.run("ceph", "auth", "import", "-i", keyring)
         return keyring
+
+    def pool_add_command(self, name: str) -> tuple[str | Path, ...]:
+        """Create a user with the capabilities that the manual lists, and return the `plasma` command that uses it."""
+        keyring = self.add_user("plasma", mon=_POOL_MONITOR_CAPS, osd=f"profile rbd pool={POOL}")
+        return "pool", "add", name, "--ceph-conf", self.config, "--keyring", keyring, "--ceph-pool", POOL
 
     def freeze(self) -> None:
         """Stop the daemons from answering until `thaw`. On a simulated machine, freeze that machine instead."""

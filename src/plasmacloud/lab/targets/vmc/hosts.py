@@ -21,6 +21,7 @@ from plasmacloud.lab.targets.vmc.etcd_role import etcd_wrapper
 from plasmacloud.lab.targets.vmc.layout import HOST, HTTP_PORTS, POOL, STORE, Layout
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
 from plasmacloud.lab.targets.vmc.role_exits import RoleExits, read_exits
+from plasmacloud.sandbox.ceph import LocalCeph
 from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import STORE_PORT
@@ -62,7 +63,8 @@ class Hosts:
         self._logs.mkdir(parents=True)
         self._saved_bytes: dict[Path, int] = {}
         self._power_cuts = PowerCuts(self._logs)
-        self.machines = Machines([*layout.servers, names.CLIENT], self._logs, services)
+        self.ceph: LocalCeph | None = None
+        self.machines = Machines([*layout.servers, names.CLIENT, *[names.CEPH] * layout.ceph], self._logs, services)
         self.cloud = LocalCloud(layout.cloud_plan(self.data, self.machines.address), self._logs, self.machines)
         self.exits = RoleExits(self.cloud)
         self.tls = self.cloud.plan.founder.tls
@@ -87,14 +89,19 @@ class Hosts:
                 server.wrappers[POOL] = self._power_cuts.inside(name, self.pool_directory(name))
             if name in self.storages and self.layout.small_disks:
                 self._mount_small_disk(name)
+        if self.layout.ceph:
+            self.ceph = LocalCeph.on(self.machines, names.CEPH, self.data / names.CEPH)
+            self.ceph.start()
         try:
             await self.cloud.start()
+            if self.ceph is not None:
+                await self.cloud.plasma(*self.ceph.pool_add_command(names.POOL))
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
 
     def save_logs(self, directory: Path) -> None:
         """Copy what the machines and their roles have logged since the last call."""
-        logs = {log: log.name for log in self._logs.glob("*.log")}
+        logs = {log: log.name for log in (*self._logs.glob("*.log"), *self.data.glob(f"{names.CEPH}/*.log"))}
         for name, server in self.cloud.servers.items():
             logs |= {log: f"{name}-{log.name}" for log in server.role_log(STORE).parent.glob("*.log")}
         for log, name in logs.items():
@@ -108,6 +115,8 @@ class Hosts:
         self.machines.close()
         self.cloud.close()
         self._power_cuts.close()
+        if self.ceph is not None:
+            self.ceph.close()
 
     # -- power -------------------------------------------------------------------------------------------------
 

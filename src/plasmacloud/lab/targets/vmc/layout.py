@@ -49,6 +49,8 @@ class Layout:
     """
     etcd: bool = False
     """Whether etcd takes the place of ChainFire."""
+    ceph: bool = False
+    """Whether the pool is in a Ceph cluster on the machine `names.CEPH`."""
     witness: bool = False
     """Whether the third store member runs on `names.WITNESS` instead of the third host."""
 

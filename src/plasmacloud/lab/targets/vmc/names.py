@@ -3,6 +3,7 @@
 HOSTS = ("h1", "h2", "h3")
 STORAGE = "storage"
 STORAGES = (STORAGE, "storage2")
+CEPH = "ceph"
 WITNESS = "witness"
 CLIENT = "client"
 """The machine of the operator and of the guests' clients. It runs no server, and no fault hits it."""

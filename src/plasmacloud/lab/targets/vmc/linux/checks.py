@@ -7,7 +7,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.guests.linux import Commit
 from plasmacloud.lab.engine.checks import Case, bad_if
 from plasmacloud.lab.targets.vmc.failovers import Evidence, boot_of
-from plasmacloud.lab.targets.vmc.linux.observations import Inspection, Observations
+from plasmacloud.lab.targets.vmc.linux.observations import BootSeen, Inspection, Observations
 from plasmacloud.verify.checks import Check, Verdict, shorten
 
 
@@ -110,15 +110,19 @@ def check_file_system(case: Case, inspections: Sequence[Inspection]) -> Check:
     )
 
 
-def check_one_guest(evidence: Evidence) -> Check:
-    """Check that a VM never had two writers: no boot commits a number twice, or commits after a later boot has."""
+def check_one_guest(evidence: Evidence, boots: Sequence[BootSeen] = ()) -> Check:
+    """Check that a VM never had two writers: no boot commits a number twice, or commits after a later boot has.
+
+    A frozen guest may report a commit late. That is allowed if the next of the given ``boots`` found the commit.
+    """
+    inherited = {(each.vm, each.ordinal - 1): each.reported.last_commit for each in boots}
     problems, seen = [], 0
     for vm, commits in evidence.ticks.items():
         newest_boot = 0
         reported: set[tuple[int, int]] = set()
         for op in commits:
             boot, what = boot_of(op), f"trial {op.trial}: {vm} on {op.node} committed transaction {op.revision}"
-            if boot < newest_boot:
+            if boot < newest_boot and op.revision > inherited.get((vm, boot), -1):
                 problems.append(f"{what} in boot {boot}, after boot {newest_boot} had begun")
             elif (boot, op.revision) in reported:
                 problems.append(f"{what} a second time in boot {boot}")
