@@ -204,7 +204,8 @@ def run(
         raise click.UsageError("--quick and --preset are mutually exclusive")
     if _given(ctx, "nodes") and any(name.endswith(".toml") for name in targets):
         raise click.UsageError("--nodes applies only to built-in targets; set the node count in the target file")
-    if minutes is not None and not {"storm", "soak", "cluster-storm", "vm-disk-storm", "vm-store-lost"} & {*scenarios}:
+    timed = {"storm", "soak", "cluster-storm", "cluster-storm-rbd", "vm-disk-storm", "vm-store-lost"}
+    if minutes is not None and not timed & {*scenarios}:
         raise click.UsageError("--minutes applies only to storm and soak: plasma lab run storm --minutes 5")
     chosen = "quick" if quick else preset
     request = RunRequest(

@@ -29,7 +29,7 @@ class _VmGroup(LazyGroup):
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
         order = ["launch", "import", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
-        order += ["restart", "pause", "resume", "migrate", "set", "rename", "disk", "nic", "cdrom"]
+        order += ["restart", "pause", "resume", "migrate", "move", "set", "rename", "disk", "nic", "cdrom"]
         order += ["snapshot", "backup", "clone", "export-disk", "delete", "serve"]
         return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
 
@@ -43,6 +43,7 @@ class _VmGroup(LazyGroup):
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),
         "screen": Lazy("plasmacloud.cli.vm.screen:screen", "View a VM's screen with any VNC viewer."),
         "forward": Lazy("plasmacloud.cli.vm.forward:forward", "Forward local TCP ports to a VM."),
+        "move": Lazy("plasmacloud.cli.vm.move:move", "Move a stopped VM's disks to another pool."),
         "set": Lazy("plasmacloud.cli.vm.update:set_vm", "Change a VM's size, firmware, tags and other settings."),
         "disk": Lazy("plasmacloud.cli.vm.devices:disk", "Add, grow and remove a VM's disks."),
         "nic": Lazy("plasmacloud.cli.vm.devices:nic", "Add and remove a VM's NICs."),

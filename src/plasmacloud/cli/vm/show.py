@@ -88,7 +88,7 @@ async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ..
         raise no_such_vm(name, vms)
     state, owner = await cloud.state("replicas", "moves"), vms[name].owner
     places = replica_status_in(state.view)
-    copies = next((it for it in places.copies.values() if owner is not None and it.uuid == owner.uuid), None)
+    copies = next((it for it in places.copies.values() if owner and (it.vm, it.uuid) == (name, owner.uuid)), None)
     return protections, _moves_in(state.view, name), None if copies is None else places.plain(copies)
 
 

@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.fingerprint import difference
 from plasmacloud.lab.engine.suite import Suite
 from plasmacloud.lab.targets.cluster.partial_failures.suite import PartialFailures
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
-from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm
+from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm, RbdClusterStorm
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
@@ -35,6 +35,7 @@ from plasmacloud.lab.targets.vmc.lifecycle.scenario import VmLifecycle
 from plasmacloud.lab.targets.vmc.linux.scenarios import VmMigrationUnderLoad, VmPowerCut, VmPowerCutAll
 from plasmacloud.lab.targets.vmc.linux.storage_scenarios import STORAGE_SUITES
 from plasmacloud.lab.targets.vmc.migration_scenarios import VmDrain, VmLiveMigration, VmMigrationFaults
+from plasmacloud.lab.targets.vmc.rbd.scenarios import RBD_SUITES
 from plasmacloud.lab.targets.vmc.scenarios import (
     VmAgentKill,
     VmHostCutOff,
@@ -80,11 +81,13 @@ _ALL: tuple[Suite, ...] = (
     *ZONE_SUITES,
     ServiceRestart(),
     VmSecondCopy(),
+    *RBD_SUITES,
     *NETWORK_SUITES,
     NetworkMigration(),
     *CLUSTER_SUITES,
     PartialFailures(),
     ClusterStorm(),
+    RbdClusterStorm(),
     SiteLoss(),
     IamFailover(),
     IamAskingService(),

@@ -27,7 +27,7 @@ def read_schedule(file: Path) -> Schedule | ClusterSchedule:
 
 def planned_schedule(plan: ScenarioPlan) -> Schedule | ClusterSchedule:
     """Return the schedule that a plan runs."""
-    return cluster_schedule_of(plan) if plan.scenario == "cluster-storm" else schedule_of(plan)
+    return cluster_schedule_of(plan) if plan.target == TARGET else schedule_of(plan)
 
 
 def plan_with(plan: ScenarioPlan, schedule: AnySchedule) -> ScenarioPlan:

@@ -16,7 +16,7 @@ from plasmacloud.lab.scenarios.storm.scenarios import Storm
 from plasmacloud.lab.scenarios.storm.schedule import FILE, Header, Schedule
 from plasmacloud.lab.targets.cluster.storm.planned_schedule import RELEASED
 from plasmacloud.lab.targets.cluster.storm.schedule import ClusterSchedule
-from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm
+from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm, RbdClusterStorm
 from plasmacloud.lab.targets.service.target_file import described_target
 
 
@@ -47,7 +47,7 @@ def replay_plan(source: Path, target: str | None = None, released: Path | None =
 
 def find_storm(evidence: Path) -> Path:
     """Return the directory of the storm in a run's evidence. Raises `ConfigError` unless there is exactly one."""
-    files = [*evidence.glob(f"*/*/{FILE}"), *evidence.glob(f"{ClusterStorm.name}/{FILE}")]
+    files = [*evidence.glob(f"*/*/{FILE}"), *evidence.glob(f"{ClusterStorm.name}*/{FILE}")]
     found = [evidence] if (evidence / FILE).exists() else sorted(path.parent for path in files)
     if not found:
         raise ConfigError(f"there is no storm in {evidence}", hint="record one with: plasma lab run storm")
@@ -73,8 +73,9 @@ def _cluster_plan(schedule: ClusterSchedule, recorded: ScenarioPlan | None, rele
     """Plan a cluster storm, with the limits and the installation of the ``recorded`` run if there is one."""
     if released is None and recorded is not None and RELEASED in recorded.options:
         released = Path(recorded.options[RELEASED])
-    request = _request(ClusterStorm.name, ClusterStorm.target, schedule.header.seed, schedule.header.nodes)
-    plan = ClusterStorm().plan(msgspec.structs.replace(request, released=released))
+    suite = RbdClusterStorm() if schedule.header.ceph else ClusterStorm()
+    request = _request(suite.name, suite.target, schedule.header.seed, schedule.header.nodes)
+    plan = suite.plan(msgspec.structs.replace(request, released=released))
     if recorded is not None:
         plan = msgspec.structs.replace(plan, thresholds=recorded.thresholds, options=recorded.options | plan.options)
     return plan_with(plan, schedule)

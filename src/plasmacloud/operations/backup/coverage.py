@@ -39,7 +39,7 @@ def vms_with_disks(inventory: Inventory) -> dict[str, int]:
         vm.name: vm.spec.created_ns
         for vm in inventory.vms.values()
         if vm.spec is not None and not vm.spec.deleted and vm.highest_generation
-        if not vm.name.startswith(BOOT_CHECK_PREFIX)
+        if not vm.name.startswith(BOOT_CHECK_PREFIX) and not vm.spec.staging
     }
 
 
@@ -50,7 +50,7 @@ def unstarted_copies(inventory: Inventory) -> list[str]:
         for vm in inventory.vms.values()
         if vm.spec is not None and not vm.spec.deleted and not vm.highest_generation
         if parse_snapshot_image(vm.spec.image) or vm.spec.image.startswith(RESTORE_PREFIX)
-        if not vm.name.startswith(BOOT_CHECK_PREFIX)
+        if not vm.name.startswith(BOOT_CHECK_PREFIX) and not vm.spec.staging
     ]
 
 

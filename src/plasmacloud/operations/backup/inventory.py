@@ -37,7 +37,7 @@ async def read_incarnations(client: Client, tls: TlsFiles | None) -> dict[str, I
     specs = [vm.spec for vm in (await read_inventory(client)).vms.values() if vm.spec is not None]
     buckets = await bucket_times(client, tls)
     return {
-        **{f"vms/{spec.name}": Incarnation(spec.uuid, spec.created_ns) for spec in specs},
+        **{f"vms/{spec.name}": Incarnation(spec.uuid, spec.created_ns) for spec in specs if not spec.staging},
         **{f"buckets/{name}": Incarnation(str(at_ns // 10**6), at_ns) for name, at_ns in buckets.items()},
     }
 

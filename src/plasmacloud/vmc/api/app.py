@@ -28,6 +28,7 @@ from plasmacloud.vmc.api.host_routes import HostRoutes, what_if_any_host_dies
 from plasmacloud.vmc.api.image_routes import ImageRoutes
 from plasmacloud.vmc.api.import_route import import_vm
 from plasmacloud.vmc.api.metrics import Metrics, get_metrics
+from plasmacloud.vmc.api.move_route import move_vm
 from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.api.quota_routes import QuotaRoutes
@@ -96,6 +97,7 @@ def make_app(
             *NETWORK_ROUTES,
             *CHANGE_ROUTES,
             rename_vm,
+            move_vm,
             import_vm,
             ImageRoutes,
             what_if_any_host_dies,

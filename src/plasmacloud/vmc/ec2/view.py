@@ -211,6 +211,7 @@ class ProjectView:
             Instance(vm, vm.spec)
             for name, vm in self.inventory.vms.items()
             if vm.spec is not None and project_of(name) == self.project and sees_vm(self._actor, name)
+            if not vm.spec.staging
         )
         return {instance.id: instance for instance in found}
 

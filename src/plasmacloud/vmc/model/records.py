@@ -289,7 +289,9 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     last_rollback: str = ""
     """The latest ``rollback``, which stays after the pool has cleared that. The generation ID depends on it."""
     original_name: str = ""
-    """If the VM has been renamed: the name that it was created with, which its disk keeps."""
+    """If the VM has been renamed or moved to another pool: the name under which its disk was created."""
+    staging: str = ""
+    """If set, it only holds a copy for the VM with the same UUID, which is moving. See `vmc.service.moving.plan`."""
     created_ns: int = 0
 
     @property

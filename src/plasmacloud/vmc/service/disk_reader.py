@@ -81,9 +81,9 @@ async def find_holder(client: "Client", snapshot: Snapshot, tls: "TlsFiles | Non
 
 async def find_copies(client: "Client", spec: VmSpec) -> tuple[str, Copies]:
     """Return the name and the replicas of a VM's disk. Raises `ImageRefused` if it has none."""
-    for kv in await client.get(COPIES, prefix=True):
-        if spec.uuid.encode() in kv.value and (copies := decode_record(kv.value, Copies)).uuid == spec.uuid:
-            return kv.key.decode().removeprefix(COPIES), copies
+    stored = (await client.get(COPIES + spec.disk)).first
+    if stored is not None and (copies := decode_record(stored.value, Copies)).uuid == spec.uuid:
+        return spec.disk, copies
     raise ImageRefused(f"{spec.name} has no disk yet, because it has never been started")
 
 

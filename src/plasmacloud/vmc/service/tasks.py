@@ -20,11 +20,14 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, read_replica_status
 from plasmacloud.vmc.service import hosts, vms
+from plasmacloud.vmc.service.moving import plan as move_plan
+from plasmacloud.vmc.service.moving.staging import cancel_move
 from plasmacloud.vmc.service.pool_capacity import cancel_rebalance
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 from plasmacloud.vmc.storage.placement import Placement
 
 if TYPE_CHECKING:
+    from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
 
 REPORTED: Final = "/plasmacloud/vmc/tasks/v1/"
@@ -57,7 +60,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
 def find_tasks(inventory: Inventory, disks: ReplicaStatus) -> list[Task]:
     """Return all running tasks, sorted by ID."""
     found = (*_of_vms(inventory), *_of_hosts(inventory), *_of_disks(disks), *_of_pools(inventory, disks))
-    return sorted(found, key=lambda task: task.id)
+    return sorted((*found, *_of_moves(inventory, disks)), key=lambda task: task.id)
 
 
 def _task(kind: str, subject: str, says: str, *, cancellable: bool = False) -> Task:
@@ -86,6 +89,18 @@ def _of_disks(disks: ReplicaStatus) -> Iterator[Task]:
     for copies in disks.copies.values():
         if {copies.server, copies.joining} <= disks.servers.keys():
             yield _task("copy", copies.vm, disks.say(copies))
+
+
+def _of_moves(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
+    for staging in move_plan.staging_specs(inventory):
+        placement, copy = Placement(inventory, disks), inventory.vms[staging.name]
+        name = move_plan.original_of(inventory, staging)
+        says = f"the copy in the pool {staging.pool}: {move_plan.describe_disk(placement, copy)}"
+        if name == staging.name:
+            says = "its VM was deleted; cancel this task to delete the copy"
+        elif move_plan.finished_copy(placement, copy):
+            says = f"unfinished; resume it with `plasma vm move {name} --pool {staging.pool}`"
+        yield _task("move", name, says, cancellable=True)
 
 
 def _of_pools(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
@@ -130,14 +145,16 @@ async def reporting(client: "Client", kind: str, subject: str, describe: Callabl
         await cancel_all(publisher)
 
 
-async def cancel(client: "Client", task: Task) -> None:
-    """Stop a starting VM, a migration, a drain or a rebalance. Raises `VmError` or `ClientError`."""
+async def cancel(client: "Client", task: Task, tls: "TlsFiles | None" = None) -> None:
+    """Stop a starting VM, a migration, a move, a drain or a rebalance. Raises `VmError` or `ClientError`."""
     if not task.cancellable:
         raise vms.VmError(f"{task.id} cannot be cancelled", hint=f"plasma task watch {task.id}")
     if task.kind == "drain":
         await hosts.undrain(client, task.subject)
     elif task.kind == "rebalance":
         await cancel_rebalance(client, task.subject)
+    elif task.kind == "move":
+        await cancel_move(client, task.subject, tls)
     elif task.kind == "migrate":
         await vms.stay(client, task.subject)
     else:

@@ -325,7 +325,7 @@ class PoolServer:
             *copies.diverged,
         ):
             return True
-        return vm.spec is not None and (vm.spec.deleted or (copies is None and vm.spec.pool == self._name))
+        return vm.spec is not None and vm.spec.pool == self._name and (vm.spec.deleted or copies is None)
 
     def _is_foreign(self, key: str) -> bool:
         """Return whether a record belongs to a VM that neither concerns this server nor did so before."""

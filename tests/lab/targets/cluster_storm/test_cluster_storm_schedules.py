@@ -52,7 +52,7 @@ def test_a_seed_determines_the_schedule_and_a_file_preserves_it(tmp_path):
 
 def test_a_round_enables_few_kinds_and_a_long_storm_all():
     schedule = drawn(3, 30)
-    assert {step.do for step in schedule.faults} == {*OPERATIONS, *FAULTS, AUDIT}
+    assert {step.do for step in (*schedule.faults, *draw_steps(3, 30, ceph=True))} == {*OPERATIONS, *FAULTS, AUDIT}
     assert all(len({step.do for step in steps} & FAULTS.keys()) <= 3 for steps in schedule.rounds)
 
 

@@ -163,11 +163,11 @@ def check_complete(
 
 
 def _continued(base: Manifest | None, spec: VmSpec) -> Manifest | None:
-    """Return ``base`` if the next backup may be a difference to it. A restored VM has the same UUID, but a new disk."""
+    """Return ``base`` if the next backup may be a difference to it. A restored or moved VM has a new disk."""
     if base is None or base.is_fragmented:
         return None
     before = SavedVm.of(base).spec
-    return base if (before.uuid, before.created_ns) == (spec.uuid, spec.created_ns) else None
+    return base if (before.uuid, before.created_ns, before.disk) == (spec.uuid, spec.created_ns, spec.disk) else None
 
 
 async def save_volume(disk: OpenDisk, volume: str, writer: ChunkWriter, base: Manifest | None) -> StoredFile:

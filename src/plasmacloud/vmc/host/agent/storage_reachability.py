@@ -31,13 +31,15 @@ class ProbeTargets:
     def __init__(self, host: str) -> None:
         self._host = host
         self._records: dict[str, dict[str, Any]] = {prefix: {} for prefix in (*_KINDS, ZONES)}
-        self._replicas: dict[str, tuple[str, ...]] = {}  # by the UUID of a VM
+        self._replicas: dict[str, dict[str, tuple[str, ...]]] = {}  # by UUID and key; a moving VM has two disks
 
     def update(self, key: str, stored: KeyValue | None) -> None:
         """Note that a record has changed or was deleted."""
         prefix = next(prefix for prefix in self._records if key.startswith(prefix))
         if isinstance(before := self._records[prefix].pop(key, None), Copies) and not before.deleted:
-            self._replicas.pop(before.uuid, None)
+            del self._replicas[before.uuid][key]
+            if not self._replicas[before.uuid]:
+                del self._replicas[before.uuid]
         if stored is None:
             return
         with contextlib.suppress(msgspec.MsgspecError):
@@ -45,7 +47,7 @@ class ProbeTargets:
             if not isinstance(record, Owner) or record.host == self._host:
                 self._records[prefix][key] = record
             if isinstance(record, Copies) and not record.deleted:
-                self._replicas[record.uuid] = record.complete
+                self._replicas.setdefault(record.uuid, {})[key] = record.complete
 
     def servers(self) -> list[DiskServer]:
         """Return the servers with a replica of this host's VMs, and a few whose results others need.
@@ -54,7 +56,8 @@ class ProbeTargets:
         shows whether the link to that zone works.
         """
         servers: list[DiskServer] = [it for _, it in sorted(self._records[SERVERS].items()) if not it.stands_in_for]
-        names = {name for owner in self._records[OWNERS].values() for name in self._replicas.get(owner.uuid, ())}
+        disks = (self._replicas.get(owner.uuid, {}) for owner in self._records[OWNERS].values())
+        names = {name for of_vm in disks for replicas in of_vm.values() for name in replicas}
         zones = decode_zones(self._records[ZONES].values())
         for zone in set(zones.values()) - {zones.get(self._host)}:
             if members := [server.name for server in servers if zones.get(server.host) == zone]:

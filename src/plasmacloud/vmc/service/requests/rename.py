@@ -25,6 +25,7 @@ from plasmacloud.vmc.model.records import Phase, VmSpec
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.errors import staging_only
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -68,7 +69,7 @@ def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str,
     inventory, disks = InventoryReader().read(view), replica_status.replica_status_in(view)
     spec = _check(inventory, disks, networks, name, new_name)
     original = spec.original_name or name
-    renamed = replace(spec, name=new_name, original_name="" if original == new_name else original)
+    renamed = replace(spec, name=new_name, staging="", original_name="" if original == new_name else original)
     writes = {records.VMS + new_name: records.encode_record(renamed)}
     writes |= {kind + new_name: view[kind + name].value for kind in _MOVED if kind + name in view}
     moves = f"{records.MOVES}{name}/"
@@ -101,6 +102,10 @@ def _check(inventory: Inventory, disks: ReplicaStatus, networks: NetworkState, n
     if vm is None or vm.spec is None or vm.spec.deleted:
         neighbours = (other for other in inventory.vms if project_of(other) == project_of(name) and other != name)
         raise vms.no_such_vm(name, neighbours)
+    if vm.spec.staging and any(
+        it.spec and it.spec.uuid == vm.spec.uuid for it in inventory.vms.values() if it is not vm
+    ):
+        raise staging_only(name)
     if new_name in inventory.vms:
         raise vms.NameTaken(f"VM {new_name!r} already exists", hint="choose another name")
     if not _is_stopped(vm):

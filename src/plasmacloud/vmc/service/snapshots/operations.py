@@ -21,6 +21,7 @@ from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_
 from plasmacloud.vmc.service.freeze import frozen
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
+from plasmacloud.vmc.service.vms.errors import staging_only
 from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.images.protocol import TakeSnapshot
 
@@ -78,6 +79,8 @@ async def read_spec(client: "Client", name: str) -> tuple[VmSpec, int]:
         raise VmError(f"the record of {name} cannot be read", hint=f"see `plasma kv get {VMS}{name}`") from error
     if spec.deleted:
         raise NoSuchVm(f"{name} is being deleted")
+    if spec.staging:
+        raise staging_only(name)
     return spec, stored.mod_revision
 
 

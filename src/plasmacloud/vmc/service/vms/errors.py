@@ -97,3 +97,8 @@ def no_such_host(name: str, names: Iterable[str]) -> NoSuchHost:
     close = difflib.get_close_matches(name, names, n=1)
     hint = f"did you mean {close[0]!r}?" if close else "see `plasma host list`"
     return NoSuchHost(f"there is no host {name!r}", hint=hint)
+
+
+def staging_only(name: str) -> VmError:
+    """Return the error for a request to use a staging VM."""
+    return VmError(f"{name} only holds the copy of an unfinished move between pools", hint="see `plasma task list`")

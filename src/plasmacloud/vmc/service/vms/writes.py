@@ -8,7 +8,7 @@ from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.service.vms.checks import check_name
-from plasmacloud.vmc.service.vms.errors import Busy, NoSuchVm, VmError, no_such_vm
+from plasmacloud.vmc.service.vms.errors import Busy, NoSuchVm, VmError, no_such_vm, staging_only
 from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory, read_keys
 
 if TYPE_CHECKING:
@@ -63,6 +63,8 @@ async def write_spec(
             raise NoSuchVm(f"{name} is being deleted")
         with still_unknown(unknown):
             sent, txn = await change(spec, decode_or_none(view.get(owner_key), Owner))
+        if spec.staging and not sent.deleted:
+            raise staging_only(name)
         if dry_run:
             return sent
         txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, records.encode_record(sent)))

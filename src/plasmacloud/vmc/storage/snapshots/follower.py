@@ -144,9 +144,9 @@ class SnapshotFollower:
 
     async def _clear_rollbacks(self, view: Mapping[str, KeyValue]) -> None:
         """Withdraw finished requests, which would be repeated if a 0.2.0 server dropped `Copies.restored`."""
-        done = {each.uuid: each.restored for each in _records(view, COPIES, Copies) if each.server == self._server}
+        done = {each.disk: each.restored for each in _records(view, COPIES, Copies) if each.server == self._server}
         for spec in _records(view, VMS, VmSpec):
-            is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.uuid, ""))
+            is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.disk, ""))
             if is_done and (stored := view.get(key := VMS + spec.name)):
                 cleared = msgspec.json.encode(msgspec.json.decode(stored.value) | {"rollback": ""})
                 await self._client.txn(Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, cleared)))

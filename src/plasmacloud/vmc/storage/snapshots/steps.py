@@ -49,10 +49,10 @@ Step = Commit | Fetch | Remove
 
 def find_uses(snapshots: Iterable[Snapshot], specs: Collection[VmSpec], disks: Iterable[Copies]) -> dict[str, Uses]:
     """Return the uses of each snapshot, by ID."""
-    copies_of, spec_of = {copies.uuid: copies for copies in disks}, {spec.uuid: spec for spec in specs}
+    copies_of, spec_of = {copies.disk: copies for copies in disks}, {spec.disk: spec for spec in specs}
     cloners: dict[str, set[str]] = {}
     for clone in specs:
-        copies = copies_of.get(clone.uuid)
+        copies = copies_of.get(clone.disk)
         made = () if copies is None else (*copies.volumes, *([""] if copies.size_bytes else []))
         images = {"": clone.image} | {volume.name: volume.image for volume in clone.volumes if not volume.deleted}
         for volume, image in images.items():
@@ -60,7 +60,7 @@ def find_uses(snapshots: Iterable[Snapshot], specs: Collection[VmSpec], disks: I
                 cloners.setdefault(source[0], set()).add("" if copies is None else copies.server)
     found = {}
     for snapshot in snapshots:
-        spec, copies = spec_of.get(snapshot.uuid), copies_of.get(snapshot.uuid)
+        spec, copies = spec_of.get(snapshot.disk), copies_of.get(snapshot.disk)
         rollbacks = [copies.restoring] if copies is not None and not copies.deleted else []
         if spec and not spec.deleted and is_rollback_pending(spec.rollback, copies.restored if copies else ""):
             rollbacks.append(spec.rollback)

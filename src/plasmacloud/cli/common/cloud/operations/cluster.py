@@ -66,4 +66,4 @@ class ClusterOperations(CloudAccess):
         if self._api:
             await self._api.call("POST", at("tasks", task.kind, task.subject, "cancel"), object)
         else:
-            await tasks.cancel(self._client, task)
+            await tasks.cancel(self._client, task, self._tls)

@@ -55,6 +55,19 @@ class SnapshotOperations(CloudAccess):
             self._client, vm, name, self._tls, snapshot=snapshot, running=running, warn=warn, progress=progress
         )
 
+    async def move(self, vm: str, pool: str, say: Say, progress: Progress) -> None:
+        """Move a VM's disks to another pool."""
+        from plasmacloud.vmc.service.moving.operation import move_vm
+        from plasmacloud.vmc.service.requests.vm_requests import VmChange
+
+        if self._api:
+            path, within_s = at("vms", vm, "move"), self._api.copy_timeout_s
+            moved = await self._api.call("POST", path, VmChange, query={"pool": pool}, within_s=within_s)
+        else:
+            moved = await move_vm(self._client, vm, pool, self._tls, say=say, progress=progress)
+        for warning in moved.warnings:
+            say(warning)
+
     async def save_image(
         self, vm: str, name: str, snapshot: str, disk: str, progress: Progress, *, replace: bool
     ) -> "tuple[str, ImageInfo]":

@@ -51,7 +51,8 @@ async def _audit_volume(storm: Storm, vm: str, name: str) -> str:
     if replicas is None or not replicas.sizes.get(name):
         return f"the {name} volume of {vm} has no replicas" if volume.boots else ""
     content = await _download(storm, vm, name)
-    files = {machine: _read_replica(storm, machine, replicas, name) for machine in replicas.machines}
+    machines = () if storm.deployment.ceph else replicas.machines
+    files = {machine: _read_replica(storm, machine, replicas, name) for machine in machines}
     if (await read_replicas(storm.api)).get(disk.uuid) != replicas:
         return f"the replicas of {vm} keep changing"
     spans, title = between(before, storm.capture(vm))[name], f"the {name} volume of {vm}"

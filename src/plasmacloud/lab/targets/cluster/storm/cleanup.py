@@ -1,8 +1,11 @@
 """The end of a round: deleting everything must free all files, records, addresses and processes."""
 
+import asyncio
+
 import msgspec
 
 from plasmacloud.lab.targets.cluster.storm.api import Unavailable
+from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     IMAGE_PREFIX,
     read_facts,
@@ -11,6 +14,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.identities import delete_p
 from plasmacloud.lab.targets.cluster.storm.operations.networks import delete_resources
 from plasmacloud.lab.targets.cluster.storm.operations.requests import change, send
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
+from plasmacloud.sandbox.ceph import LocalCeph
 
 
 async def delete_everything(storm: Storm) -> None:
@@ -63,6 +67,12 @@ def _awaits_lost_server(key: str, value: bytes, servers: set[str]) -> bool:
     return key.startswith("serials/") and key.rpartition("/")[2] not in servers
 
 
+def _names_in_ceph(ceph: LocalCeph) -> list[str]:
+    """Return the pool's images and all users."""
+    users = msgspec.json.decode(ceph.run("ceph", "auth", "ls", "--format=json"))["auth_dump"]
+    return [*ceph.run("rbd", "ls", f"{ceph.pool}/plasma-{DEFAULT_POOL}").split(), *(user["entity"] for user in users)]
+
+
 async def _remains(storm: Storm) -> dict[str, list[str]]:
     deployment, known = storm.deployment, " ".join(storm.deployment.known_leftovers)
     marks = [uuid[:8] for uuid in storm.uuids if uuid[:8] not in known]
@@ -82,4 +92,7 @@ async def _remains(storm: Storm) -> dict[str, list[str]]:
             f"QEMU {pid} on {name}" for name in deployment.names for pid in deployment.processes(name, "guest=")
         ],
     }
+    if deployment.ceph is not None:
+        names = await asyncio.to_thread(_names_in_ceph, deployment.ceph)
+        remains["ceph"] = [name for name in names if any(mark in name for mark in marks)]
     return {kind: sorted(set(names) - deployment.known_leftovers) for kind, names in remains.items()}

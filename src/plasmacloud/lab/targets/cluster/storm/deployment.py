@@ -11,6 +11,7 @@ from typing import Final
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
+from plasmacloud.sandbox.ceph import LocalCeph
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import (
     API_PORT,
@@ -37,6 +38,9 @@ _ROLES: Final = {
 }
 _TIMEOUT_S: Final = 300.0
 BRIDGE, UPLINK, UPLINK_PEER = "vmbr0", "uplink", "uplink-peer"
+DEFAULT_POOL, BUILT_IN_POOL = "default", "local"
+"""With `Equipment.CEPH`, the first pool is in Ceph and the storage servers serve the second."""
+CEPH: Final = "ceph"
 JUMBO_MTU: Final = 9000
 SYSTEM_DISK_MACHINE: Final = "h3"
 """Intercepting the writes of all roles is costly, so only this machine's system disk can fail."""
@@ -52,6 +56,7 @@ class Equipment(Flag):
     SYSTEM_DISK = auto()
     TPM = auto()
     API_EVERYWHERE = auto()
+    CEPH = auto()
 
 
 def unavailable_equipment() -> dict[Equipment, str]:
@@ -95,7 +100,8 @@ class Deployment:
         self.wiring = asyncio.Lock()
         """Serializes changes of power and links."""
         forwarded = {name: {port: _PORTS[role] for role, port in own.items()} for name, own in self.ports.items()}
-        self.machines = Machines(self.names, self.directory, forwarded)
+        self.ceph: LocalCeph | None = None
+        self.machines = Machines([*self.names, *[CEPH] * (Equipment.CEPH in equipment)], self.directory, forwarded)
         self.power_cuts = PowerCuts(self.directory)
         self.dropped: list[tuple[str, Dropped]] = []
         """The machine and the effect of each power cut."""
@@ -108,6 +114,8 @@ class Deployment:
             "PLASMA_VM_SERVE_BACKUP_TO": str(self.backups),
             "PLASMA_BACKUP_SERVE_STORE_ONLY": "true",
         }
+        if Equipment.CEPH in equipment:
+            environment["PLASMA_POOL_SERVE_NAME"] = BUILT_IN_POOL
         plans = []
         for name in self.names:
             tables = roles(*self._roles[name])
@@ -131,7 +139,13 @@ class Deployment:
             else:
                 server.wrappers["pool"] = self.power_cuts.inside(name, self.pool(name))
             await self._configure_network(name)
+        if Equipment.CEPH in self.equipment:
+            await self._configure_network(CEPH)
+            self.ceph = LocalCeph.on(self.machines, CEPH, self.directory / CEPH)
+            self.ceph.start()
         await self.cloud.start()
+        if self.ceph is not None:
+            await self.set_up(*self.ceph.pool_add_command(DEFAULT_POOL))
 
     async def _configure_network(self, name: str) -> None:
         if Equipment.JUMBO_FRAMES in self.equipment:
@@ -161,6 +175,8 @@ class Deployment:
         self.machines.close()
         self.cloud.close()
         self.power_cuts.close()
+        if self.ceph is not None:
+            self.ceph.close()
         logs.mkdir(parents=True, exist_ok=True)
         self.cloud.copy_role_logs(logs)
         for log in self.directory.glob("*-server.log"):
@@ -172,6 +188,10 @@ class Deployment:
         return sorted(
             (name for name in self.names if role in self._roles[name]), key=lambda it: self.in_use[it].locked()
         )
+
+    def replica_setting(self, replicas: int) -> dict[str, int]:
+        """Return the setting of a new VM. In Ceph, the number of replicas cannot be chosen."""
+        return {} if self.ceph else {"replicas": replicas}
 
     def problems(self) -> list[str]:
         return [problem for server in self.servers.values() for problem in server.problems()]

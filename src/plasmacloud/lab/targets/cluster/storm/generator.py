@@ -10,19 +10,26 @@ from typing import Final
 
 from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
 from plasmacloud.lab.targets.cluster.storm.operations import OPERATIONS
+from plasmacloud.lab.targets.cluster.storm.operations.pools import MOVE_DISKS
 from plasmacloud.lab.targets.cluster.storm.operations.recovery import BACK_UP_STORE, RESTORE_STORE
 from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, PROJECT, Place, Step
 
 _OPERATIONS, _FAULTS, _BURSTS = 8, 3, 4
 _PLACES: Final[tuple[Place, ...]] = ("host", "primary", "secondary")
 _DELAYS_S: Final = (0.0, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8)
+_ONLY_ON_CEPH: Final = frozenset({MOVE_DISKS, "kill-rbd-server", "freeze-rbd-server", "ceph-link-down"})
+_NOT_ON_CEPH: Final = frozenset(
+    {"set-replicas", "change-drive-class", "drain-drive", "rebalance", "scrub", "repair-bit-rot", "replace-drive"}
+    | {"old-directory", "damaged-file", "system-disk-stall", "system-disk-read-only", "system-disk-full"}
+)
+"""These need the files of replicas. Without a system disk, only those show which writes were acknowledged."""
 
 
-def draw_steps(seed: int, rounds: int, only: Collection[str] = ()) -> Iterator[Step]:
+def draw_steps(seed: int, rounds: int, only: Collection[str] = (), *, ceph: bool = False) -> Iterator[Step]:
     """Yield the steps of a storm. If ``only`` names operations or faults, it leaves out the others of that kind."""
-    chance = random.Random(seed)
-    operations = _hands(chance, OPERATIONS.keys() & only or OPERATIONS.keys() - {BACK_UP_STORE}, _OPERATIONS)
-    faults = _hands(chance, FAULTS.keys() & only or FAULTS.keys(), _FAULTS)
+    chance, unfit = random.Random(seed), _NOT_ON_CEPH if ceph else _ONLY_ON_CEPH
+    operations = _hands(chance, OPERATIONS.keys() & only or OPERATIONS.keys() - {BACK_UP_STORE} - unfit, _OPERATIONS)
+    faults = _hands(chance, FAULTS.keys() & only or FAULTS.keys() - unfit, _FAULTS)
     for number in range(1, rounds + 1):
         yield from _draw_round(chance, number, next(operations), next(faults))
 

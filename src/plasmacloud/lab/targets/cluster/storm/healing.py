@@ -5,6 +5,7 @@ import shlex
 import time
 from typing import Any, Final
 
+from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL
 from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING, Replicas, read_replicas, wanted_state
 from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT
 from plasmacloud.lab.targets.cluster.storm.state import RoundFailed, Storm
@@ -84,8 +85,9 @@ class _Healing:
             return None
         if record.get("rollback"):
             return "healing/rollback", f"has an unfinished rollback{reason}"
-        if len(replicas.machines) != spec["replicas"] or replicas.is_resyncing:
-            return "healing/replicas", f"has {len(replicas.machines)} of {spec['replicas']} replicas in sync{reason}"
+        wanted = spec["replicas"] or (1 if spec["pool"] == DEFAULT_POOL else 2)  # Only a storm on Ceph sets none.
+        if len(replicas.machines) != wanted or replicas.is_resyncing:
+            return "healing/replicas", f"has {len(replicas.machines)} of {wanted} replicas in sync{reason}"
         sizes = {ROOT: spec["disk_bytes"], **{name: disk["size_bytes"] for name, disk in spec["disks"].items()}}
         if status["state"] == RUNNING and any(replicas.sizes.get(name, -1) < size for name, size in sizes.items()):
             return "healing/volumes", f"has the volumes {replicas.sizes} instead of {sizes}{reason}"

@@ -27,8 +27,8 @@ class Replicas(NamedTuple):
 
 
 def machine_of(server: str) -> str:
-    """Return the machine of a storage server."""
-    return server.partition("-")[0]
+    """Return the machine of a storage server, which is called ``MACHINE-ID`` or, for Ceph, ``POOL.MACHINE``."""
+    return server.partition("-")[0].rpartition(".")[2]
 
 
 def machines_in_sync(record: Any) -> tuple[str, ...]:

@@ -16,14 +16,14 @@ from plasmacloud.verify.checks import Check, Verdict, shorten
 COVERAGE: Final = "coverage.txt"
 
 
-def judge_properties(observations: Observations) -> list[Check]:
+def judge_properties(observations: Observations, suite: str = "cluster-storm") -> list[Check]:
     """Return one check for each violated rule, and one for each property without a violation."""
     checks = []
     for name in PROPERTIES:
         failures = {rule: it for rule, it in _by_rule(observations).items() if rule.startswith(f"{name}/")}
         for rule, findings in failures.items():
             lines = shorten([f"round {each.round}, step {each.steps}: {each.text}" for each in findings])
-            advice = f"to minimize it: plasma lab shrink EVIDENCE/cluster-storm/{_failure_file(rule)}"
+            advice = f"to minimize it: plasma lab shrink EVIDENCE/{suite}/{_failure_file(rule)}"
             checks.append(Check(rule, Verdict.FAIL, f"violations: {len(findings)}", "none", (*lines, advice)))
         if not failures:
             count = observations.comparisons.get(name, 0)

@@ -8,7 +8,7 @@ from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.scenarios.storm.schedule import FILE, encode
 from plasmacloud.lab.targets.cluster.releases import released_python
 from plasmacloud.lab.targets.cluster.storm.api import Api
-from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
+from plasmacloud.lab.targets.cluster.storm.deployment import Deployment, Equipment
 from plasmacloud.lab.targets.cluster.storm.deployment_rig import DeploymentRig
 from plasmacloud.lab.targets.cluster.storm.faults import equipment_for
 from plasmacloud.lab.targets.cluster.storm.model.causes import LEASE_S
@@ -40,6 +40,7 @@ class StormRig(DeploymentRig):
             storm = self._new_state(step.do for step in steps)
             if not await Round(storm, self._load, self.record).run(steps):
                 await self._discard_cluster()
+            self._record_power_cuts()
             self.workload.rounds += 1
 
     async def stop(self) -> None:
@@ -54,7 +55,8 @@ class StormRig(DeploymentRig):
         if "run-backup-job" not in steps:
             unused_roles.append("backup")
         directory = self._data / f"round-{self._journal.round}"
-        return Deployment(directory, self.plan.nodes, python, unused_roles, equipment_for(steps))
+        equipment = equipment_for(steps) | (Equipment.CEPH if self._schedule.header.ceph else Equipment.NONE)
+        return Deployment(directory, self.plan.nodes, python, unused_roles, equipment)
 
     async def _configure(self, deployment: Deployment, api: Api) -> None:
         await deployment.set_up("cluster", "failover", "set", "--lease", f"{LEASE_S}s")

@@ -54,6 +54,8 @@ class ClusterHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     data_services: bool = True
     """Whether the machines also store objects and metrics."""
     finding: str = ""
+    ceph: bool = False
+    """Whether the default pool is in a Ceph cluster."""
 
 
 class ClusterSchedule(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from plasmacloud.lab.targets.cluster.scenarios import ClusterShutdown
 from plasmacloud.lab.targets.cluster.storm.journal import load_observations
 from plasmacloud.lab.targets.cluster.storm.schedule import DATA_SERVICES, TARGET, ClusterHeader, ClusterSchedule
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
+from plasmacloud.sandbox.ceph import ceph_problem
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check
@@ -66,6 +67,7 @@ class ClusterStorm(DeploymentSuite):
         "heals, nothing restarts or is copied without cause, and deleted objects leave nothing behind"
     )
     default_trials = 3
+    ceph = False
     thresholds: ClassVar[dict[str, float]] = {"heal_max_s": 60, "stall_max_s": 20}
 
     def missing(self) -> str | None:
@@ -104,9 +106,10 @@ class ClusterStorm(DeploymentSuite):
             options={RELEASED: str(request.released.absolute())} if request.released else {},
         )
         header = ClusterHeader(
-            self.target, 3 if request.nodes == 3 else 4, request.seed, not only or DATA_SERVICES in only
+            self.target, 3 if request.nodes == 3 else 4, request.seed, not only or DATA_SERVICES in only, ceph=self.ceph
         )
-        return with_cluster_schedule(plan, ClusterSchedule(header, tuple(draw_steps(plan.seed, plan.trials, only))))
+        steps = tuple(draw_steps(plan.seed, plan.trials, only, ceph=self.ceph))
+        return with_cluster_schedule(plan, ClusterSchedule(header, steps))
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
         from plasmacloud.lab.targets.cluster.storm.rig import StormRig
@@ -123,8 +126,19 @@ class ClusterStorm(DeploymentSuite):
         from plasmacloud.lab.targets.cluster.storm.report import judge_coverage, judge_properties
 
         observations = load_observations(directory)
-        return [*judge_properties(observations), judge_coverage(observations), check_completed(case, 0)]
+        return [*judge_properties(observations, self.name), judge_coverage(observations), check_completed(case, 0)]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         times = load_observations(directory).healing_ms
         return {"healing_ms": times} if times else {}
+
+
+class RbdClusterStorm(ClusterStorm):
+    """The same storm with the VMs' disks in a Ceph cluster."""
+
+    name = "cluster-storm-rbd"
+    must_hold = "the properties of cluster-storm hold for VMs on Ceph, also while their disks move between pools"
+    ceph = True
+
+    def missing(self) -> str | None:
+        return super().missing() or ceph_problem()

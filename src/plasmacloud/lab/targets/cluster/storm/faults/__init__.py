@@ -48,6 +48,7 @@ _PROCESSES: Final = {
     # name: the command lines, the harm of a kill, and the harm of a freeze
     "store": ((STORE,), Harm.SILENCES_STORAGE, Harm.SILENCES),
     "pool": ((POOL,), Harm.SILENCES_STORAGE, Harm.SILENCES_STORAGE),
+    "rbd-server": (("storage.rbd.main",), Harm.SILENCES_STORAGE, Harm.SILENCES_STORAGE),
     "keeper": ((KEEPER,), Harm.KILLS_GUESTS, Harm.SILENCES_HOST),
     "agent": ((AGENT, AGENT, " host switch"), Harm.NONE, Harm.NONE),
     "guest": ((GUEST,), Harm.KILLS_GUESTS, Harm.SILENCES_HOST),
@@ -73,6 +74,7 @@ FAULTS: Final[dict[str, Fault]] = {
     },
     **{name: Fault(partial(disks.break_disk, action), Harm.DAMAGES_STORAGE) for name, action in _DISK_FAULTS.items()},
     "link-down": Fault(links.disconnect, Harm.SILENCES),
+    "ceph-link-down": Fault(links.disconnect_from_ceph, Harm.SILENCES, (2.5, 14, 40)),
     "link-one-way": Fault(links.one_way, Harm.SILENCES),
     "link-partial": Fault(links.break_pair, Harm.SILENCES, everywhere=True),
     "link-flapping": Fault(links.flap, Harm.SILENCES, (6, 14)),

@@ -6,11 +6,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
 from plasmacloud.lab.targets.cluster.storm.deployment import (
+    CEPH,
     JUMBO_MTU,
 )
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
-from plasmacloud.lab.targets.cluster.storm.state import Storm
+from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
 from plasmacloud.sandbox.network.impairment import Impairment
 
@@ -31,6 +32,13 @@ async def _cut(storm: Storm, links: Sequence[DirectedLink]) -> AsyncIterator[str
 
 def disconnect(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
     return _cut(storm, isolate(machine, storm.deployment.names))
+
+
+def disconnect_from_ceph(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
+    """The other faults spare the links to Ceph, so that a guest on an isolated host could still write."""
+    if storm.deployment.ceph is None:
+        raise NotApplicable("only cluster-storm-rbd has a Ceph cluster")
+    return _cut(storm, both(machine, CEPH))
 
 
 def one_way(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:

@@ -8,6 +8,7 @@ from plasmacloud.lab.targets.cluster.storm.operations import (
     identities,
     machines,
     networks,
+    pools,
     recovery,
     vms,
 )
@@ -23,6 +24,7 @@ __all__ = [
     "identities",
     "machines",
     "networks",
+    "pools",
     "recovery",
     "vms",
 ]

@@ -100,7 +100,8 @@ async def import_vm(storm: Storm, step: Step) -> None:
 
     name, key, content = step.other_vm, f"vm/{step.other_vm}", disk_content()
     await delete_vm(storm, name)
-    settings: dict[str, Value] = {"replicas": step.pick(2, 3), "memory_mib": 32, "network": "none"}
+    settings: dict[str, Value] = {"memory_mib": 32, "network": "none"}
+    settings |= storm.deployment.replica_setting(step.pick(2, 3))
     body = frame({"vm": {"name": name, "image": "blank", "running": False, "disk_bytes": 3 * MIB, **settings}})
     body += frame({"disk": ROOT, "offset": 0, "length": len(content)}) + content + bytes(4)
     effects: dict[str, Value] = {key: STOPPED, f"{key}/disk/{ROOT}": 3 * MIB}

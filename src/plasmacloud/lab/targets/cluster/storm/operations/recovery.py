@@ -101,6 +101,7 @@ async def restore_store(storm: Storm, step: Step) -> None:
     await heal(storm)
     deployment, first = storm.deployment, step.pick("h1", "h2", "h3")
     storm.store_was_restored = True
+    replicas = await storm.read(lambda: read_replicas(storm.api))
     storm.causes.faults.append((Harm.POWER_CUT, deployment.names, storm.deadline_s))
     await deployment.power_off(deployment.names)
     for server in deployment.servers.values():
@@ -124,18 +125,23 @@ async def restore_store(storm: Storm, step: Step) -> None:
     if deployment.with_role("objects"):
         await follow_manual(storm, "s3", "rebuild")
     await storm.plasma("backup", "resume", "--yes")
-    await _accept_restored_settings(storm)
+    await _accept_restored_settings(storm, {each.disk for each in replicas.values()})
 
 
-async def _accept_restored_settings(storm: Storm) -> None:
-    """Delete again what was deleted after the backup, and keep the disks' model for all that still exists."""
+async def _accept_restored_settings(storm: Storm, disk_names: set[str]) -> None:
+    """Delete again what was deleted after the backup, and keep the disks' model for all that still exists.
+
+    A VM whose disk is not among ``disk_names`` has moved since the backup. It is deleted, and its new disk is adopted.
+    """
+    restored = await storm.read(lambda: read_replicas(storm.api))
+    moved = {uuid for uuid, replicas in restored.items() if replicas.disk not in disk_names}
     for vm in storm.disks:
         storm.capture(vm)
     disks = {disk.uuid: disk for disk in storm.disks.values()}
     storm.disks, storm.backups = {}, []
     for vm in await storm.get("/v1/vms"):
         path = f"/v1/vms/{vm['name']}"
-        if (disk := disks.pop(vm["uuid"], None)) is None:
+        if vm["uuid"] in moved or (disk := disks.pop(vm["uuid"], None)) is None:
             await insist(storm, f"DELETE {path}?force=true&{WAIT}")
             continue
         storm.disks[vm["name"]], disk.snapshots = disk, {}

@@ -31,7 +31,8 @@ async def launch_vm(
     """Create the step's VM from an image whose content is ``root``."""
     key, equipment = f"vm/{step.vm}", storm.equipment
     network = f"bridge:{BRIDGE}" if Equipment.BRIDGES in equipment and "@" not in step.vm else "none"
-    settings: dict[str, Value] = {"replicas": step.pick(2, 3, digit=1), "memory_mib": 32, "network": network}
+    settings: dict[str, Value] = {"memory_mib": 32, "network": network}
+    settings |= storm.deployment.replica_setting(step.pick(2, 3, digit=1))
     sizes = {ROOT: root_bytes} | step.pick({DATA: 4 * MIB}, {DATA: 3 * MIB}, {}, digit=2)
     disks = {name: {"size_bytes": size} for name, size in sizes.items() if name != ROOT}
     body = {"image": image, "disk_bytes": sizes[ROOT], "disks": disks, **settings}
@@ -182,7 +183,7 @@ async def set_memory(storm: Storm, step: Step) -> None:
 @operation()
 async def set_replicas(storm: Storm, step: Step) -> None:
     key = f"vm/{step.vm}/replicas"
-    replicas = 3 if storm.facts[key] == 2 else 2
+    replicas = 3 if storm.facts.get(key) == 2 else 2
     storm.causes.moved.add(storm.disks[step.vm].uuid)
     await change(storm, f"PATCH /v1/vms/{step.vm}", {"replicas": replicas}, {key: replicas})
 
