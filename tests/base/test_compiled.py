@@ -121,7 +121,9 @@ def test_no_compiled_module_has_a_class_that_mypyc_would_make_differently() -> N
 
 
 def test_the_hash_covers_every_package_with_compiled_modules() -> None:
-    assert {name.split(".")[1] for name in MODULES} <= set(PACKAGES)
+    assert all(
+        name.replace(".", "/").startswith(tuple(f"plasmacloud/{each}/" for each in PACKAGES)) for name in MODULES
+    )
 
 
 def test_without_a_compiler_the_command_says_so(tmp_path: Path) -> None:

@@ -86,14 +86,20 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.storage.wal_flusher": "every write of the log",
     "plasmacloud.storage.wal_index": "every entry",
     "plasmacloud.storage.wal_writer": "every write of the log",
+    "plasmacloud.vmc.storage.engine.backlog": "every write to a VM disk",
+    "plasmacloud.vmc.storage.engine.channel": "every TLS record of a VM disk",
+    "plasmacloud.vmc.storage.engine.connection": "parses and answers every NBD request",
+    "plasmacloud.vmc.storage.engine.group": "every write and flush of a VM disk",
+    "plasmacloud.vmc.storage.engine.link": "every replicated write",
 }
 """The modules to compile.
 
 Modules with `msgspec.Struct` classes are excluded (mypyc drops class keywords), as is code that does not run once per
-request, message or entry.
+request, message or entry. Code that keeps a `SharedFile` open through a local variable is excluded too, because mypyc
+releases a variable after its last use.
 """
 
-PACKAGES = ("base", "chainfire", "client", "raft", "rpc", "storage")
+PACKAGES = ("base", "chainfire", "client", "raft", "rpc", "storage", "vmc/storage/engine", "vmc/storage/integrity")
 """Packages that compiled modules import from: types and constants of theirs become part of the machine code."""
 
 _ROOT = Path(__file__).parents[1]

@@ -1,5 +1,6 @@
 """`plasma pool`: run a storage server for VM disks, and list and rebalance pools."""
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -178,6 +179,10 @@ def serve(
 
     A directory that was used before and is now empty counts as an unmounted disk; see `plasma disk replaced`.
     """
+    from plasmacloud.base import compiled
+
+    compiled.use_compiled(os.environ.get(compiled.VARIABLE))  # before anything that may be compiled is imported
+
     from plasmacloud.base.logging import configure_logging
     from plasmacloud.vmc.storage.main import make_config, run
     from plasmacloud.vmc.storage.settings import PoolSettings

@@ -33,8 +33,6 @@ class Writer(Protocol):
 class Request:
     """A request that consists of ``parts``, which finish in any threads. ``reply`` gets an errno, or 0."""
 
-    __slots__ = ("_error", "_finished", "_parts", "_reply")
-
     def __init__(self, parts: int, reply: Callable[[int], object]) -> None:
         self._parts = parts
         self._reply = reply

@@ -1,6 +1,5 @@
 """The primary's NBD connection to one volume of a secondary replica."""
 
-import concurrent.futures
 import contextlib
 import errno
 import itertools
@@ -16,33 +15,19 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.engine.answer import ANSWER_S as ANSWER_S
+from plasmacloud.vmc.storage.engine.answer import Answer as Answer
+from plasmacloud.vmc.storage.engine.answer import NoSuchExport as NoSuchExport
 from plasmacloud.vmc.storage.engine.channel import Channel
 from plasmacloud.vmc.storage.engine.chunks import Buffer
 from plasmacloud.vmc.storage.engine.workers import spawn
 
 _HANDSHAKE_S: Final = 3.0
 _MESSAGES: Final = (wire.CONTROL, wire.QUERY)
-ANSWER_S: Final = 600.0
-"""The deadline of a request that no guest waits for, such as hashing a region."""
-
-
-class NoSuchExport(ConnectionError):
-    """The secondary has not opened its export yet, or has closed it."""
 
 
 class Waiter(Protocol):
     def finish(self, error: int = 0) -> None: ...
-
-
-class Answer(concurrent.futures.Future[bytes]):
-    """The reply to a request of the server itself. It fails as soon as the link breaks."""
-
-    read_bytes = 0
-    """The length of the data that follows the reply to a read."""
-
-    def get(self) -> bytes:
-        """Wait for the reply. Raises ``OSError``."""
-        return self.result(ANSWER_S)
 
 
 class Link:

@@ -1,0 +1,22 @@
+"""The outcomes of a storage server's own requests to a secondary. Their base classes cannot be compiled."""
+
+import concurrent.futures
+from typing import Final
+
+ANSWER_S: Final = 600.0
+"""The deadline of a request that no guest waits for, such as hashing a region."""
+
+
+class NoSuchExport(ConnectionError):
+    """The secondary has not opened its export yet, or has closed it."""
+
+
+class Answer(concurrent.futures.Future[bytes]):
+    """The reply to a request of the server itself. It fails as soon as the link breaks."""
+
+    read_bytes = 0
+    """The length of the data that follows the reply to a read."""
+
+    def get(self) -> bytes:
+        """Wait for the reply. Raises ``OSError``."""
+        return self.result(ANSWER_S)
