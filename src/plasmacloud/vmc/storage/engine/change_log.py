@@ -45,6 +45,7 @@ from plasmacloud.vmc.storage.engine.chunks import (
     write_at,
 )
 from plasmacloud.vmc.storage.engine.shared_file import SharedFile
+from plasmacloud.vmc.storage.engine.wire import Operation
 
 _HEADER_BYTES: Final = 8192
 _MAX_REGIONS: Final = 1 << 20
@@ -95,8 +96,8 @@ class Seal(NamedTuple):
 class ChangeLog:
     """The log of the volume whose file is ``data``. Methods raise ``OSError``.
 
-    `prepare`, `mark`, `end_period` and `close` must be serialised with the volume's writes. The others may run in any
-    thread.
+    `prepare`, `mark`, `mark_batch`, `end_period` and `close` must be serialised with the volume's writes. The others
+    may run in any thread.
     """
 
     def __init__(self, path: Path, data: SharedFile) -> None:
@@ -223,6 +224,20 @@ class ChangeLog:
                 self._regions[region] = self._period
             self._written[region] = bits | ((1 << count) - 1) << first
             chunk += count
+
+    def mark_batch(self, writes: Iterable[Operation]) -> None:
+        """Record that all these writes are about to be applied, with at most one sync."""
+        written, others = self._written, []
+        for _, _, offset, length, _ in writes:
+            region = offset // REGION_BYTES
+            if region in written and offset % CHUNK_BYTES + length <= CHUNK_BYTES:
+                written[region] |= 1 << (offset % REGION_BYTES // CHUNK_BYTES)
+            else:
+                others.append((offset, length))
+        if len(others) > 1:
+            self.prepare(others)
+        for offset, length in others:
+            self.mark(offset, length)
 
     def end_period(self) -> int:
         """Begin a new period, and return its number. This does no I/O, so writes hardly wait for it."""

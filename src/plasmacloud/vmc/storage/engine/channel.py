@@ -1,5 +1,6 @@
 """A blocking connection, with optional TLS, that one thread reads and any thread writes."""
 
+import collections
 import contextlib
 import itertools
 import mmap
@@ -12,7 +13,14 @@ from typing import Any, Final
 from plasmacloud.vmc.storage.engine.chunks import Buffer
 
 BATCH_BYTES: Final = 256 << 10
-"""The most data that is received or encrypted at once. It fits the processor's cache, and bounds idle buffers."""
+"""The most data in one batch of small requests or replies."""
+_TLS_BYTES: Final = 128 << 10
+"""The most data that is encrypted or decrypted at once. OpenSSL keeps buffers of that size while a connection idles."""
+_LARGE_BYTES: Final = 4 << 20
+_READ_AHEAD_BYTES: Final = 64
+"""The header that follows a large request is received with it, so that the next large payload need not be moved."""
+_large_buffers: Final[collections.deque[memoryview]] = collections.deque(maxlen=4)
+"""Unused buffers for large requests. All connections share them, because clearing a new one costs as much as a copy."""
 _numbers: Final = itertools.count(1)
 
 
@@ -34,7 +42,8 @@ class Channel:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.settimeout(handshake_s)
         self._tls: _Tls | None = None
-        self._buffer = self._standard_buffer = _lazy_buffer()
+        self._buffer = self._standard_buffer = _lazy_buffer(BATCH_BYTES)
+        self._borrowed: memoryview | None = None
         self._start = self._end = 0  # the part of the buffer that has been received but not consumed
         self._sending = threading.Lock()
         self._closing = threading.Lock()
@@ -68,19 +77,32 @@ class Channel:
 
     def peek(self, count: int) -> memoryview:
         """Wait for ``count`` bytes, and return all that have arrived. The next `peek` or `read` overwrites them."""
-        available = self._end - self._start
-        if available < count:
-            buffer = self._standard_buffer if count <= BATCH_BYTES else memoryview(bytearray(count))
-            if available:
-                buffer[:available] = self._buffer[self._start : self._end]
-            self._buffer, self._start, self._end = buffer, 0, available
-            source = self._tls or self._socket
+        if self._end - self._start < count:
+            self._make_room(count)
             while self._end < count:
-                received = source.recv_into(buffer[self._end :])
+                free = self._buffer[self._end :]
+                received = self._socket.recv_into(free) if self._tls is None else self._tls.recv_into(free)
                 if not received:
                     raise ConnectionResetError("the connection was closed")
                 self._end += received
         return self._buffer[self._start : self._end]
+
+    def _make_room(self, count: int) -> None:
+        """Move the unconsumed bytes to the start of a buffer that holds ``count`` bytes."""
+        available, returned = self._end - self._start, self._borrowed
+        self._borrowed = None
+        if count <= BATCH_BYTES:
+            buffer = self._standard_buffer
+        elif count <= _LARGE_BYTES:
+            self._borrowed = _borrow_buffer() if returned is None else returned
+            buffer, returned = self._borrowed[: count + _READ_AHEAD_BYTES], None
+        else:
+            buffer = memoryview(bytearray(count))
+        if available:
+            buffer[:available] = self._buffer[self._start : self._end]
+        self._buffer, self._start, self._end = buffer, 0, available
+        if returned is not None:
+            _large_buffers.append(returned)
 
     def consume(self, count: int) -> None:
         """Drop the first bytes that `peek` has returned."""
@@ -96,8 +118,11 @@ class Channel:
         if len(parts) > 1 and sum(map(len, parts)) <= BATCH_BYTES:
             parts = (b"".join(parts),)
         with self._sending:
-            for part in parts:
-                (self._tls or self._socket).sendall(part)
+            if self._tls is not None:
+                self._tls.send(parts)
+            else:
+                for part in parts:
+                    self._socket.sendall(part)
 
     def end_tls(self) -> None:
         """Tell the peer that the TLS session ends here, if there is one."""
@@ -117,9 +142,16 @@ class Channel:
             self._socket.close()
 
 
-def _lazy_buffer() -> memoryview:
+def _lazy_buffer(size_bytes: int) -> memoryview:
     """Return a buffer whose pages take memory only once they are used."""
-    return memoryview(mmap.mmap(-1, BATCH_BYTES, mmap.MAP_PRIVATE))
+    return memoryview(mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE))
+
+
+def _borrow_buffer() -> memoryview:
+    try:
+        return _large_buffers.pop()
+    except IndexError:
+        return _lazy_buffer(_LARGE_BYTES)
 
 
 class _Tls:
@@ -129,9 +161,13 @@ class _Tls:
         self._socket = connection
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_hostname is None, server_hostname)
+        # `SSLObject` only forwards these calls, which would cost a Python frame for every record.
+        native = getattr(self._session, "_sslobj", self._session)
+        self._decrypt: Callable[..., Any] = native.read  # With a buffer it returns a count, unlike its annotation.
+        self._encrypt: Callable[[Buffer], int] = native.write
         self._lock = threading.Lock()
         self._has_plaintext = False  # whether OpenSSL holds the rest of a record that did not fit
-        self._received = _lazy_buffer()
+        self._received = _lazy_buffer(_TLS_BYTES)
         while True:
             try:
                 self._session.do_handshake()
@@ -147,12 +183,11 @@ class _Tls:
     def recv_into(self, buffer: memoryview) -> int:
         """Wait for a record, and decrypt all that have arrived and fit. Return 0 at the end of the session."""
         filled, size, incoming, session = 0, len(buffer), self._incoming, self._session
-        read_into: Callable[..., Any] = session.read  # With a buffer it returns a count, unlike its annotation.
         while True:
             with self._lock:
                 try:
                     while filled < size and (incoming.pending or self._has_plaintext):
-                        count: int = read_into(size - filled, buffer[filled:])
+                        count: int = self._decrypt(size - filled, buffer[filled:])
                         if not count:
                             return filled
                         filled += count
@@ -163,15 +198,28 @@ class _Tls:
                 return filled
             self._receive()
 
-    def sendall(self, data: Buffer) -> None:
-        if len(data) > BATCH_BYTES:
-            for start in range(0, len(data), BATCH_BYTES):
-                self.sendall(memoryview(data)[start : start + BATCH_BYTES])
-        elif data:
+    def send(self, parts: tuple[Buffer, ...]) -> None:
+        """Send the parts in pieces of `_TLS_BYTES`, so that a header leaves together with its payload."""
+        room = _TLS_BYTES
+        for part in parts:
+            while len(part) > room:
+                view = memoryview(part)
+                self._write(view[:room])
+                self._flush()
+                part, room = view[room:], _TLS_BYTES
+            self._write(part)
+            room -= len(part)
+        self._flush()
+
+    def _write(self, data: Buffer) -> None:
+        if data:
             with self._lock:
-                self._session.write(data)
-                records = self._outgoing.read()
-            self._socket.sendall(records)
+                self._encrypt(data)
+
+    def _flush(self) -> None:
+        with self._lock:
+            records = self._outgoing.read()
+        self._socket.sendall(records)
 
     def close_notify(self) -> bytes:
         with self._lock:

@@ -15,6 +15,9 @@ REGION_BYTES: Final = CHUNK_BYTES * REGION_CHUNKS
 RUN_CHUNKS: Final = 16
 """The most chunks that are copied at once, which bounds how long a guest's write waits for a copy."""
 
+_WRITE_BYTES: Final = 128 << 10
+"""The most data in one system call. The page cache uses folios as large as a write, and on ext4 every later small write
+to a folio visits all of its blocks."""
 _ZEROS: Final = bytes(CHUNK_BYTES * RUN_CHUNKS)
 
 Buffer = bytes | bytearray | memoryview
@@ -128,9 +131,10 @@ def write_at(descriptor: int, offset: int, length: int, data: Buffer | None) -> 
     if data is None:
         _erase(descriptor, offset, length)
         return
-    written = os.pwrite(descriptor, data, offset)
+    written = os.pwrite(descriptor, data, offset) if length <= _WRITE_BYTES else 0
     while written < length:
-        written += os.pwrite(descriptor, data[written:], offset + written)
+        end = written + _WRITE_BYTES - (offset + written) % _WRITE_BYTES
+        written += os.pwrite(descriptor, memoryview(data)[written:end], offset + written)
 
 
 def _erase(descriptor: int, offset: int, length: int) -> None:

@@ -2,6 +2,7 @@
 
 import errno
 import functools
+import queue
 import threading
 import time
 from collections.abc import Callable
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.channel import BATCH_BYTES, Channel
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, Buffer
+from plasmacloud.vmc.storage.engine.fairness import LONGEST_REST_S, WritePattern
 from plasmacloud.vmc.storage.engine.group import error_code
 from plasmacloud.vmc.storage.engine.pacing import GUEST_LOAD
 from plasmacloud.vmc.storage.engine.volume import Volume
@@ -50,7 +52,11 @@ class Connection:
         self._group = export.group
         self._is_cut = False
         self._connected_at = time.monotonic()
-        self._turns = threading.Semaphore(_IN_FLIGHT)
+        self._turns: queue.SimpleQueue[None] = queue.SimpleQueue()  # a semaphore, but implemented in C
+        for _ in range(_IN_FLIGHT):
+            self._turns.put(None)
+        self._pattern = WritePattern(GUEST_LOAD)
+        self._must_yield = False
         self._received = self._answered = 0
         self._counting = threading.Lock()
         # The requests that this pass has collected:
@@ -75,6 +81,8 @@ class Connection:
             needed_bytes = _HEADER_BYTES
             while needed_bytes and not self.closed:
                 needed_bytes = self._serve_pass(self._channel.peek(needed_bytes))
+                if self._must_yield:
+                    self._yield_to_commits()
         finally:
             self._export.connections.discard(self)
 
@@ -123,8 +131,7 @@ class Connection:
             raise ConnectionAbortedError("the export is closed")
         if self._flush_handles:
             handles, self._flush_handles = self._flush_handles, []
-            self._take_turn()
-            self._group.flush(self.volume, functools.partial(self._end_turn, handles))
+            self._group.flush(self.volume, self._begin_flush(handles))
         if self._reads:
             reads, self._reads = self._reads, []
             self._submit_reads(reads)
@@ -176,11 +183,26 @@ class Connection:
         if not self._has_written:
             self._has_written = True
             self._export.admit_writer(self)
-        if fua:
-            self._take_turn()
-        reply = functools.partial(self._end_turn if fua else self._reply, handles)
+        began = time.monotonic()
+        self._pattern.begin_writes(sum([write[3] for write in writes if write[4] is not None]))
+        reply = self._begin_flush(handles) if fua else functools.partial(self._reply, handles)
         if self._group.write_batch(self, self.volume, writes, reply, fua=fua):
             self._export.failed(self)
+        elif self._export.guest is not None:
+            self._must_yield = self._pattern.end_writes(began, time.monotonic())
+
+    def _yield_to_commits(self) -> None:
+        """Sync on all replicas, and rest. A failed sync is remembered, so it also fails the guest's next flush."""
+        self._must_yield = False
+        synced, began = threading.Event(), time.monotonic()
+        self._group.flush(self.volume, lambda _: synced.set())
+        synced.wait(LONGEST_REST_S)
+        now = time.monotonic()
+        self._pattern.end_slice(began, now)
+        deadline = now + LONGEST_REST_S
+        while (rest_s := min(self._pattern.rest_s(now), deadline - now)) > 0:
+            time.sleep(rest_s)
+            now = time.monotonic()
 
     # -- reads ------------------------------------------------------------------------------------------------------
 
@@ -224,7 +246,7 @@ class Connection:
                 self._answer(self.volume.read, *reads[0])
                 reads = self._answer_cached(reads[1:])
         finally:
-            self._turns.release()
+            self._turns.put(None)
 
     # -- replies ----------------------------------------------------------------------------------------------------
 
@@ -237,19 +259,32 @@ class Connection:
             try:
                 self._answer(work, handle, *arguments)
             finally:
-                self._turns.release()
+                self._turns.put(None)
 
         self._take_turn()
         spawn(run)
 
     def _take_turn(self) -> None:
-        while not self._turns.acquire(timeout=1.0):
-            if self.closed:
-                raise ConnectionAbortedError("the export is closed")
+        while True:
+            try:
+                self._turns.get(timeout=1.0)
+                return
+            except queue.Empty:
+                if self.closed:
+                    raise ConnectionAbortedError("the export is closed") from None
 
-    def _end_turn(self, handles: list[int], error: int) -> None:
-        self._reply(handles, error)
-        self._turns.release()
+    def _begin_flush(self, handles: list[int]) -> Callable[[int], None]:
+        """Take a turn for requests that need a sync, and return the function that answers them."""
+        self._take_turn()
+        is_commit, began = self._pattern.begin_flush(), time.monotonic()
+
+        def reply(error: int) -> None:
+            self._reply(handles, error)
+            self._turns.put(None)
+            if is_commit:
+                self._pattern.committed(began, time.monotonic())
+
+        return reply
 
     def _answer(self, work: Callable[..., bytes], handle: int, *arguments: object) -> None:
         error, data = errno.EIO, b""

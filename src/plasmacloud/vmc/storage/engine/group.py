@@ -12,22 +12,16 @@ import secrets
 import threading
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Protocol
 
 from plasmacloud.vmc.storage.engine import reserve, wire
+from plasmacloud.vmc.storage.engine.activity import Activity
+from plasmacloud.vmc.storage.engine.activity import Writer as Writer
 from plasmacloud.vmc.storage.engine.chunks import sparse_parts
 from plasmacloud.vmc.storage.engine.link import ANSWER_S, Answer, Link
 from plasmacloud.vmc.storage.engine.moment import Moment, VolumeView
-from plasmacloud.vmc.storage.engine.volume import Activity, Fault, Volume
+from plasmacloud.vmc.storage.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.integrity import queries
 from plasmacloud.vmc.storage.integrity.volume_repair import recover_chunk
-
-
-class Writer(Protocol):
-    """The origin of a write. Once it is ``closed``, none of its writes begins."""
-
-    @property
-    def closed(self) -> bool: ...
 
 
 class Request:
@@ -158,12 +152,7 @@ class VolumeGroup:
             for link in links:
                 link.forward(request, writes, fua=fua and link.strict)
             try:
-                if len(writes) > 1:
-                    volume.expect_writes([write[2:4] for write in writes])
-                for _, flags, offset, length, data in writes:
-                    if not links and writer.closed:
-                        raise ConnectionAbortedError("the export is closed")
-                    volume.write(offset, length, data, allocate=flags == wire.NO_HOLE)
+                volume.write_batch(writes, None if links else writer)
             except OSError as problem:
                 error = error_code(problem)
                 for link in links:  # They have a write that this replica lacks.

@@ -7,20 +7,23 @@ import os
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.drives.links import data_path
 from plasmacloud.vmc.storage.engine import chunks, reserve
+from plasmacloud.vmc.storage.engine.activity import Activity, Writer
 from plasmacloud.vmc.storage.engine.backlog import BACKLOG_BYTES, WriteCosts
 from plasmacloud.vmc.storage.engine.change_log import MAX_VOLUME_BYTES, ChangeLog
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, Buffer, Range, read_at, write_at
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, Buffer, read_at, write_at
 from plasmacloud.vmc.storage.engine.shared_file import SharedFile
 from plasmacloud.vmc.storage.engine.staging import Stage
+from plasmacloud.vmc.storage.engine.sync_queue import SyncQueue
+from plasmacloud.vmc.storage.engine.wire import NO_HOLE, Operation
 from plasmacloud.vmc.storage.engine.workers import spawn
 from plasmacloud.vmc.storage.integrity.checksum_file import SUFFIX, mismatches
 from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
@@ -32,7 +35,6 @@ _SEAL_BYTES: Final = 1 << 20
 _QEMU_WRITE_LOCKS: Final = (101, 201)
 """The bytes that QEMU locks for "I write" and "nobody else may write". NFS fails all I/O once such a lock is lost."""
 
-T = TypeVar("T")
 log = get_logger("pool")
 
 
@@ -52,26 +54,6 @@ class Observer(Protocol):
 class Shadow(Protocol):
     def write(self, offset: int, length: int, data: Buffer | None) -> None:
         """Repeat a write that the volume's file has received. This must not raise."""
-
-
-class Activity:
-    """The file operations of one disk that are in progress, from which a hang is detected."""
-
-    def __init__(self) -> None:
-        self._began: dict[object, float] = {}
-
-    def call(self, function: Callable[..., T], *arguments: object) -> T:
-        token = object()
-        self._began[token] = time.monotonic()
-        try:
-            return function(*arguments)
-        finally:
-            del self._began[token]
-
-    def oldest_s(self) -> float:
-        """Return for how long the oldest operation has been running."""
-        now = time.monotonic()
-        return now - min(self._began.copy().values(), default=now)
 
 
 def _set_qemu_locks(file: SharedFile, kind: int) -> None:
@@ -112,6 +94,7 @@ class Volume:
         """On a secondary: whether this process has received a checkpoint of the volume."""
         self._lock = lock
         self._recover = recover
+        self._activity = activity
         self.call = activity.call
         self.on_fault = on_fault
         self._file: SharedFile | None = None
@@ -119,9 +102,7 @@ class Volume:
         self._error: OSError | None = None
         self._opening = threading.Lock()
         self._syncing = threading.Lock()
-        self._queueing = threading.Lock()
-        self._waiters: list[Callable[[OSError | None], None]] = []
-        self._is_served = False
+        self._sync_queue = SyncQueue()
         self._written = 1  # An earlier process may have left unsynced writes.
         self._synced = 0
         self._costs = WriteCosts()
@@ -243,17 +224,41 @@ class Volume:
         for observer in self.observers:
             observer.preserve(offset, length)
 
-    def expect_writes(self, ranges: list[Range]) -> None:
-        """Let the writes to these ranges share one sync of the change log."""
-        if (changes := self._log) is not None and self.stage is None and self._error is None:
+    def write_batch(self, writes: Sequence[Operation], writer: Writer | None) -> None:
+        """Apply writes in their order, until one fails or ``writer`` is closed. They share one sync of the log."""
+        applied = 0 if self.stage is not None else self._write_directly(writes, writer)
+        for _, flags, offset, length, data in writes[applied:]:
+            if writer is not None and writer.closed:
+                raise ConnectionAbortedError("the export is closed")
+            self.write(offset, length, data, allocate=flags == NO_HOLE)
+
+    def _write_directly(self, writes: Sequence[Operation], writer: Writer | None) -> int:
+        """Log the writes, apply the first ones as far as they need nothing but a system call, and return the count."""
+        if self._written - self._synced > 2 * BACKLOG_BYTES:
+            self.sync()
+        file = self.file()
+        if self.observers:  # A view checks what it keeps against the checksums, which the log is about to invalidate.
+            for _, _, offset, length, _ in writes:
+                self.preserve(offset, length)
+        self.is_changed = True
+        try:
             try:
-                self.call(changes.prepare, ranges)
+                if (changes := self._log) is not None:
+                    self.call(changes.mark_batch, writes)
             except OSError as error:
-                try:
-                    self._lose_log(error)
-                except OSError as problem:
-                    self.on_fault(Fault.WRITE, problem)
-                    raise
+                self._lose_log(error)
+            if self.shadow is not None:
+                return 0
+            count, problem = self._activity.write(file.fileno(), writes, writer)
+            self._written += self._costs.charge_batch(writes[: count + (problem is not None)])
+            if problem is not None and not self._remedy(problem, *writes[count][2:4]):
+                raise problem
+        except OSError as error:
+            self.on_fault(Fault.WRITE, error)
+            raise
+        if self._written > self._sync_due:
+            self._sync_backlog()
+        return count
 
     def write(
         self, offset: int, length: int, data: Buffer | None, *, staged: bool = True, allocate: bool = False
@@ -277,7 +282,11 @@ class Volume:
             raise
         finally:
             self._written += CHUNK_BYTES if data is None else self._costs.charge(offset, length)
-        if self._written > self._sync_due and self._written > self._synced + BACKLOG_BYTES:
+        if self._written > self._sync_due:
+            self._sync_backlog()
+
+    def _sync_backlog(self) -> None:
+        if self._written > self._synced + BACKLOG_BYTES:
             self._sync_due = self._written + BACKLOG_BYTES
             spawn(self.sync_quietly)
 
@@ -390,26 +399,7 @@ class Volume:
 
     def sync_then(self, done: Callable[[OSError | None], None]) -> None:
         """Sync and call ``done`` in another thread, which serves all waiting callers. This does not block."""
-        with self._queueing:
-            self._waiters.append(done)
-            is_served, self._is_served = self._is_served, True
-        if not is_served:
-            spawn(self._serve_waiters)
-
-    def _serve_waiters(self) -> None:
-        while True:
-            with self._queueing:
-                waiters, self._waiters = self._waiters, []
-                self._is_served = bool(waiters)
-            if not waiters:
-                return
-            problem = None
-            try:
-                self.sync()
-            except OSError as error:
-                problem = error
-            for done in waiters:
-                done(problem)
+        self._sync_queue.add(self.sync, done)
 
     def sync_quietly(self) -> None:
         """Sync if there is a need. A failure is reported only to ``on_fault``."""
