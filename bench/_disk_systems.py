@@ -2,16 +2,19 @@
 
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench._disk_servers import UUID, CephCluster, Pool
-from bench.harness import HOST, BenchError, memory_of, tail
+from bench.harness import HOST, BenchError, tail
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.client.locked_command import descendants
 from plasmacloud.vmc import local_disk_socket
 
 _START_S: Final = 60.0
@@ -35,16 +38,28 @@ def make_certificates(pki: Path) -> Path:
     return pki
 
 
+def _proportional_mib(pid: int) -> float:
+    """Return a process's anonymous memory, of which forked processes each count their share."""
+    return int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("Pss_Anon:")[2].split()[0]) / 1024
+
+
 class System:
     """Local files, and the base of the other systems. ``stack`` stops all processes."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, directory: Path, pki: Path | None, replicas: int, *, checksums: bool
+        self,
+        stack: contextlib.ExitStack,
+        directory: Path,
+        pki: Path | None,
+        replicas: int,
+        *,
+        pool_flags: Sequence[str],
     ) -> None:
-        self._checksums = checksums
+        self._pool_flags = pool_flags
         self._stack, self._directory, self._pki = stack, directory, pki
         self._disks: list[Disk] = []
         self._servers = self._start(replicas)
+        self._empty_mib = self._memory_mib()
 
     def _start(self, replicas: int) -> list[ManagedProcess]:
         return []
@@ -55,8 +70,9 @@ class System:
             file.truncate(size_bytes)
         return f"driver=file,filename={file.name}"
 
-    def server_pids(self) -> list[int]:
-        return [server.pid for server in self._servers]
+    def server_pids(self) -> list[list[int]]:
+        """Return the processes of each server, including its workers. A pool's primary comes first."""
+        return [[server.pid, *descendants(server.pid)] for server in self._servers]
 
     def disks(self, count: int, size_bytes: int) -> tuple[list[Disk], list[Disk]]:
         """Return this many disks of a size, and those among them that had to be created."""
@@ -75,9 +91,22 @@ class System:
             with path.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
-    def describe_memory(self) -> str:
-        sizes = ", ".join(f"{memory_of(pid).resident:.0f} MiB" for pid in self.server_pids())
-        return f"memory of the servers with {len(self._disks)} idle disks: {sizes or 'none'}"
+    def logged_problems(self) -> str:
+        """Return the last warnings and errors of each server."""
+        logs = (server.log_path.read_text(errors="replace") for server in self._servers)
+        return "\n".join(line for log in logs for line in re.findall(r"(?im)^.*(?:warning|error).*", log)[-5:])
+
+    def describe_memory(self) -> list[str]:
+        """Describe the memory of each server's processes."""
+        count = len(self._disks)
+        return [
+            f"{' + '.join(map(str, map(round, empty)))} MiB without disks, {' + '.join(map(str, map(round, now)))} MiB "
+            f"with {count} idle disks: {(sum(now) - sum(empty)) / count:.1f} MiB for each"
+            for empty, now in zip(self._empty_mib, self._memory_mib(), strict=True)
+        ]
+
+    def _memory_mib(self) -> list[list[float]]:
+        return [[_proportional_mib(pid) for pid in pids] for pids in self.server_pids()]
 
     def _attach(self, size_bytes: int) -> Disk:
         name = f"d{len(self._disks)}"
@@ -109,8 +138,7 @@ class System:
 class RemotePool(System):
     def _start(self, replicas: int) -> list[ManagedProcess]:
         local_disk_socket.create_directory(self._directory)
-        flags = ["--overcommit", "1000", "--host-data-dir", str(self._directory)]
-        flags += [] if self._checksums else ["--scrub-rate", "1B"]
+        flags = ["--overcommit", "1000", "--host-data-dir", str(self._directory), *self._pool_flags]
         pool = Pool(self._directory, replicas, *flags, pki=self._pki, one_primary=True)
         self._pool = self._stack.enter_context(pool.running())
         pool.wait_for_servers()

@@ -9,9 +9,12 @@ fio drives it through a Unix socket. Everything runs on this machine and on one 
   ceph    RBD with as many replicas, with encrypted connections and without a client cache
   file    a local file, without any server (only if --systems names it)
 
-Each cell has the requests per second, and the CPU time per request of the servers and of QEMU. Reads come from a
-cache unless the row says otherwise. The pool computes checksums long after a write, which would be charged to later
-rows, so that work is held back unless you pass --checksums. It costs one SHA-256 of each changed 64 KiB per replica.
+The systems take turns in each round of a load, because the speed of a shared machine drifts. Each cell has the median
+requests per second, and the median CPU time per request of the servers, with their workers, and of QEMU. Reads come
+from a cache unless the row says otherwise. The pool runs compiled modules, as the package does.
+
+A busy disk gets its checksums only every five minutes, so a short load cannot be charged its share of that work.
+Unless you pass --checksums, the work is held back after each server's first 64 MiB. Its cost is measured separately.
 
 --systems and --loads select a part of the run.
 """
@@ -24,14 +27,19 @@ import shutil
 import statistics
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench._disk_systems import SYSTEMS, Disk, System, make_certificates
-from bench.harness import BenchError, busy_machine, process_cpu_s
+from bench.harness import BenchError, busy_machine, compile_nodes, process_cpu_s
+from plasmacloud.base.compiled import will_compiled_be_used
+from plasmacloud.vmc.storage.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.scrub.checksummer import checksum_volume
 
 _SMALL_BYTES: Final = 256 << 20
 _NEIGHBOUR_BYTES: Final = 16 << 20
+_CHECKSUM_MIB: Final = 64
 _WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32"
 _READ: Final = "--rw=randread --bs=4k --iodepth=32"
 _COMMIT: Final = "--rw=randwrite --bs=4k --iodepth=1 --fsync=1"
@@ -47,6 +55,7 @@ class Load(NamedTuple):
     sparse: bool = False
     uncached: bool = False
     bulk_writers: int = 0
+    duration_factor: int = 1
 
 
 LOADS: Final = {
@@ -57,7 +66,7 @@ LOADS: Final = {
     "read": Load("4 KiB read, depth 32", _READ),
     "bulk-write": Load("1 MiB write, depth 4", _BULK),
     "bulk-read": Load("1 MiB read, depth 4", "--rw=read --bs=1m --iodepth=4"),
-    "database": Load("commits beside two bulk writers", _COMMIT, bulk_writers=2),
+    "database": Load("commits beside two bulk writers", _COMMIT, bulk_writers=2, duration_factor=3),
     "uncached": Load("4 KiB uncached read, depth 32", _READ, uncached=True),
     "write-8": Load("4 KiB write, 8 disks in total", _WRITE, 8, _NEIGHBOUR_BYTES),
     "read-8": Load("4 KiB read, 8 disks in total", _READ, 8, _NEIGHBOUR_BYTES),
@@ -71,11 +80,17 @@ LOADS: Final = {
 class Result(NamedTuple):
     rate: float
     server_us: float
+    primary_us: float
     qemu_us: float
+    bulk_mibps: float
 
     def cell(self, load: Load) -> str:
-        cpu = "" if load.bulk_writers else f"; {self.server_us:,.0f} + {self.qemu_us:,.0f} µs"
-        return f"{self.rate:,.0f}{cpu}"
+        if load.bulk_writers:
+            return f"{self.rate:,.0f} beside {self.bulk_mibps:,.0f} MiB/s"
+        return f"{self.rate:,.0f}; {self.server_us:,.0f} + {self.qemu_us:,.0f} µs"
+
+
+Results = dict[Load, dict[str, Result]]
 
 
 def fio(jobs: list[tuple[Disk, str]], *options: str) -> list[tuple[int, float]]:
@@ -94,45 +109,74 @@ def measure(system: System, load: Load, seconds: float) -> Result:
     disks, new = system.disks(load.disks + load.bulk_writers, load.size_bytes)
     if new and not load.sparse:  # No other load should measure allocation.
         fio([(disk, _BULK) for disk in new], "--end_fsync=1")
-    system.sync()
-    options = [f"--runtime={round(seconds * 1000)}ms"]
+    options = [f"--runtime={round(seconds * load.duration_factor * 1000)}ms"]
     if load.uncached:  # fio then reads no block twice.
         system.drop_caches()
     else:
         options += ["--time_based", "--norandommap"]
     jobs = [(disk, load.options if index < load.disks else _BULK) for index, disk in enumerate(disks)]
-    processes = system.server_pids(), [disk.qemu_pid for disk in disks]
+    processes = [*system.server_pids(), [disk.qemu_pid for disk in disks]]
     before_s = [sum(map(process_cpu_s, pids)) for pids in processes]
-    counts, durations_s = zip(*fio(jobs, *options)[: load.disks], strict=True)
-    server_s, qemu_s = (sum(map(process_cpu_s, pids)) - was for pids, was in zip(processes, before_s, strict=True))
-    return Result(sum(counts) / max(durations_s), server_s / sum(counts) * 1e6, qemu_s / sum(counts) * 1e6)
+    reports = fio(jobs, *options)
+    used_s = [sum(map(process_cpu_s, pids)) - was for pids, was in zip(processes, before_s, strict=True)]
+    system.sync()
+    counts, durations_s = zip(*reports[: load.disks], strict=True)
+    *servers_us, qemu_us = (each / sum(counts) * 1e6 for each in used_s)
+    bulk_mibps = sum(count / duration_s for count, duration_s in reports[load.disks :])
+    return Result(sum(counts) / max(durations_s), sum(servers_us), sum(servers_us[:1]), qemu_us, bulk_mibps)
 
 
-def run(name: str, directory: Path, pki: Path | None, arguments: argparse.Namespace) -> dict[Load, Result]:
-    """Measure one system while no other runs."""
-    results = {}
-    with contextlib.ExitStack() as stack:
-        own_directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
-        system = SYSTEMS[name](stack, own_directory, pki, arguments.replicas, checksums=arguments.checksums)
-        for load in (load for key, load in LOADS.items() if key in arguments.loads):
-            rounds = [measure(system, load, arguments.seconds) for _ in range(arguments.rounds)]
-            results[load] = Result(*map(statistics.median, zip(*rounds, strict=True)))
-            print(f"{name:<7} {load.title:<34} {results[load].cell(load)}", flush=True)
-        print(f"{name:<7} {system.describe_memory()}", flush=True)
+def checksum_us_per_mib(directory: Path) -> float:
+    """Return the CPU time that one replica spends on the checksums of changed data that is still cached."""
+    path = directory / "checksums.raw"
+    path.write_bytes(os.urandom(1 << 20) * _CHECKSUM_MIB)
+    with contextlib.closing(VolumeGroup(print)) as group:
+        volume = group.add("", path, _CHECKSUM_MIB << 20)
+        volume.sync()
+        began_s = time.process_time()
+        hashed_mib = sum(checksum_volume(volume)) >> 20
+        return (time.process_time() - began_s) / hashed_mib * 1e6
+
+
+def run(systems: dict[str, System], arguments: argparse.Namespace) -> Results:
+    results: Results = {}
+    for load in (load for key, load in LOADS.items() if key in arguments.loads):
+        rounds: dict[str, list[Result]] = {name: [] for name in systems}
+        for name in [*systems] * arguments.rounds:
+            try:
+                rounds[name].append(measure(systems[name], load, arguments.seconds))
+            except BenchError as error:
+                hint = f"{error.hint}\n{systems[name].logged_problems()}"
+                raise BenchError(f"{name}, {load.title}: {error}", hint=hint) from error
+        results[load] = {}
+        for name, samples in rounds.items():
+            results[load][name] = median = Result(*map(statistics.median, zip(*samples, strict=True)))
+            rates = " ".join(f"{sample.rate:,.0f}" for sample in samples)
+            print(f"{load.title:<34} {name:<7} {median.cell(load):<28} rounds: {rates}", flush=True)
     return results
 
 
-def print_table(results: dict[str, dict[Load, Result]]) -> None:
-    print(f"\n| load | {' | '.join(results)} |\n|---|{'---|' * len(results)}")
-    for load in next(iter(results.values())):
-        print(f"| {load.title} | {' | '.join(each[load].cell(load) for each in results.values())} |")
+def print_comparison(names: list[str], results: Results) -> None:
+    print(f"\n| load | {' | '.join(names)} |\n|---|{'---|' * len(names)}")
+    for load, row in results.items():
+        print(f"| {load.title} | {' | '.join(row[name].cell(load) for name in names)} |")
+
+
+def print_rates_per_core(results: Results, secondaries: int) -> None:
+    print("\n| requests per CPU second | primary, remote guest | primary, local guest | secondary |\n|---|---|---|---|")
+    for load, row in results.items():
+        if not load.bulk_writers:
+            remote, is_replicated = row["pool"], secondaries and "write" in load.options
+            secondary_us = (remote.server_us - remote.primary_us) / secondaries if is_replicated else 0.0
+            costs_us = remote.primary_us, row["local"].primary_us, secondary_us
+            print(f"| {load.title} | {' | '.join(f'{1e6 / each:,.0f}' if each else '' for each in costs_us)} |")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--replicas", type=int, default=2, choices=(1, 2, 3))
-    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each load on each system")
-    parser.add_argument("--rounds", type=int, default=1, choices=range(1, 10), metavar="N", help="report medians")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of one round on one system")
+    parser.add_argument("--rounds", type=int, default=3, choices=range(1, 10), metavar="N", help="report medians")
     parser.add_argument("--directory", type=Path, help="where to put the data; use a real disk")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["pool", "local", "nbdkit", "ceph"])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
@@ -140,7 +184,7 @@ def main() -> None:
     parser.add_argument("--checksums", action="store_true", help="let the pool compute checksums at its default rate")
     parser.add_argument("--no-tls", action="store_true", help="use no encryption in any system")
     arguments = parser.parse_args()
-    names = [name for name in arguments.systems if name != "ceph" or not arguments.no_ceph]
+    names = [name for name in dict.fromkeys(arguments.systems) if name != "ceph" or not arguments.no_ceph]
     if not names:
         parser.error("--no-ceph leaves no system to measure")
     needed = ["fio", "qemu-nbd", *(program for name in names for program in _PROGRAMS.get(name, ()))]
@@ -149,8 +193,23 @@ def main() -> None:
         raise BenchError(f"not found: {', '.join(missing)}", hint=f"on Debian: apt-get install {packages}")
     if warning := busy_machine():
         print(warning)
+    pool_flags = [] if arguments.checksums else ["--scrub-rate", "1B"]
+    if has_pool := bool({"pool", "local"} & {*names}):
+        compile_nodes()
+        print(f"the pool runs {'compiled modules' if will_compiled_be_used(os.environ) else 'the Python sources'}")
     print(f"{os.cpu_count()} cores, {arguments.replicas} replicas, {'without' if arguments.no_tls else 'with'} TLS")
-    with tempfile.TemporaryDirectory(dir=arguments.directory) as temporary:
-        directory = Path(temporary).resolve()
+    with tempfile.TemporaryDirectory(dir=arguments.directory) as temporary, contextlib.ExitStack() as stack:
+        directory, systems = Path(temporary).resolve(), {}
         pki = None if arguments.no_tls else make_certificates(directory / "pki")
-        print_table({name: run(name, directory, pki, arguments) for name in names})
+        for name in names:
+            (directory / name).mkdir()
+            systems[name] = SYSTEMS[name](stack, directory / name, pki, arguments.replicas, pool_flags=pool_flags)
+        results = run(systems, arguments)
+        for name, system in systems.items():
+            for number, description in enumerate(system.describe_memory(), 1):
+                print(f"{name}, server {number}: {description}")
+        if has_pool:
+            print(f"checksums: {checksum_us_per_mib(directory):,.0f} µs per replica for each MiB of changed chunks")
+    print_comparison(names, results)
+    if {"pool", "local"} <= {*names}:
+        print_rates_per_core(results, arguments.replicas - 1)

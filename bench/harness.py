@@ -193,7 +193,7 @@ def compile_nodes() -> None:
     tool = Path(__file__).parents[1] / "tools" / "compile_modules.py"
     done = subprocess.run([sys.executable, str(tool)], stdout=sys.stderr, timeout=_COMPILE_DEADLINE_S, check=False)
     if done.returncode:
-        print("not compiled: ChainFire's nodes run the Python sources", file=sys.stderr)
+        print("not compiled: the servers run the Python sources", file=sys.stderr)
 
 
 @contextmanager
