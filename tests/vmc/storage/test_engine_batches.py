@@ -2,8 +2,11 @@
 
 import contextlib
 import errno
+import math
 import os
 import random
+from array import array
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
@@ -12,10 +15,12 @@ from volume_files import SIZE, opened
 
 from plasmacloud.vmc.storage.engine import change_log, wire
 from plasmacloud.vmc.storage.engine.backlog import WriteCosts
+from plasmacloud.vmc.storage.engine.channel import BATCH_BYTES
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.engine.export import DiskExport
+from plasmacloud.vmc.storage.engine.fairness import SLICE_BYTES
 from plasmacloud.vmc.storage.engine.link import dial
-from plasmacloud.vmc.storage.engine.pacing import GuestLoad
+from plasmacloud.vmc.storage.engine.pacing import GUEST_LOAD, GuestLoad
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -71,6 +76,31 @@ def test_overlapping_writes_keep_their_order_however_the_stream_is_cut(replicas,
         guest.send(stream[start : start + piece_bytes])
     assert replies(guest, 150) == dict.fromkeys(range(150), 0)
     assert replicas.intact(expected) == [True, True]
+
+
+def test_concurrent_large_writes_do_not_mix_in_the_shared_buffers(replicas):
+    def write_and_read_back(index):
+        guest, rng = connect(replicas, str(index)), random.Random(index)
+        for handle in range(20):
+            data = rng.randbytes(rng.randint(BATCH_BYTES, SIZE))
+            guest.send(request(wire.WRITE, handle, 0, data) + request(wire.READ, 99, length=len(data)))
+            assert (replies(guest, 2), guest.read(len(data))) == ({handle: 0, 99: 0}, data)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(write_and_read_back, (0, 1)))
+
+
+def test_a_bulk_writer_syncs_all_replicas_while_commits_are_slow(replicas, monkeypatch):
+    monkeypatch.setattr(GUEST_LOAD, "contention", memoryview(array("d", [math.inf, 0])))
+    replicas.listener.exports["guest"].guest = "01234567"
+    replicas.link(1)
+    guest = connect(replicas, "guest")
+    for handle in range(math.ceil(SLICE_BYTES / SIZE)):
+        guest.send(request(wire.WRITE, handle, 0, DATA))
+        assert replies(guest, 1) == {handle: 0}
+    wait_until(lambda: not any(volume.is_dirty for volume in replicas.volumes), "both replicas are synced")
+    guest.send(request(wire.WRITE, 99, 0, b"x"))
+    assert replies(guest, 1) == {99: 0}
 
 
 def test_a_batch_is_not_acknowledged_until_its_failed_secondary_is_dropped(replicas):

@@ -28,6 +28,8 @@ _WITH_PAYLOAD: Final = (wire.WRITE, wire.CONTROL, wire.QUERY)
 _WITH_RANGE: Final = (wire.READ, wire.WRITE, wire.TRIM, wire.WRITE_ZEROES)
 _HEADER_BYTES: Final = wire.REQUEST.size
 _REPLY_BYTES: Final = wire.REPLY.size
+_unpack_request: Final = wire.REQUEST.unpack_from
+_pack_reply: Final = wire.REPLY.pack
 _DISCONNECT_S: Final = 600.0
 _POLL_S: Final = 0.005
 
@@ -55,7 +57,7 @@ class Connection:
         self._turns: queue.SimpleQueue[None] = queue.SimpleQueue()  # a semaphore, but implemented in C
         for _ in range(_IN_FLIGHT):
             self._turns.put(None)
-        self._pattern = WritePattern(GUEST_LOAD)
+        self._pattern = WritePattern(GUEST_LOAD.contention)
         self._must_yield = False
         self._received = self._answered = 0
         self._counting = threading.Lock()
@@ -91,7 +93,7 @@ class Connection:
         position, size, needed_bytes = 0, len(arrived), _HEADER_BYTES
         first, limit = self._received, self._received + _BATCH_REQUESTS
         while position + _HEADER_BYTES <= size and self._received < limit:
-            magic, flags, command, handle, offset, length = wire.REQUEST.unpack_from(arrived, position)
+            magic, flags, command, handle, offset, length = _unpack_request(arrived, position)
             has_payload = command in _WITH_PAYLOAD
             too_long = length > wire.MAX_PAYLOAD_BYTES and (has_payload or command == wire.READ)
             if magic != wire.REQUEST_MAGIC or too_long:
@@ -293,10 +295,10 @@ class Connection:
         except OSError as problem:
             error = error_code(problem)
         finally:
-            self._send(1, [wire.REPLY.pack(wire.REPLY_MAGIC, error, handle), data])
+            self._send(1, [_pack_reply(wire.REPLY_MAGIC, error, handle), data])
 
     def _reply(self, handles: list[int], error: int) -> None:
-        self._send(len(handles), [wire.REPLY.pack(wire.REPLY_MAGIC, error, handle) for handle in handles])
+        self._send(len(handles), [_pack_reply(wire.REPLY_MAGIC, error, handle) for handle in handles])
 
     def _send(self, reply_count: int, parts: list[Buffer]) -> None:
         try:

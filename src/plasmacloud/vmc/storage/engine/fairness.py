@@ -5,7 +5,7 @@ that is observed, bulk writers sync after each slice of their data, and then all
 Commits thus have the drives to themselves for about half of the time, however many bulk writers there are.
 """
 
-from typing import Final, Protocol
+from typing import Final
 
 SLICE_BYTES: Final = 4 << 20
 """A connection that writes this much without a flush is a bulk writer."""
@@ -19,19 +19,17 @@ _SLOW_FACTOR: Final = 4
 """A commit is slow if it takes `_SLOW_S`, and this many times as long as the connection's fastest recent one."""
 _FORGETTING: Final = 1.001
 _CONTENTION_S: Final = 1.0
-
-
-class Contention(Protocol):
-    """The monotonic times that all connections of a server share. An update that is lost does no harm."""
-
-    commits_slow_until: float
-    bulk_rests_until: float
+_COMMITS_SLOW_UNTIL: Final = 0
+_BULK_RESTS_UNTIL: Final = 1
 
 
 class WritePattern:
-    """Observes the writes and flushes of one connection."""
+    """Observes the writes and flushes of one connection.
 
-    def __init__(self, contention: Contention) -> None:
+    ``contention`` holds two monotonic times that all connections of a server share. A lost update does no harm.
+    """
+
+    def __init__(self, contention: "memoryview[float]") -> None:
         self._contention = contention
         self._unflushed_bytes = 0
         self._slice_bytes = 0
@@ -49,19 +47,19 @@ class WritePattern:
         self._slice_s += now - began
         if self._slice_bytes < SLICE_BYTES:
             return False
-        if now < self._contention.commits_slow_until:
+        if now < self._contention[_COMMITS_SLOW_UNTIL]:
             return True
         self._slice_bytes, self._slice_s = 0, 0.0
         return False
 
     def end_slice(self, sync_began: float, now: float) -> None:
         rest_s = min(self._slice_s + now - sync_began, LONGEST_REST_S)
-        self._contention.bulk_rests_until = max(self._contention.bulk_rests_until, now + rest_s)
+        self._contention[_BULK_RESTS_UNTIL] = max(self._contention[_BULK_RESTS_UNTIL], now + rest_s)
         self._slice_bytes, self._slice_s = 0, 0.0
 
     def rest_s(self, now: float) -> float:
         """Return for how much longer all bulk writers rest."""
-        return max(0.0, self._contention.bulk_rests_until - now)
+        return max(0.0, self._contention[_BULK_RESTS_UNTIL] - now)
 
     def begin_flush(self) -> bool:
         """Count a flush, and return whether it is a commit, which means that it covers only a little data."""
@@ -75,4 +73,4 @@ class WritePattern:
         self._committed_at = now
         self._fastest_s = min(self._fastest_s * _FORGETTING, took_s)
         if self._streak >= _STREAK and took_s > max(_SLOW_S, _SLOW_FACTOR * self._fastest_s):
-            self._contention.commits_slow_until = now + _CONTENTION_S
+            self._contention[_COMMITS_SLOW_UNTIL] = now + _CONTENTION_S

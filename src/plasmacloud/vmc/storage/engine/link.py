@@ -107,8 +107,10 @@ class Link:
         if not (self.strict and self.identical and self._pending):
             return self.strict and not self.identical
         with self._lock:
-            writes = (at for _, command, at in self._pending.values() if command in (wire.WRITE, wire.WRITE_ZEROES))
-            return next(writes, since) < since
+            for _, command, sent_at in self._pending.values():
+                if command in (wire.WRITE, wire.WRITE_ZEROES):
+                    return sent_at < since
+        return False
 
     def diverge(self) -> None:
         """Note a failed write on the primary. A strict secondary stays connected, because it will take over."""

@@ -19,11 +19,13 @@ class GuestLoad:
     def __init__(self) -> None:
         self._requests = 0
         self._window_ends = 0.0
-        self._busy_until = memoryview(bytearray(8)).cast("d")
+        self.share(memoryview(bytearray(64)))
 
     def share(self, memory: memoryview) -> None:
-        """Keep the verdict in these 64 bytes, which all processes of the server share."""
-        self._busy_until = memory.cast("d")
+        """Keep the verdicts in these 64 bytes, which all processes of the server share."""
+        self._busy_until = memory[:8].cast("d")
+        self.contention = memory[8:24].cast("d")
+        """The state of `fairness.WritePattern`."""
 
     def count(self, requests: int, now: float) -> None:
         if now > self._window_ends:

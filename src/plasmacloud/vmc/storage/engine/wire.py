@@ -38,7 +38,12 @@ REP_ACK, REP_SERVER, REP_INFO = 1, 2, 3
 ERR_UNSUPPORTED, ERR_POLICY, ERR_INVALID, ERR_TLS_REQUIRED, ERR_UNKNOWN = (1 << 31 | code for code in (1, 2, 3, 5, 6))
 INFO_EXPORT, INFO_DESCRIPTION, INFO_BLOCK_SIZE = 0, 2, 3
 
-READ, WRITE, DISCONNECT, FLUSH, TRIM, WRITE_ZEROES = 0, 1, 2, 3, 4, 6
+READ: Final = 0
+WRITE: Final = 1
+DISCONNECT: Final = 2
+FLUSH: Final = 3
+TRIM: Final = 4
+WRITE_ZEROES: Final = 6
 CONTROL: Final = 0x5043
 QUERY: Final = 0x5051
 """A private command that is framed like `CONTROL`. See `integrity.queries`."""
