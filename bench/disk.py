@@ -39,6 +39,7 @@ from plasmacloud.vmc.storage.scrub.checksummer import checksum_volume
 
 _SMALL_BYTES: Final = 256 << 20
 _NEIGHBOUR_BYTES: Final = 16 << 20
+_FILLED_AT_ONCE: Final = 8
 _CHECKSUM_MIB: Final = 64
 _WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32"
 _READ: Final = "--rw=randread --bs=4k --iodepth=32"
@@ -107,8 +108,8 @@ def fio(jobs: list[tuple[Disk, str]], *options: str) -> list[tuple[int, float]]:
 
 def measure(system: System, load: Load, seconds: float) -> Result:
     disks, new = system.disks(load.disks + load.bulk_writers, load.size_bytes)
-    if new and not load.sparse:  # No other load should measure allocation.
-        fio([(disk, _BULK) for disk in new], "--end_fsync=1")
+    for first in range(0, 0 if load.sparse else len(new), _FILLED_AT_ONCE):  # No other load should measure allocation.
+        fio([(disk, _BULK) for disk in new[first : first + _FILLED_AT_ONCE]], "--end_fsync=1")
     options = [f"--runtime={round(seconds * load.duration_factor * 1000)}ms"]
     if load.uncached:  # fio then reads no block twice.
         system.drop_caches()
