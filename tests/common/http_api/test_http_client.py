@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from plasmacloud.base.process import free_ports
-from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
+from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url, reusing_connections
 from plasmacloud.common.http_api.http_download import download
 from plasmacloud.lab.engine.http_connection import HttpLink
 from support.wait import DEADLINE_S
@@ -82,5 +82,30 @@ def test_a_persistent_connection_that_the_server_closed_is_opened_again():
                 await asyncio.sleep(0.05)  # The next iteration of the loop sees that the connection was closed.
             link.drop()
             assert len(heads) == 3
+
+    asyncio.run(run())
+
+
+def test_connections_are_reused_only_on_request():
+    connections = []
+
+    async def serve(reader, writer):
+        connections.append(writer)
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                writer.write(OK)
+
+    async def fetch_twice(url):
+        for _ in range(2):
+            assert (await fetch("GET", url, timeout_s=DEADLINE_S)).body == b"ok"
+
+    async def run():
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as listener:
+            url = parse_url(f"127.0.0.1:{listener.sockets[0].getsockname()[1]}")
+            async with reusing_connections(idle_s=DEADLINE_S):
+                await fetch_twice(url)
+            assert len(connections) == 1
+            await fetch_twice(url)
+            assert len(connections) == 3
 
     asyncio.run(run())

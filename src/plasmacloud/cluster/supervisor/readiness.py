@@ -7,6 +7,7 @@ A probe returns an empty string if the role is ready, and otherwise the reason. 
 import asyncio
 import base64
 import contextlib
+import functools
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -27,8 +28,14 @@ Probe = Callable[[], Awaitable[str]]
 
 async def ask(method: str, url: str, tls: TlsFiles | None, body: bytes | None = None) -> Answer:
     """Send one HTTP request to a server of this cluster. Raises `PlasmaError`."""
-    context = client_tls(ca=tls.authority, cert=tls.certificate, key=tls.key) if tls is not None else None
+    context = _context(tls, tls.stamp()) if tls is not None else None
     return await fetch(method, parse_url(url), body=body, timeout_s=ANSWER_S, tls=context)
+
+
+@functools.lru_cache(maxsize=4)
+def _context(tls: TlsFiles, _stamp: object) -> ssl.SSLContext:
+    """Return the context for one version of the files. Loading them costs as much as the handshake."""
+    return client_tls(ca=tls.authority, cert=tls.certificate, key=tls.key)
 
 
 async def ask_state(url: str, tls: TlsFiles | None) -> MachineState | None:

@@ -38,6 +38,7 @@ from plasmacloud.cluster.supervisor.readiness import Probe
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, read_hold
+from plasmacloud.common.http_api.http_client import reusing_connections
 
 _LOOK_S = 0.2
 _TEST_S = 0.3
@@ -333,7 +334,15 @@ class Supervisor:
     # -- background tasks ---------------------------------------------------------------------------------------------
 
     async def _test(self, role: Role) -> None:
-        """Probe a role's readiness: frequently until it is ready, and occasionally afterwards."""
+        """Probe a role's readiness: frequently until it is ready, and occasionally afterwards.
+
+        The frequent probes share a connection, because their handshakes would slow down a cluster that is recovering.
+        The occasional ones connect anew, which also checks the listener and its certificate.
+        """
+        async with reusing_connections(idle_s=3 * _TEST_S):
+            await self._probe_forever(role)
+
+    async def _probe_forever(self, role: Role) -> None:
         process, was_ready = self._processes[role.name], 0  # was_ready is the PID last seen ready
         while True:
             if not self._supervision.runs(role.name):

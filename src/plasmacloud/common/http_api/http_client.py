@@ -1,14 +1,19 @@
 """Single HTTP requests with one deadline for connecting, TLS, sending and reading the whole response.
 
-Each request has its own connection, because these requests are rare: hooks, health checks and commands.
+Each request has its own connection, because these requests are rare: hooks, health checks and commands. A task that
+polls can use `reusing_connections`.
 """
 
 import asyncio
+import contextlib
 import ssl
+from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+import aiohttp
 import msgspec
 
 from plasmacloud.base.address import is_loopback
@@ -18,6 +23,7 @@ from plasmacloud.common.http_api.http_session import HttpFailed as HttpFailed
 
 MAX_ANSWER_BYTES = 64 << 20
 _EXAMPLE = "for example http://127.0.0.1:8997"
+_shared_session: ContextVar[aiohttp.ClientSession | None] = ContextVar("shared_session", default=None)
 
 
 class Answer(NamedTuple):
@@ -88,6 +94,17 @@ def client_tls(*, ca: Path | None = None, cert: Path | None = None, key: Path | 
     return context
 
 
+@contextlib.asynccontextmanager
+async def reusing_connections(idle_s: float) -> AsyncIterator[None]:
+    """Let this task's `fetch` calls reuse a connection with the same TLS context that was idle for under ``idle_s``."""
+    async with open_session(aiohttp.TCPConnector(keepalive_timeout=idle_s)) as session:
+        token = _shared_session.set(session)
+        try:
+            yield
+        finally:
+            _shared_session.reset(token)
+
+
 async def fetch(
     method: str,
     url: Url,
@@ -107,10 +124,11 @@ async def fetch(
     fields = {"accept": "application/json"} | ({} if body is None else {"content-type": "application/json"})
     fields |= {name.lower(): value for name, value in (headers or {}).items()}
     context = (tls or client_tls()) if url.secure else None
+    shared = _shared_session.get()
     try:
         async with (
             asyncio.timeout(timeout_s),
-            open_session() as session,
+            open_session() if shared is None else contextlib.nullcontext(shared) as session,
             attempt.send(session, method, url.target, fields, body, context) as response,
         ):
             content = await attempt.read(response, max_answer_bytes)
