@@ -36,13 +36,17 @@ def invoke(*args, input=None, env=None):
         return thread.submit(run).result()
 
 
-def run_process(*args, input=None, env=None, timeout=DEADLINE_S, text=True, **options):
+def run_process(*args, env=None, **options):
     """Run a command as a process and return its `CompletedProcess`. Prefer `invoke`, which is much cheaper."""
-    argv = [*PLASMA, *map(str, args)]
+    return run_program([*PLASMA, *map(str, args)], env=_environment(env), **options)
+
+
+def run_program(argv, *, input=None, timeout=DEADLINE_S, text=True, **options):
+    """Work like `subprocess.run` with captured output, but use the fork server if the program is ours."""
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     if input is not None:
         streams["stdin"] = subprocess.PIPE
-    with launch(argv, env=_environment(env), text=text, **(streams | options)) as process:
+    with launch(argv, text=text, **(streams | options)) as process:
         try:
             stdout, stderr = process.communicate(input, timeout)
         finally:

@@ -2,7 +2,6 @@
 
 import asyncio
 import shlex
-import subprocess
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
@@ -11,8 +10,8 @@ from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.sandbox.cloud.installation import write_config
 from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.tools import environment
-from support.cli import invoke
-from support.wait import DEADLINE_S, wait_until
+from support.cli import invoke, run_program
+from support.wait import wait_until
 
 
 class Hosts(NetworkCloud):
@@ -39,9 +38,7 @@ class Hosts(NetworkCloud):
         return done
 
     def on(self, machine, *words):
-        return subprocess.run(
-            [*self.site.inside(machine), *words], capture_output=True, text=True, timeout=DEADLINE_S, env=environment()
-        )
+        return run_program([*self.site.inside(machine), *words], env=environment())
 
     def nbctl(self, *words):
         remotes = ",".join(f"tcp:{self.site.address(host)}:6641" for host in GUESTS)

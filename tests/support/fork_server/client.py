@@ -126,6 +126,8 @@ class ForkedProcess(subprocess.Popen):
 def _context(env):
     """Return what a request cannot change in a forked process."""
     variables = {name: value for name, value in env.items() if name.startswith(_READ_AT_START)}
+    if variables.get("LC_ALL") == "C" and sys.getfilesystemencoding() == "utf-8":
+        del variables["LC_ALL"]  # PostgreSQL's clients get this locale, in which Python uses UTF-8 too (PEP 540).
     namespaces = [os.readlink(f"/proc/thread-self/ns/{kind}") for kind in ("net", "mnt", "user")]
     thread = threading.get_native_id()  # A child that dies with its parent really dies with the thread that started it.
     return thread, os.geteuid(), namespaces, variables, env.get("PLASMA_COMPILED") == "1"

@@ -14,6 +14,7 @@ from plasmacloud.lab.targets.election.servers import ElectionServer
 from plasmacloud.verify.observations import StatusSample
 
 INTERVAL_S = 0.02
+_UNTIMED_INTERVAL_S = 0.06
 _TIMEOUT_S = 0.5
 _KEEP_NS = 200_000_000
 
@@ -24,8 +25,9 @@ class StatusWatcher:
     Every response that differs from the previous one is recorded; unchanged responses are recorded every 200 ms.
     """
 
-    def __init__(self, servers: Mapping[str, ElectionServer], recorder: Recorder) -> None:
+    def __init__(self, servers: Mapping[str, ElectionServer], recorder: Recorder, *, untimed: bool = False) -> None:
         self._servers = servers
+        self._interval_s = _UNTIMED_INTERVAL_S if untimed else INTERVAL_S
         self._recorder = recorder
         self._numbers = {server.name: server.number for server in servers.values()}
         self._changes = ChangeSignal()
@@ -69,7 +71,7 @@ class StatusWatcher:
                 else:
                     self.latest.pop(server.name, None)
                 self._changes.notify()
-                await asyncio.sleep(INTERVAL_S)
+                await asyncio.sleep(self._interval_s)
         finally:
             api.close()
 

@@ -66,7 +66,7 @@ class ElectionRig(BaseRig):
         self.postgres = postgres
         self.servers = {server.name: server for server in servers}
         self.workload: FencedWrites = FencedWrites({s.name: (s.host, s.port) for s in servers}, recorder, plan)
-        self.watcher = StatusWatcher(self.servers, recorder)
+        self.watcher = StatusWatcher(self.servers, recorder, untimed=plan.untimed)
         self._data = data
         self._ended_pids: set[int] = set()  # processes that the lab stopped on purpose
         self._tasks: list[asyncio.Task[None]] = []
