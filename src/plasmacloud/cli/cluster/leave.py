@@ -106,7 +106,7 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
     here = {
         server.name
         for server in places.servers.values()
-        if parse_address(server.address).host in (machine.address, machine.storage_address)
+        if not server.backend and parse_address(server.address).host in (machine.address, machine.storage_address)
     }
     alone = [disk for disk, copies in places.copies.items() if copies.server in here and not places.is_safe(copies)]
     if alone:
@@ -158,5 +158,5 @@ async def _remove_lost(client: "Client", name: str) -> None:
         say(f"{name} has a copy of the CA's key, which can sign certificates for any user: wipe its disks")
     places = await read_replica_status(client)
     for disk, copies in sorted(places.copies.items()):
-        if copies.server not in places.servers and not copies.in_sync:
+        if copies.server not in places.servers and not (copies.in_sync or copies.backend):
             say(f"{disk}: {places.say(copies)}", color="yellow")

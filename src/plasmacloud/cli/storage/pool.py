@@ -14,6 +14,7 @@ from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.storage.adopt import adopt
+from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
 from plasmacloud.cli.storage.promote import promote
 from plasmacloud.cli.storage.scrub import scrub
@@ -54,9 +55,11 @@ def pool() -> None:
     """Manage the storage pools that serve VM disks to the hosts."""
 
 
+pool.add_command(add)
 pool.add_command(adopt)
 pool.add_command(drive)
 pool.add_command(promote)
+pool.add_command(remove)
 pool.add_command(scrub)
 
 
@@ -218,7 +221,7 @@ def list_pools(settings: CloudSettings) -> None:
     """List pools with their servers and images, and any disks that lack a replica.
 
     \b
-    ADDRESS   the server that holds the pool's record and settings
+    ADDRESS   the server that holds the pool's record and settings, or the RBD pool in Ceph
     DISKS     number of disks; "in sync" disks survive the loss of any one machine
     PROMISED  the sum of the sizes to which a server's thin disks may grow
     """

@@ -41,8 +41,14 @@ def print_pools(placement: Placement) -> None:
         disks = places.of(name).values()
         count = f"{len(disks)}, {sum(bool(copies.synced) and places.is_safe(copies) for copies in disks)} in sync"
         free = "full" if places.is_full(name) else format_size(placement.free_bytes(name))
+        if pool.health:
+            count = str(len(disks))
+            free = free if any(server.total_bytes for server in places.active(name).values()) else "unknown"
         rows.append([name, pool.address, free, ", ".join(servers), count, ", ".join(pool.images)])
     table(["NAME", "ADDRESS", "FREE", "SERVERS", "DISKS", "IMAGES"], rows)
+    for name, pool in placement.inventory.pools.items():
+        if pool.health:
+            click.echo("\n" + safe(": ".join(filter(None, (name, pool.health, pool.problem or pool.warning)))))
     if places.servers:
         click.echo()
         servers_rows = [_server_row(placement, server) for _, server in sorted(places.servers.items())]
@@ -62,7 +68,7 @@ def _server_row(placement: Placement, server: DiskServer) -> list[object]:
     held = sum(server.name in copies.complete for copies in placement.places.copies.values())
     size = format_size(server.total_bytes) if server.total_bytes else "-"
     space = [size, format_size(server.free_bytes), format_size(placement.loads(server.pool).promised[server.name])]
-    cells = ["-"] * 4 if server.stands_in_for else [*space, held]
+    cells = ["-"] * 4 if server.stands_in_for or server.backend else [*space, held]
     return [safe(server.name), server.pool, safe(server.host) or "-", *cells, safe(placement.state_of(server))]
 
 

@@ -144,7 +144,14 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
             facts.append(("cloud-init", safe(", ".join(["yes", *given]))))
         if order := _order(spec):
             facts.append(("scheduling", order))
-    if export is not None and export.name:
+    if export is not None and export.rbd is not None:
+        images = ("/".join(filter(None, (export.rbd.ceph_pool, *image))) for image in export.rbd.images.values())
+        facts += [("RBD images", safe(", ".join(images))), ("Ceph user", safe(f"client.{export.rbd.user}"))]
+        if export.closed:
+            generation, *clients = export.closed
+            proof = f"blocklisted {', '.join(clients)}" if clients else "none of its clients was admitted"
+            facts.append(("fenced", safe(f"{generation}: {proof}")))
+    elif export is not None and export.name:
         facts.append(("export", safe(f"{export.name} at {export.address}")))
     return facts
 

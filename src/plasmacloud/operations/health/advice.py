@@ -18,6 +18,7 @@ from plasmacloud.lightningstor.sites.status import summary_in
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.links import has_link_fault
+from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
@@ -215,7 +216,9 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
             continue  # `_of_storage` reports unavailable disks.
         if stuck is not None and (stuck.diverged or stuck.awaited):
             continue  # It reports these too.
-        if danger.kind is Kind.IMAGES:
+        if stuck is not None and stuck.backend:
+            says = f"must not die: no other host can use {stuck.backend} for the pool {stuck.pool}"
+        elif danger.kind is Kind.IMAGES:
             says, command = f"{says}: it is copied as soon as another server has space", "plasma image list"
         elif any(map(snapshot.disks.is_safe, disks)):
             says += ": check the storage servers and the network"
@@ -242,8 +245,11 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
 def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
     """Yield advice on unavailable disks, full pools, full or failing servers, and disks with a replica too few."""
     placement, disks, look = Placement(snapshot.inventory, snapshot.disks), snapshot.disks, "plasma pool list"
+    for problem in itertools.islice(backend_problems(snapshot), _SAID):
+        says = f"{problem.says}: {problem.why}"
+        yield Advice(subject=problem.subject, says=says, command=look, down=problem.down, runbook="ceph-problems")
     for vm in MachineLosses(snapshot.inventory, disks, None).unavailable[:_SAID]:
-        if copies := placement.copies_of(vm):
+        if (copies := placement.copies_of(vm)) and not copies.backend:
             says = f"has no usable disk, {disks.say(copies)}: start a server that has it, with its disk mounted"
             yield Advice(subject=vm, says=says, command=look, down=True, runbook="no-usable-disk")
     for copies in [it for it in disks.copies.values() if it.diverged or it.awaited][:_SAID]:
@@ -259,6 +265,8 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
             runbook="plasmapoolfull",
         )
     for name, server in sorted(disks.servers.items()):
+        if server.backend:
+            continue
         for damage in server.scrub.damage[:_SAID] if server.scrub else ():
             yield Advice(
                 subject=name,

@@ -12,6 +12,7 @@ from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.operations.health.conditions import find_conditions
 from plasmacloud.operations.health.incidents import Incident
+from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.vmc.model.inventory import Inventory, Vm
@@ -110,6 +111,9 @@ def _say(
         lost_hosts = [host.name for host in hosts if host.lease is None]
         if stuck := [vm.name for vm in wanted if vm.owner is not None and vm.owner.host in lost_hosts]:
             return Level.FAIL, "Failover is suspended", f"{join_names(stuck)} will not restart elsewhere", 0
+    backends = sorted(backend_problems(snapshot), key=lambda problem: not problem.down)
+    if backends and backends[0].down and any(vm.spec and vm.spec.pool == backends[0].pool for vm in wanted):
+        return Level.FAIL, backends[0].sentence, backends[0].why, 0
     if running := next((incident for incident in incidents if incident.under_way), None):
         return Level.FAIL, running.what, "", running.began_ns
     if not any(host.lease is not None for host in hosts):
@@ -133,10 +137,12 @@ def _say(
         return Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1], "", 0
     if full := [pool for pool in snapshot.inventory.pools if snapshot.disks.is_full(pool)]:
         return Level.WARN, f"The pool {full[0]} is full", "guests stall when their disks cannot grow", 0
-    if failing := [server for server in snapshot.disks.servers.values() if server.problem]:
+    if failing := [server for server in snapshot.disks.servers.values() if server.problem and not server.backend]:
         return Level.WARN, f"The disk of the storage server {failing[0].name} is failing", failing[0].problem, 0
     if damage := [each for server in snapshot.disks.servers.values() if server.scrub for each in server.scrub.damage]:
         return Level.WARN, "A pool has damaged data", f"{damage[0].description}: {damage[0].problem.value}", 0
+    if backends:
+        return Level.WARN, backends[0].sentence, backends[0].why, 0
     if conditions:
         return Level.WARN, conditions[0].sentence, "", 0
     return Level.PASS, "Any one host may die", "", 0
@@ -228,7 +234,7 @@ def _of_disks(snapshot: Snapshot, wanted: list[Vm]) -> Figure:
     names = {(vm.name, vm.spec.uuid) for vm in wanted if vm.spec is not None}
     disks = [copies for copies in snapshot.disks.copies.values() if (copies.vm, copies.uuid) in names]
     safe = sum(map(snapshot.disks.is_safe, disks))
-    if any(server.stands_in_for for server in snapshot.disks.servers.values()):
+    if any(server.stands_in_for or server.backend for server in snapshot.disks.servers.values()):
         return Figure(f"{safe} of {len(disks)}", "Disks with a second server")
     return Figure(f"{safe} of {len(disks)}", "Disks with a synchronous replica")
 

@@ -72,6 +72,7 @@ def pool_usage(disks: ReplicaStatus) -> dict[str, tuple[int, int]]:
     found = {}
     for pool in sorted({server.pool for server in disks.servers.values()}):
         if servers := [each for each in disks.active(pool).values() if each.total_bytes]:
+            servers = servers[:1] if servers[0].backend else servers  # They all report the same storage.
             capacity = sum(each.total_bytes for each in servers)
             found[pool] = capacity - sum(each.free_bytes for each in servers), capacity
     return found

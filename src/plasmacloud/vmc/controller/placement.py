@@ -74,6 +74,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     spread: str = ""
     segment: str = ""
     tls: bool = False
+    pool_hosts: tuple[str, ...] | None = None  # see `PoolRecord.hosts`
     hardware: int = 1
     cpu_model: str = ""
     devices: Devices = Devices()
@@ -171,6 +172,7 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
         and not (room.conditions and _blocking_condition(demand, room))
         and not _lacks_devices(demand, room)
         and (room.certificate or not demand.tls)
+        and (demand.pool_hosts is None or room.host in demand.pool_hosts)
         and demand.hardware <= room.hardware
         and provides_cpu_model(room, demand.cpu_model)
         and demand.cpus <= room.cpus
@@ -207,6 +209,8 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
         return "is drained"
     if lack := _blocking_condition(demand, room) or _lacks_devices(demand, room):
         return lack
+    if demand.pool_hosts is not None and room.host not in demand.pool_hosts:
+        return "cannot reach the pool"
     if demand.tls and not room.certificate:
         return "has no certificate, and the disk requires TLS"
     if demand.hardware > room.hardware:

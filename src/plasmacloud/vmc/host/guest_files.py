@@ -7,6 +7,7 @@
     guests/VM-UUID.gN.lock       locked while the process that writes those volumes runs
     guests/VM-UUID.gN.log        the output of that process
     guest-tls/VM-UUID.gN.tls-*/  its TLS credentials; see `agent.tls`
+    guest-tls/VM-UUID.gN.ceph    its Ceph client options, without a key; see `ceph.rbd_connector`
     local-disks/VM-UUID.gN.*     its identity for a storage server on this machine; see `vmc.local_disk_socket`
     vms/VM-UUID.gN.mon           the monitor of `agent.guest_watch`
     vms/VM-UUID.gN.qga           the channel to the guest agent

@@ -53,7 +53,8 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     killed: bool = False  # SIGKILL was sent
     resets: int = 0  # number of guest-initiated reboots
     console_from: int = 0  # where its output begins in the VM's console log
-    arrives: bool = False  # started as a migration target
+    arrives: bool = False  # started without its volumes, usually as a migration target
+    boots: bool = False  # it `arrives`, but is no migration target
     segment: str = ""  # the network of its NIC; see `VmSpec.segment`
     unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
     shutting_down: bool = False  # it has been told to power down, and its time is not over
@@ -112,6 +113,7 @@ class Start(_Request, frozen=True, kw_only=True, tag="start"):
     environment: dict[str, str] = {}
     console_from: int = 0  # see `GuestView`
     arrives: bool = False
+    boots: bool = False  # see `GuestView`
     segment: str = ""
 
 

@@ -12,6 +12,7 @@ from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLU
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, nics_of
 from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord, VmSpec
+from plasmacloud.vmc.model.snapshots import is_copy
 
 BLANK: Final = "blank"
 """The image name for an empty root disk."""
@@ -84,7 +85,22 @@ def refusals(
         )
     if (pool := inventory.pools.get(spec.pool)) is not None:
         yield from _image_refusals(old, spec, pool)
+        if before is not None or not is_copy(spec):  # A backup must be restorable in any pool.
+            yield from unsupported(pool, *sorted(_pool_features(spec) - _pool_features(old)))
     yield from _mac_refusals(old, spec, inventory)
+
+
+def unsupported(pool: PoolRecord | None, *features: str) -> Iterator[Refusal]:
+    """Yield a refusal for each of these `OPTIONAL_FEATURES` that a pool lacks."""
+    for feature in features:
+        if pool is not None and feature in pool.unsupported:
+            hint = "its storage system places, checks and repairs the replicas by itself"
+            yield Refusal(f"the pool {pool.name!r} does not support `{feature}`", hint)
+
+
+def _pool_features(spec: VmSpec) -> set[str]:
+    settings = {"replicas": spec.replicas, "local-disk": spec.local_disk, "disk-class": spec.drive_classes}
+    return {name for name, value in settings.items() if value}
 
 
 def _version_4_refusals(

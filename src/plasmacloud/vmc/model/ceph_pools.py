@@ -31,3 +31,21 @@ class CephPool(msgspec.Struct, frozen=True, kw_only=True):
     def namespace(self) -> str:
         """The RADOS namespace of all images and objects that this pool creates."""
         return f"plasma-{self.name}"
+
+
+class Admission(msgspec.Struct, frozen=True, kw_only=True):
+    """An agent's request to let the QEMU process ``pid`` write to an image. See `vmc.storage.rbd.guest_socket`."""
+
+    disk: str
+    generation: int
+    namespace: str
+    image: str
+    pid: int
+
+
+class Reply(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to either half of an `Admission`."""
+
+    problem: str = ""
+    key: str = ""
+    options: dict[str, str] = {}

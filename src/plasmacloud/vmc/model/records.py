@@ -436,7 +436,7 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
     to_host: str = ""
     why: str = ""  # placement's explanation for `to_host`
     confirmed: str = ""  # who confirmed the previous host dead, and their reason
-    proof: str = ""  # "export": `closed` lists closed NBD exports; "blocklist": it lists blocklisted Ceph clients
+    proof: str = ""  # "export": `closed` lists closed NBD exports; "blocklist": a generation and its Ceph clients
     closed: tuple[str, ...] = ()
     controller: str = ""  # the host of the controller that made the move
     problem: str = ""  # why a migration was aborted

@@ -75,6 +75,8 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
 
         A server with a failing disk counts only if there is no other.
         """
+        if copies.backend:
+            return [server for server in self.active(copies.pool).values() if not server.problem]
         found = [self.servers[name] for name in copies.complete if name in self.servers]
         found += self.stand_ins(copies.server)
         return [server for server in found if not server.is_failing_for(copies.disk)] or found[:1]
@@ -85,7 +87,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
         places = {it.host or it.name for it in sources}
         if not all(it.host for it in sources):
             places = min(places, {ip_of(it.address) or it.name for it in sources}, key=len)
-        return len(places) > 1 and copies.server in self.servers and not copies.awaited
+        return len(places) > 1 and (copies.server in self.servers or bool(copies.backend)) and not copies.awaited
 
     def resync(self, copies: Copies) -> ResyncProgress | None:
         """Return the progress of the disk's resync, if its primary reports one."""
@@ -95,6 +97,8 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
 
     def say(self, copies: Copies, *, progress: bool = True) -> str:
         """Describe a disk's replication status, with the command that it needs from an operator, if any."""
+        if copies.backend:
+            return f"stored in {copies.backend}{'' if self.sources(copies) else ', which no host can reach'}"
         promote = f"plasma pool promote {copies.vm}"
         if copies.awaited:
             return (

@@ -22,7 +22,7 @@ DEFAULT_OVERCOMMIT: Final = 3.0
 REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
 """While this key exists, absent storage servers are awaited and not replaced. A cluster shutdown sets it."""
 
-OPTIONAL_FEATURES: Final = ("replicas", "local-disk", "disk-class", "drives", "rebalance", "scrub", "promote")
+OPTIONAL_FEATURES: Final = ("replicas", "local-disk", "disk-class", "rebalance", "scrub", "promote")
 """The settings and operations that only a pool which places its own replicas can offer."""
 
 PROTOCOL: Final = 2
@@ -133,6 +133,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     volume_ids: dict[str, str] = {}  # by name: an ID that no other volume of that name has
     recovered: tuple[str, ...] = ()  # volumes that are newer than the VM's spec, which must not delete them
     restoring: str = ""  # the rollback that has begun to overwrite the volumes
+    backend: str = ""  # see `DiskServer.backend`; the primary then only manages the disk
 
     @property
     def known_history(self) -> History:
@@ -212,7 +213,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
     volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
     volume_problem: str = ""  # why a volume cannot be created or grown
-    rbd: RbdAccess | None = None  # if set, ``address`` is that of a Ceph monitor
+    rbd: RbdAccess | None = None  # if set, no I/O goes to ``address``
     proof: str = "export"  # how ``closed`` was fenced; see `Move.proof`
 
 

@@ -42,7 +42,12 @@ async def read_host(client: "Client", name: str) -> HostDetails:
         pools = [
             PoolWay(pool=server.pool, address=server.address, reached=record.reaches.get(server.address, True))
             for server in (await read_replica_status(client)).servers.values()
-            if not server.stands_in_for
+            if not (server.stands_in_for or server.backend)
+        ]
+        pools += [
+            PoolWay(pool=pool.name, address=pool.address, reached=name in pool.hosts)
+            for pool in inventory.pools.values()
+            if pool.hosts is not None
         ]
     return HostDetails(
         **msgspec.structs.asdict(status),

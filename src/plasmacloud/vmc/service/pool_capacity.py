@@ -73,6 +73,8 @@ def _with_specs(now: Placement, specs: Iterable[VmSpec]) -> Placement:
 
 def _judge(then: Placement, spec: VmSpec) -> Iterable[str]:
     servers, loads, wanted = then.places.active(spec.pool), then.loads(spec.pool), then.wanted(spec.name)
+    if (pool := then.inventory.pools.get(spec.pool)) and pool.problem:
+        raise PoolFull(f"the pool {spec.pool!r} is unavailable: {pool.problem}", hint="see `plasma pool list`")
     if all(server.full or server.problem for server in servers.values()):
         state = "full or failing" if any(server.problem for server in servers.values()) else "full"
         raise PoolFull(

@@ -25,6 +25,7 @@ from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.snapshots import next_rollback, rollback_number
 from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.service.vms import VmError
+from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.storage.replication.membership import in_epoch_above, in_new_term
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     if stored is None:
         raise VmError(f"the disk of {vm!r} has not been created")
     copies, live = decode_record(stored.value, Copies), (await read_replica_status(client)).servers
+    await check_pool_supports(client, copies.pool, "promote")
     export = None if exported is None else decode_record(exported.value, Export)
     is_unusable, rollback_fails = (export.data_missing, export.rollback_fails) if export else (False, False)
     online = {name for name, each in live.items() if each.protocol >= PROTOCOL or name in copies.complete}

@@ -73,6 +73,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
     needs_disk = vm.spec.deleted or vm.owner.phase in _NEEDS_DISK
     if needs_disk and vm.spec.pool not in inventory.pools:
         return f"the pool {vm.spec.pool!r} is offline"
+    if needs_disk and (problem := inventory.pools[vm.spec.pool].problem):
+        return f"pool {vm.spec.pool}: {problem}"
     if needs_disk and vm.pool_says:
         return f"pool {vm.spec.pool}: {vm.pool_says}"
     if vm.owner.phase is Phase.RUNNING and not vm.owner.reason and (stall := _stall(vm)):

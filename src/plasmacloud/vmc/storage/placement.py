@@ -153,7 +153,7 @@ class Placement:
         if vm.owner.phase in _IN_TRANSITION or vm.owner.host in self._closed or ordered:
             return False
         held = [name for name in _holders(copies) if name in self.places.servers]
-        if copies.server not in held or copies.awaited or copies.diverged:
+        if copies.server not in held or copies.backend or copies.awaited or copies.diverged:
             return False
         wanted = self.wanted(vm.name)
         special = self._drained or vm.spec.local_disk or copies.pool in self.places.rebalances
@@ -177,6 +177,8 @@ class Placement:
 
     def is_degraded(self, copies: Copies) -> bool:
         """Return whether the disk lacks a replica that it should have. A pool's only server cannot be expected to."""
+        if copies.backend:
+            return not self.places.sources(copies)
         if copies.server not in self.places.servers or copies.diverged or copies.awaited:
             return True
         vm = self.inventory.vms.get(copies.vm)
@@ -189,7 +191,7 @@ class Placement:
         record, by_machine = self.inventory.pools.get(pool), Counter[str]()
         for name, server in self.places.active(pool).items():
             by_machine[self.machines[name]] += 0 if server.full or server.problem else server.free_bytes
-        if record is None or not by_machine:
+        if record is None or not by_machine or any(it.backend for it in self.places.active(pool).values()):
             return record.free_bytes if record else 0
         free, replicas = sorted(by_machine.values(), reverse=True), min(record.replicas, len(by_machine))
         return min(sum(free[skipped:]) // (replicas - skipped) for skipped in range(replicas))
@@ -204,7 +206,9 @@ class Placement:
 
     def on_host(self, host: str) -> Mapping[str, Copies]:
         """Return the disks that have a replica on this host."""
-        here = {name for name, machine in self.machines.items() if machine == host}
+        here = {
+            name for name, machine in self.machines.items() if machine == host and not self.places.servers[name].backend
+        }
         return {disk: copies for disk, copies in self.places.copies.items() if here.intersection(_holders(copies))}
 
     def copies_of(self, vm_name: str) -> Copies | None:
@@ -282,6 +286,7 @@ class Placement:
             if vm.spec is not None and vm.spec.pool == pool:
                 copies = self.copies_of(vm.name)
                 held = [name for name in _holders(copies) if name in servers] if copies else []
+                held = [name for name, server in servers.items() if server.backend] or held  # They share one capacity.
                 size, by_class = promised_bytes(vm.spec, copies), promised_by_class(vm.spec, copies)
                 loads.add(held, size, by_class)
                 if len(held) < self.wanted(vm.name) and not vm.spec.deleted:

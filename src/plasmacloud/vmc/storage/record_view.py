@@ -38,7 +38,7 @@ Record = TypeVar("Record", VmSpec, Owner, Export, Copies)
 class RecordView:
     """Reads from ``mirror``, which the server sets whenever it has begun to watch the store."""
 
-    def __init__(self, client: Client, grants: GrantServer) -> None:
+    def __init__(self, client: Client, grants: GrantServer | None) -> None:
         self._grants = grants
         self.mirror: Mirror | None = None
         self._client = client
@@ -90,7 +90,8 @@ class RecordView:
 
     async def put(self, key: str, record: Export | Copies | VmSpec | None, *seen: Compare) -> bool:
         """Write or delete a record conditionally. False means that it failed or has an unknown outcome."""
-        await self._grants.before_write(key, record, seen)
+        if self._grants is not None:
+            await self._grants.before_write(key, record, seen)
         write = delete(key) if record is None else put(key, encode_record(record))
         try:
             answer = await self._client.txn(Txn().when(*seen).then(write))

@@ -26,6 +26,7 @@ from plasmacloud.vmc.host.agent.networks import Networks
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices
 from plasmacloud.vmc.host.agent.registration import Registration
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
+from plasmacloud.vmc.host.ceph.supervisor import supervise_pools
 from plasmacloud.vmc.host.checks.host_checks import HostChecks
 from plasmacloud.vmc.host.checks.store_outage import StoreOutages
 from plasmacloud.vmc.host.config import AgentConfig
@@ -98,6 +99,7 @@ async def run_agent(config: AgentConfig) -> None:
             "guest conditions": lambda: publish_conditions(
                 client, config.host.name, "guests", lambda: progress.conditions
             ),
+            "Ceph pools": lambda: registration.then(lambda: supervise_pools(config, client, listener.getsockname()[0])),
             "networks": networks.run,
             "controller": lambda: run_controller(
                 client,

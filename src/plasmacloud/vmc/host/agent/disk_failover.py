@@ -11,9 +11,9 @@ import os
 from collections.abc import Callable
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
-from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.firmware.launcher import StateProcesses
 from plasmacloud.vmc.host.protocol import DisconnectDisk, GuestState, GuestView
 from plasmacloud.vmc.host.qemu import nbd_connection
@@ -31,12 +31,12 @@ class DiskFollower:
         self,
         keeper: KeeperClient,
         monitor_path: Callable[[GuestView], str],
-        tls: HostTls,
+        connectors: DiskConnectors,
         plugged: PluggedDevices,
         firmware: StateProcesses,
     ) -> None:
         self._keeper = keeper
-        self._tls = tls
+        self._connectors = connectors
         self._monitor_path = monitor_path
         self._plugged = plugged
         self._firmware = firmware
@@ -51,7 +51,7 @@ class DiskFollower:
         return self._known.get(guest.vm) != self._connection_key(export)
 
     def _connection_key(self, export: Export) -> object:
-        return export.name, export.address, export.opened_ns, export.volumes, self._tls.stamp(export)
+        return export.name, export.address, export.opened_ns, export.volumes, self._connectors.tls.stamp(export)
 
     async def disconnect_disk(self, guest: GuestView, export: Export) -> None:
         """Break the guest's connections to previous storage servers. Raises the errors of `KeeperClient.request`."""
@@ -76,12 +76,11 @@ class DiskFollower:
         """Connect each drive, and tell the guest of new sizes. Raises `MonitorError` or `NoCertificate`."""
         plugged = self._plugged.of(guest)
         self._firmware.locate(stem_of(guest), plugged.devices, export)
-        credentials = await self._tls.add_for_disk(monitor, guest, export)
-        local_socket = self._tls.local_socket(guest, export)
+        connector = await self._connectors.open(monitor, guest, export)
         nodes = await nbd_connection.node_sizes(monitor)
         # A CD that has left the export is about to be ejected, and a disk without nodes has just been unplugged.
         wanted = {
-            drive: nbd_connection.nbd_node(export, drive, credentials, local_socket)
+            drive: connector.node(drive)
             for drive in drives(plugged.devices)
             if (drive.volume in export.volumes or not drive.read_only)
             and nbd_connection.connections_of(drive.volume, nodes)
@@ -98,13 +97,16 @@ class DiskFollower:
             # QEMU would block until its requests to the previous server have failed.
             await self._keeper.wait_for_change(guest, nbd_connection.RECONNECT_S)
         for drive in stale:
-            await nbd_connection.attach(monitor, drive, wanted[drive])
+            await nbd_connection.attach(monitor, drive, connector)
         now = await nbd_connection.node_sizes(monitor) if stale else nodes
         tops = {drive: nbd_connection.top_node(drive, now) for drive in wanted}
         sizes = {drive.volume: now[node] for drive, node in tops.items()}
+        if export.rbd is not None:  # Its nodes grow without a new connection.
+            sizes = {volume: max(size, export.volumes.get(volume, 0)) for volume, size in sizes.items()}
         for drive, node in tops.items():
-            if not drive.read_only and plugged.sizes.get(drive.volume, nodes.get(drive.node)) != sizes[drive.volume]:
-                # The node has this size already, but only this command notifies the guest.
+            known = {now[node], plugged.sizes.get(drive.volume, nodes.get(drive.node))}
+            if not drive.read_only and known != {sizes[drive.volume]}:
+                # The volume has this size already, but only this command notifies the guest.
                 await monitor.execute("block_resize", {"node-name": node, "size": sizes[drive.volume]})
         self._plugged.update(guest, sizes=sizes)
 

@@ -7,7 +7,6 @@ owner record is read again from the store, because the local mirror may be stale
 import asyncio
 import contextlib
 import functools
-import os
 import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -21,12 +20,13 @@ from plasmacloud.client import Client, ClientError, KeyValue, Txn, mod_revision,
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent import console_log
 from plasmacloud.vmc.host.agent.bridge_nics import create_tap, migrated_tap_features, tap_features
+from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
 from plasmacloud.vmc.host.agent.disk_failover import DiskFollower
 from plasmacloud.vmc.host.agent.file_cleanup import clean_up
 from plasmacloud.vmc.host.agent.guest_watch import GuestWatches, Situation, TcpProbe
 from plasmacloud.vmc.host.agent.hot_plug import HotPlug
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperGone, KeeperRefused, KeeperTimeout
-from plasmacloud.vmc.host.agent.local_vms import LocalVms
+from plasmacloud.vmc.host.agent.local_vms import LocalVms, records_of
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.migration_target import (
     MemoryLost,
@@ -59,10 +59,10 @@ from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, qemu_command
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
+from plasmacloud.vmc.host.qemu.log_file import last_log_line
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
 from plasmacloud.vmc.host.qemu.nic_slots import write_slot_table
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
-from plasmacloud.vmc.host.qemu.user_net import without_hub_warnings
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged, TapFeatures
 from plasmacloud.vmc.model.hardware import has_hot_plug
@@ -78,7 +78,6 @@ from plasmacloud.vmc.model.records import (
     Copies,
     Departure,
     Export,
-    Freeze,
     MigrationTarget,
     Owner,
     Phase,
@@ -92,7 +91,6 @@ LOOK_EVERY_S = 1.0
 _FIRST_DISK_RETRY_S = 0.05
 """Most I/O errors last only until the storage server has dropped a lost secondary replica."""
 _VOLUME_RETRY_S = 0.2
-_SAID_BYTES = 2000
 _TIDY_EVERY_S = 5.0
 _WRITABLE_WITHIN_S = 20.0
 _WHILE_COPIED = (Step.NOTHING, Step.DEPART, Step.RESUME, Step.FOLLOW)
@@ -144,8 +142,9 @@ class GuestLoop:
         )
         self._plugged = plugged
         self._firmware = StateProcesses(data_dir, config.host.store, self._sandbox)
-        self._follower = DiskFollower(keeper, self._monitor_path, self._tls, plugged, self._firmware)
-        self._hot_plug = HotPlug(data_dir.vms, self._monitor_path, self._tls, plugged)
+        connectors = DiskConnectors(self._tls, data_dir)
+        self._follower = DiskFollower(keeper, self._monitor_path, connectors, plugged, self._firmware)
+        self._hot_plug = HotPlug(data_dir.vms, self._monitor_path, connectors, plugged)
         self._watches = GuestWatches(data_dir, changed, probe, self._device_deleted)
         self._progress = progress
         self._running: dict[str, Export] = {}  # by VM: the export of each guest that should be making progress
@@ -219,7 +218,7 @@ class GuestLoop:
         for vm in {*guests, *owned}:
             guest = guests.get(vm)
             try:
-                wanted = _wanted(view, vm)
+                wanted = records_of(view, vm)
             except msgspec.MsgspecError as error:  # perhaps written by a newer release: leave the guest alone
                 self._warn(vm, "cannot decode the VM's records; leaving it unchanged", error)
                 continue
@@ -277,8 +276,9 @@ class GuestLoop:
                 watchdog=self._plugged.of(guest).devices.watchdog,
                 freeze=freeze.id if freeze is not None and freeze.uuid == guest.uuid else "",
             )
+            migrated = guest.arrives and not guest.boots
             continues = report is not None and report.uuid == guest.uuid
-            continues = continues and report is not None and (guest.arrives or report.generation == guest.generation)
+            continues = continues and report is not None and (migrated or report.generation == guest.generation)
             self._watches.update(vm, situation, report.guest if report and continues else GuestStatus(), tasks)
 
     def _with_devices(self, planned: ReconcilePlan, guest: GuestView, wanted: VmRecords) -> ReconcilePlan:
@@ -430,7 +430,7 @@ class GuestLoop:
             await self._report(vm, never_ran(self._host, wanted.owner, str(error)), owner)
             return
         log.info("starting guest", vm=vm, generation=wanted.owner.generation, export=wanted.export.name)
-        await self._launch(spec, wanted.owner.generation, epoch, argv)
+        await self._launch(spec, wanted.owner.generation, epoch, argv, boots=wanted.export.rbd is not None)
 
     async def _create_console_log(self, spec: VmSpec) -> None:
         """Make the first write of a start on the worker thread. Raises `UnusableSpecError`.
@@ -470,7 +470,14 @@ class GuestLoop:
         self._firmware.start(stem, spec.devices, export)
 
     async def _launch(
-        self, spec: VmSpec, generation: int, epoch: int, argv: tuple[str, ...], *, arrives: bool = False
+        self,
+        spec: VmSpec,
+        generation: int,
+        epoch: int,
+        argv: tuple[str, ...],
+        *,
+        arrives: bool = False,
+        boots: bool = False,
     ) -> None:
         await self._keeper.request(
             protocol.Start,
@@ -481,7 +488,8 @@ class GuestLoop:
             argv=self._sandbox.guest(file_stem(spec.name, spec.uuid), argv),
             environment=dict(self._qemu.environment),
             console_from=console_log.size(self._data_dir.vms / f"{file_stem(spec.name, spec.uuid)}.console"),
-            arrives=arrives,
+            arrives=arrives or boots,
+            boots=boots,
             segment=spec.segment,
         )
 
@@ -531,7 +539,7 @@ class GuestLoop:
         await self._say(ARRIVALS + guest.vm, arrival, owner)
 
     async def _take_over(self, guest: GuestView, wanted: VmRecords, owner: KeyValue) -> None:
-        """Resume a migrated guest once its memory has arrived and the disk is exported to it alone.
+        """Connect a waiting guest to its volumes and resume it, once the disk is exported to it alone.
 
         An unreachable disk is retried, because the storage server may come back or be replaced.
         """
@@ -585,27 +593,4 @@ class GuestLoop:
             return ""
         if not guest.running_ns and (problem := self._firmware.last_line(stem_of(guest))):
             return problem
-        log_file = self._data_dir.vms / f"{run_stem(guest.vm, guest.uuid, guest.generation)}.log"
-        try:
-            with log_file.open("rb") as file:
-                file.seek(max(0, file.seek(0, os.SEEK_END) - _SAID_BYTES))
-                return without_hub_warnings(file.read().decode(errors="replace")).strip().rpartition("\n")[2]
-        except OSError:
-            return ""
-
-
-def _wanted(view: View, vm: str) -> VmRecords:
-    return VmRecords(
-        owner=_record(view, OWNERS + vm, Owner),
-        spec=_record(view, VMS + vm, VmSpec),
-        export=_record(view, EXPORTS + vm, Export),
-        report=_record(view, REPORTS + vm, Report),
-        arrival=_record(view, ARRIVALS + vm, MigrationTarget),
-        departure=_record(view, DEPARTURES + vm, Departure),
-        freeze=_record(view, FREEZES + vm, Freeze),
-    )
-
-
-def _record(view: View, key: str, kind: type[records.Record]) -> records.Record | None:
-    found = view.get(key)
-    return None if found is None else records.decode_record(found.value, kind)
+        return last_log_line(self._data_dir.vms / f"{stem_of(guest)}.log")

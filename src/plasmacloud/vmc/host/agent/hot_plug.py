@@ -16,8 +16,8 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.bridge_nics import create_nic_tap, remove_nic_tap
+from plasmacloud.vmc.host.agent.disk_connectors import DiskConnectors
 from plasmacloud.vmc.host.agent.plugged_devices import PluggedDevices, stem_of
-from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu import device_options, nbd_connection, user_net
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError, check_devices
@@ -62,11 +62,11 @@ class HotPlug:
     """Keeps the devices of running guests in line with their specs."""
 
     def __init__(
-        self, vms: Path, monitor_path: Callable[[GuestView], str], tls: HostTls, plugged: PluggedDevices
+        self, vms: Path, monitor_path: Callable[[GuestView], str], connectors: DiskConnectors, plugged: PluggedDevices
     ) -> None:
         self._vms = vms
         self._monitor_path = monitor_path
-        self._tls = tls
+        self._connectors = connectors
         self._plugged = plugged
         self._attempts: dict[str, _Attempt] = {}  # by VM
 
@@ -93,9 +93,8 @@ class HotPlug:
         attempt = self._attempts[guest.vm]
         again_s = attempt.again_s = time.monotonic() + _AGAIN_S
         async with connect(self._monitor_path(guest)) as monitor:
-            credentials = await self._tls.add_for_disk(monitor, guest, export)
-            socket = self._tls.local_socket(guest, export)
-            work = _Pass(monitor, guest, export, credentials, self._plugged, self._vms, socket)
+            connector = await self._connectors.open(monitor, guest, export)
+            work = _Pass(monitor, guest, connector, self._plugged, self._vms)
             await work.run(attempt.target)
         problems = work.problems
         if work.awaited and time.monotonic() > attempt.began_s + RELEASE_WITHIN_S:
@@ -114,17 +113,13 @@ class _Pass:
         self,
         monitor: GuestMonitor,
         guest: GuestView,
-        export: Export,
-        credentials: str,
+        connector: nbd_connection.Connector,
         plugged: PluggedDevices,
         vms: Path,
-        local_socket: str = "",
     ) -> None:
         self._monitor = monitor
         self._guest = guest
-        self._export = export
-        self._credentials = credentials
-        self._local_socket = local_socket
+        self._connector = connector
         self._plugged = plugged
         self._vms = vms
         self._present: set[str] = set()
@@ -244,8 +239,7 @@ class _Pass:
         await self._record(**{field: wanted})
 
     async def _open(self, drive: Drive) -> None:
-        node = nbd_connection.nbd_node(self._export, drive, self._credentials, self._local_socket)
-        await nbd_connection.open_drive(self._monitor, drive, node)
+        await nbd_connection.open_drive(self._monitor, drive, self._connector)
 
     async def _request_release(self, device: str, what: str) -> None:
         self.awaited.append(what)

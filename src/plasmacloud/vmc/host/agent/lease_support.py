@@ -89,7 +89,7 @@ class LeaseSupport:
     def _servers(self, view: View, guest: GuestView) -> tuple[str, ...]:
         """Return the addresses of all servers whose grants the guest may need."""
         copies = _record(view, COPIES + find_disk(view, guest.vm, guest.uuid), Copies)
-        if copies is None:
+        if copies is None or copies.backend:  # Only servers that hold replicas give grants.
             return ()
         keys = sorted(
             {f"{SERVERS}{copies.pool}/{name}" for name in (*copies.complete, copies.joining, *copies.holders)}

@@ -5,7 +5,25 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from plasmacloud.client import KeyValue
-from plasmacloud.vmc.model.records import OWNERS, Owner, decode_record
+from plasmacloud.vmc.host.agent.reconcile import VmRecords
+from plasmacloud.vmc.model.records import (
+    ARRIVALS,
+    DEPARTURES,
+    EXPORTS,
+    FREEZES,
+    OWNERS,
+    REPORTS,
+    VMS,
+    Departure,
+    Export,
+    Freeze,
+    MigrationTarget,
+    Owner,
+    Record,
+    Report,
+    VmSpec,
+    decode_record,
+)
 
 
 class LocalVms:
@@ -32,3 +50,21 @@ class LocalVms:
         except (KeyError, UnicodeError, msgspec.MsgspecError):
             return False
         return self._host in (owner.host, owner.next_host)
+
+
+def records_of(view: Mapping[str, KeyValue], vm: str) -> VmRecords:
+    """Decode the records of a VM. Raises `msgspec.MsgspecError`."""
+    return VmRecords(
+        owner=_record(view, OWNERS + vm, Owner),
+        spec=_record(view, VMS + vm, VmSpec),
+        export=_record(view, EXPORTS + vm, Export),
+        report=_record(view, REPORTS + vm, Report),
+        arrival=_record(view, ARRIVALS + vm, MigrationTarget),
+        departure=_record(view, DEPARTURES + vm, Departure),
+        freeze=_record(view, FREEZES + vm, Freeze),
+    )
+
+
+def _record(view: Mapping[str, KeyValue], key: str, kind: type[Record]) -> Record | None:
+    stored = view.get(key)
+    return None if stored is None else decode_record(stored.value, kind)

@@ -80,12 +80,13 @@ async def listen(path: str, host: str, add_credentials: Callable[[GuestMonitor],
 
 
 async def take_over(path: str, connect_volumes: Callable[[GuestMonitor], Awaitable[None]]) -> None:
-    """Wait for the migration to complete, then connect the guest to its volumes so that it can run.
+    """Wait for the migration, if any, to complete, then connect the guest to its volumes so that it can run.
 
     Raises `MemoryLost`, which is permanent. Other `MonitorError` and `NoCertificate` errors may be retried.
     """
     async with connect(path) as monitor:
-        await _wait_until_complete(monitor)
+        if (await monitor.execute("query-status"))["status"] != "prelaunch":
+            await _wait_until_complete(monitor)
         await connect_volumes(monitor)
 
 

@@ -314,7 +314,7 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
     """Return a description of how the guest exited, and whether the exit was intended."""
     if guest.cause == "guest-shutdown":
         return "powered off", True
-    if guest.ordered and guest.arrives and not guest.running_ns:
+    if guest.ordered and guest.arrives and not guest.boots and not guest.running_ns:
         return "its migration did not complete", False
     if guest.ordered:
         return POWER_CUT, True

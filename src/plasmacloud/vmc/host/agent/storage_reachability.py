@@ -55,7 +55,9 @@ class ProbeTargets:
         If any host cannot reach a server, the controller has to know which hosts can. One server of each other zone
         shows whether the link to that zone works.
         """
-        servers: list[DiskServer] = [it for _, it in sorted(self._records[SERVERS].items()) if not it.stands_in_for]
+        servers: list[DiskServer] = [
+            it for _, it in sorted(self._records[SERVERS].items()) if not (it.stands_in_for or it.backend)
+        ]
         disks = (self._replicas.get(owner.uuid, {}) for owner in self._records[OWNERS].values())
         names = {name for of_vm in disks for replicas in of_vm.values() for name in replicas}
         zones = decode_zones(self._records[ZONES].values())

@@ -201,6 +201,7 @@ class Guest:
             resets=self.resets,
             console_from=self._order.console_from,
             arrives=self.arrives,
+            boots=self._order.boots,
             segment=self.segment,
             shutting_down=self._quit_at_s is not None and not self._killed,
             qemu=self._qemu,

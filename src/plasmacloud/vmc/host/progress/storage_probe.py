@@ -17,6 +17,8 @@ _READ_BYTES: Final = 1 << 15
 
 async def storage_works(export: Export, tls: PoolTls) -> bool:
     """Return whether each volume can be read and flushed. A flush involves all of its replicas."""
+    if export.rbd is not None:
+        return False  # No probe covers every OSD that the guest may be waiting for.
     address = address_of(DiskServer(name="", pool="", address=export.address, tls=export.tls))
     try:
         async with asyncio.timeout(_TIMEOUT_S):

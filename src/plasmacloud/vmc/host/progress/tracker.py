@@ -28,6 +28,7 @@ class ProgressTracker:
     def __init__(self) -> None:
         self._quiet: dict[DiskSocket, int] = {}  # for how many rounds each connection has not changed
         self._queues: dict[Hashable, int] = {}  # the same for each busy virtio queue
+        self._requests: dict[Hashable, int] = {}  # see `observe_requests`
         self._silent_since_s = 0.0
         self._silence, self._unexcused = HangClock(INTERVAL_S), HangClock(INTERVAL_S)
         self._is_stopped = False
@@ -46,6 +47,10 @@ class ProgressTracker:
         self._queues = {each: self._queues.get(each, -1) + 1 for each in busy}
         if max(self._quiet.values(), default=0) < STALLED_ROUNDS - 1:
             self._queues = {}
+
+    def observe_requests(self, busy: Iterable[Hashable]) -> None:
+        """Take in the busy queues of a guest whose connections tell nothing, because Ceph's are never quiet."""
+        self._requests = {each: self._requests.get(each, -1) + 1 for each in busy}
 
     def observe_monitor(self, silent_since_s: float) -> None:
         """Take in `GuestView.silent_since_s`. Any reply from QEMU voids the evidence against it."""
@@ -68,6 +73,8 @@ class ProgressTracker:
         """The value for `Report.stall`."""
         if self._silence.hung_s >= UNRESPONSIVE_S:
             return QEMU_STALL if self._is_stopped or self._storage_works else DISK_STALL
+        if max(self._requests.values(), default=0) >= STALLED_ROUNDS:
+            return DISK_STALL
         quiet = [each for each, rounds in self._quiet.items() if rounds >= STALLED_ROUNDS]
         return DISK_STALL if any(each.awaits_reply or any(self._queues.values()) for each in quiet) else ""
 

@@ -67,7 +67,7 @@ class ProgressWatch:
         """Observe each guest once."""
         self._trackers = {stem_of(each.guest): self.tracker(each.guest) for each in running}
         detached = [condition for each in running for condition in _repair_nics(each)]
-        ports = {parse_address(each.export.address).port for each in running}
+        ports = {parse_address(each.export.address).port for each in running if each.export.rbd is None}
         sockets = self._sockets.read([each.guest.pid for each in running], ports)
         stalls = await asyncio.gather(*(self._observe_guest(each, sockets[each.guest.pid]) for each in running))
         conditions = (*detached, *filter(None, stalls))
@@ -85,18 +85,19 @@ class ProgressWatch:
             activity = read_activity(guest.pid)
             works = not activity.is_stopped and await storage_works(running.export, self._tls)
             tracker.observe_silence(time.monotonic(), activity, storage_works=works)
-        elif tracker.needs_queues:
+        elif tracker.needs_queues or running.export.rbd:
             queues: frozenset[object] = frozenset()
             if running.monitor is not None and guest.state is GuestState.RUNNING:
                 with contextlib.suppress(MonitorError, TimeoutError, KeyError):
                     async with asyncio.timeout(_QUERY_S):
                         queues = await busy_queues(running.monitor)
-            tracker.observe_queues(queues)
+            (tracker.observe_requests if running.export.rbd else tracker.observe_queues)(queues)
         if tracker.stall == QEMU_STALL:
             message = f"has a QEMU process that does not respond, for the VM {guest.vm}"
             return Condition(kind="qemu-hung", subject=guest.vm, message=message, down=True)
         if tracker.stall == DISK_STALL:
-            message = f"gets no reply from the storage server {running.export.address}, so {guest.vm} is stalled"
+            storage = "Ceph" if running.export.rbd else f"the storage server {running.export.address}"
+            message = f"gets no reply from {storage}, so {guest.vm} is stalled"
             return Condition(
                 kind="guest-stalled", subject=guest.vm, message=message, down=True, command="plasma doctor"
             )

@@ -141,6 +141,8 @@ def _nodes(
 ) -> tuple[str, ...]:
     if arrives:
         below = nbd_connection.placeholder_node(drive, sizes.get(drive.volume, 0))
+    elif export.rbd is not None:  # A Ceph client must be registered for the fence before a drive can use it.
+        below = nbd_connection.placeholder_node(drive, export.volumes.get(drive.volume, 0))
     else:
         below = nbd_connection.nbd_node(export, drive, tls_id, local_socket)
     return (*_blockdev(below), *_blockdev(nbd_connection.drive_node(drive, below)))

@@ -29,6 +29,10 @@ class MonitorError(PlasmaError):
     """QEMU rejected a command, did not answer in time, or has exited."""
 
 
+class CommandRefused(MonitorError):
+    """QEMU has answered a command with an error."""
+
+
 class GuestMonitor:
     """An open QMP connection, created by `connect`."""
 
@@ -41,7 +45,7 @@ class GuestMonitor:
             async with asyncio.timeout(ANSWER_S):
                 return await self._client.execute(command, arguments)
         except ExecuteError as error:
-            raise MonitorError(f"QEMU refused {command}: {error}") from error
+            raise CommandRefused(f"QEMU refused {command}: {error}") from error
         except QMPError as error:
             raise MonitorError(f"lost the connection to QEMU: {error}") from error
         except TimeoutError:

@@ -7,7 +7,7 @@ because QEMU 7.2 aborts when a node is created on top of one that is in use in a
 
 import zlib
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.vmc.host.qemu.device_options import IO_THREAD, Drive, volume_suffix
@@ -30,9 +30,36 @@ _NODE_PREFIX: Final = "way-"
 Node = dict[str, Any]
 
 
+class Connector(Protocol):
+    """Connects one QEMU to the volumes of one export."""
+
+    def node(self, drive: Drive) -> Node:
+        """Describe the block node for a drive. Its name changes with everything that needs a new connection."""
+
+    async def add(self, node: Node) -> None:
+        """Make a node ready to be attached. This is safe to interrupt and repeat. Raises `MonitorError`."""
+
+
+class NbdConnector(NamedTuple):
+    """The `Connector` for the export of a storage server."""
+
+    monitor: "GuestMonitor"
+    export: Export
+    credentials: str
+    local_socket: str
+
+    def node(self, drive: Drive) -> Node:
+        return nbd_node(self.export, drive, self.credentials, self.local_socket)
+
+    async def add(self, node: Node) -> None:
+        if node["node-name"] not in await node_sizes(self.monitor):
+            await self.monitor.execute("blockdev-add", node)
+
+
 def node_prefix(export: Export) -> str:
     """Return the name prefix of all block nodes that connect to this export."""
-    return f"{_NODE_PREFIX}{zlib.crc32(f'{export.address}/{export.name}'.encode()):08x}"
+    server = export.rbd.pool if export.rbd else export.address
+    return f"{_NODE_PREFIX}{zlib.crc32(f'{server}/{export.name}'.encode()):08x}"
 
 
 def nbd_node(export: Export, drive: Drive, credentials: str = "", local_socket: str = "") -> Node:
@@ -52,7 +79,7 @@ def nbd_node(export: Export, drive: Drive, credentials: str = "", local_socket: 
         "export": volume_export_name(export.name, drive.volume),
         "reconnect-delay": RECONNECT_S,
         "open-timeout": CONNECT_S,
-        **_access(drive),
+        **access_options(drive),
         **({"tls-creds": credentials} if credentials and not local_socket else {}),
     }
 
@@ -60,15 +87,21 @@ def nbd_node(export: Export, drive: Drive, credentials: str = "", local_socket: 
 def placeholder_node(drive: Drive, size_bytes: int) -> Node:
     """Return a placeholder for a paused guest that must not reach its volumes yet. SATA drives remember its size."""
     name = f"{_NODE_PREFIX}none{volume_suffix(drive.volume)}"
-    return {"driver": "null-co", "node-name": name, "size": size_bytes or 512, "read-zeroes": True, **_access(drive)}
+    return {
+        "driver": "null-co",
+        "node-name": name,
+        "size": size_bytes or 512,
+        "read-zeroes": True,
+        **access_options(drive),
+    }
 
 
 def drive_node(drive: Drive, below: Node) -> Node:
     """Return the node that the drive is attached to, on top of the node ``below``."""
-    return {"driver": "raw", "node-name": drive.node, "file": below["node-name"], **_access(drive)}
+    return {"driver": "raw", "node-name": drive.node, "file": below["node-name"], **access_options(drive)}
 
 
-def _access(drive: Drive) -> Node:
+def access_options(drive: Drive) -> Node:
     return {"read-only": True} if drive.read_only else {"discard": "unmap"}
 
 
@@ -98,15 +131,15 @@ def stale_connections(connections: Iterable[Node], keep: str) -> list[Node]:
     return [each for each in disk_nodes if not each["node-name"].startswith(keep)]
 
 
-async def attach(monitor: "GuestMonitor", drive: Drive, wanted: Node) -> None:
-    """Make ``wanted`` the drive's only connection. Raises `MonitorError`.
+async def attach(monitor: "GuestMonitor", drive: Drive, connector: Connector) -> None:
+    """Make the connector's node the drive's only connection. Raises `MonitorError`.
 
     This is safe to interrupt and repeat. It waits for I/O in flight on the old connection.
     """
+    wanted = connector.node(drive)
     name = wanted["node-name"]
+    await connector.add(wanted)
     nodes = await node_sizes(monitor)
-    if name not in nodes:
-        await monitor.execute("blockdev-add", wanted)
     # `blockdev-reopen` would flush the old connection and fail if its server is gone, so switch the device's node.
     await _use(monitor, drive, name)
     if drive.node in nodes:
@@ -118,10 +151,11 @@ async def attach(monitor: "GuestMonitor", drive: Drive, wanted: Node) -> None:
         await monitor.execute("blockdev-del", {"node-name": old})
 
 
-async def open_drive(monitor: "GuestMonitor", drive: Drive, wanted: Node) -> None:
+async def open_drive(monitor: "GuestMonitor", drive: Drive, connector: Connector) -> None:
     """Create the nodes for a drive that is about to be plugged in. Raises `MonitorError`."""
     await close_drive(monitor, drive)
-    await monitor.execute("blockdev-add", wanted)
+    wanted = connector.node(drive)
+    await connector.add(wanted)
     await monitor.execute("blockdev-add", drive_node(drive, wanted))
 
 

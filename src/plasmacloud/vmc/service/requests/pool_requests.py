@@ -11,6 +11,7 @@ from plasmacloud.vmc.model.replica_status import ReplicaMove, read_replica_statu
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest
 from plasmacloud.vmc.service.pool_capacity import start_rebalance
 from plasmacloud.vmc.service.vms import NoSuchPool, VmError
+from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ async def drain_drive(client: "Client", request: DriveDrain) -> DriveDrain:
 
 async def scrub_pool(client: "Client", pool: str, *, cancel: bool = False) -> ScrubRequest:
     """Ask a pool's servers to start a scrub unless they are running one, or to cancel it. Raises `VmError`."""
+    await check_pool_supports(client, pool, "scrub")
     servers = (await read_replica_status(client)).active(pool).values()
     if not servers:
         raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint="see `plasma pool list`")
@@ -94,6 +96,7 @@ async def scrub_pool(client: "Client", pool: str, *, cancel: bool = False) -> Sc
 
 async def rebalance_pool(client: "Client", pool: str, *, dry_run: bool) -> RebalancePlan:
     """Start a rebalance unless one is running, and return its moves. Raises `VmError`."""
+    await check_pool_supports(client, pool, "rebalance")
     placement = await read_placement(client)
     if pool not in placement.inventory.pools:
         raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint="see `plasma pool list`")

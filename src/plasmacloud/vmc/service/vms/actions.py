@@ -7,9 +7,10 @@ import msgspec
 from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import MAX_SHUTDOWN_TIMEOUT_S, Owner, Phase, VmSpec
+from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host
 from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
-from plasmacloud.vmc.service.vms.reads import read_inventory
+from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
 
 if TYPE_CHECKING:
@@ -60,6 +61,8 @@ async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool 
     """
     if to and to not in (hosts := (await read_inventory(client)).hosts):
         raise no_such_host(to, hosts)
+    if with_disk and (stored := decode_or_none((await client.get(records.VMS + name)).first, VmSpec)):
+        await check_pool_supports(client, stored.pool, "local-disk")
 
     def migrated(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if not spec.running or owner is None or owner.phase not in (Phase.RUNNING, Phase.MIGRATING):

@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.admission import (
     hosts_before_version_4,
     hosts_that_count,
     refusals,
+    unsupported,
 )
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.guest_network import check_network_settings, network_settings
@@ -37,7 +38,7 @@ from plasmacloud.vmc.service.vms.errors import (
     VmError,
     no_such_vm,
 )
-from plasmacloud.vmc.service.vms.reads import read_keys
+from plasmacloud.vmc.service.vms.reads import decode_or_none, read_keys
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -128,6 +129,13 @@ def check_cloud_init(now: Allocator, before: VmSpec | None, spec: VmSpec, seed: 
     if has_options and (outdated := ", ".join(hosts_before_version_4(now.inventory))):
         hint = "finish the upgrade first; see `plasma upgrade --help`"
         raise VmError(f"address, user and password options need a newer release on the hosts {outdated}", hint=hint)
+
+
+async def check_pool_supports(client: "Client", pool: str, feature: str) -> None:
+    """Raise `VmError` if a pool lacks one of the `OPTIONAL_FEATURES`."""
+    stored_pool = (await client.get(records.POOLS + pool)).first
+    for refusal in unsupported(decode_or_none(stored_pool, records.PoolRecord), feature):
+        raise VmError(refusal.problem, hint=refusal.hint)
 
 
 def check_hardware(version: int) -> int:

@@ -1,11 +1,12 @@
 """Remembers which local process each Ceph client belongs to, so that blocklist entries do not pile up.
 
 An entry must last for as long as its client could wake up, and only the client's own machine knows when that ends.
-A lost note is harmless: the entry then stays until `fence.PERMANENT_S` has passed.
+A lost note is harmless: the entry then stays until `librados.PERMANENT_S` has passed.
 """
 
 import contextlib
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -30,11 +31,9 @@ def read_blocklist(ceph: Ceph) -> set[str]:
     return {client_address(entry["addr"]) for entry in ceph.command("osd blocklist ls") or ()}
 
 
-def expire_dead_clients(ceph: Ceph, directory: Path) -> None:
-    """Shorten the blocklist entries of the clients whose process has exited. Raises `CephError` or `OSError`."""
-    notes = [note for note in directory.glob("clients/*") if _has_exited(note)]
-    listed = read_blocklist(ceph) if notes else set()
-    for note in notes:
+def expire_dead_clients(ceph: Ceph, directory: Path, listed: Collection[str]) -> None:
+    """Shorten the entries of the ``listed`` clients whose process has exited. Raises `CephError` or `OSError`."""
+    for note in filter(_has_exited, directory.glob("clients/*")):
         if (address := note.name.replace("_", "/")) in listed:
             blocklist(ceph, address, AFTER_EXIT_S)
         if address in listed or time.time() > note.lstat().st_mtime + _FORGET_AFTER_S:

@@ -35,15 +35,15 @@ class RbdDisk:
         self.needs_takeover = True
         """Whether a new term must begin, because the record or one of this term's writers is in doubt."""
         self._pool = pool
-        self._term = ""
+        self._term = f"{pool.server}/{secrets.token_hex(8)}"
         self._granted = (0, "")
 
     async def take_over(self, is_primary: Callable[[], Awaitable[bool]]) -> None:
-        """Begin a term. ``is_primary`` reads the store.
+        """Begin the term. ``is_primary`` reads the store.
 
         It is asked between the read and the write, so that a server that was frozen cannot displace its successor.
         """
-        ceph, term = self._pool.ceph, f"{self._pool.server}/{secrets.token_hex(8)}"
+        ceph = self._pool.ceph
         predecessor = (await in_thread(read_record, ceph, self.name)).primary
         if not await is_primary():
             raise self._replaced()
@@ -51,17 +51,16 @@ class RbdDisk:
         def begin(record: DiskRecord) -> DiskRecord:
             if record.primary != predecessor:
                 raise self._replaced()
-            return fence.replace_primary(record, term)
+            return fence.replace_primary(record, self._term)
 
         self.record = await in_thread(update_record, ceph, self.name, begin)
-        self._term, self.needs_takeover = term, False
+        self.needs_takeover = False
 
     async def update(self, change: Change) -> DiskRecord:
         """Change the record, or raise `Fenced` if the term has ended. ``change`` may be called repeatedly."""
-        term = self._term
 
         def guarded(record: DiskRecord) -> DiskRecord:
-            if record.primary != term:
+            if record.primary != self._term:
                 raise self._replaced()
             return change(record)
 
@@ -69,7 +68,7 @@ class RbdDisk:
             record = await in_thread(update_record, self._pool.ceph, self.name, guarded)
             self.record = max(self.record, record, key=lambda each: each.revision)
         except (Fenced, CephError, asyncio.CancelledError):
-            self.needs_takeover |= term == self._term  # The write may still arrive, unless a new term precedes it.
+            self.needs_takeover = True  # The write may still arrive, unless a new term precedes it.
             raise
         finally:
             self._pool.changed(self.name)
@@ -103,14 +102,26 @@ class RbdDisk:
             await fence.fence_revoked(self._pool.ceph, record)
             await self.update(lambda latest: replace(latest, revoked=_without(latest.revoked, record.revoked)))
 
-    async def close(self, successor: int = 0) -> None:
-        """Fence the open generation. The user of its ``successor`` is created meanwhile, which saves a commit."""
-        await self.update(lambda record: _with_user(fence.close_generation(record), successor))
-        await asyncio.gather(self.fence(), self.delete_users(keep=successor), self.grant(successor))
+    async def advance(self, generation: int, since_ns: int, *, has_host: bool) -> None:
+        """Record a higher generation and fence the others. Its user is created meanwhile, which saves a commit."""
+        successor = generation if has_host else 0
+
+        def note(record: DiskRecord) -> DiskRecord:
+            assert generation > record.generation
+            record = replace(record, generation=generation, since_ns=record.since_ns if record.volumes else since_ns)
+            return _with_user(fence.close_generation(record), successor)
+
+        await self.update(note)
+        await _together(self.fence(), self.delete_users(keep=successor), self.grant(successor))
+
+    async def close(self) -> None:
+        """Fence the open generation."""
+        await self.update(fence.close_generation)
+        await _together(self.fence(), self.delete_users(keep=0))
 
     async def open(self, generation: int) -> None:
         """Let the clients of a generation register."""
-        await self.grant(generation)
+        await _together(self.grant(generation), self.delete_users(keep=generation))
 
         def admit(record: DiskRecord) -> DiskRecord:
             if record.open_generation or record.revoked or record.restoring or generation != record.generation:
@@ -149,6 +160,13 @@ class RbdDisk:
 
     def _replaced(self) -> Fenced:
         return Fenced(f"another server has taken over the disk {self.name}", hint="try again")
+
+
+async def _together(*steps: Awaitable[None]) -> None:
+    """Run steps concurrently, and raise the first error only once all of them have ended."""
+    for result in await asyncio.gather(*steps, return_exceptions=True):
+        if result is not None:
+            raise result
 
 
 def _with_user(record: DiskRecord, generation: int) -> DiskRecord:

@@ -57,14 +57,15 @@ class DiskRecord(msgspec.Struct, frozen=True, kw_only=True):
     revision: int = 0
     primary: str = ""  # one term of one server
     since_ns: int = 0  # see `Copies.since_ns`
-    generation: int = 0  # the highest that was seen; it remains after the disk is removed
+    generation: int = 0  # the highest that was seen
     open_generation: int = 0  # the only generation whose clients can be registered, or 0
     opened_ns: int = 0
     guests: tuple[str, ...] = ()  # the client addresses of the open generation
     writers: tuple[str, ...] = ()  # the client addresses of the primary
     revoked: tuple[str, ...] = ()  # the addresses that have yet to be blocklisted
     users: tuple[int, ...] = ()  # the generations that may have a Ceph user
-    fenced: tuple[str, ...] = ()  # the addresses of the generation that was closed last
+    fenced_generation: int = 0  # the generation that was closed last
+    fenced: tuple[str, ...] = ()  # its client addresses
     fenced_ns: int = 0
     volumes: dict[str, RbdImage] = {}  # the complete volumes, by name
     restored: str = ""  # see `Copies.restored`

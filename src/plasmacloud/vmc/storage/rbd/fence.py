@@ -25,10 +25,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.rbd.librados import PERMANENT_S, Ceph, CephError, ignoring, in_thread
 
-PERMANENT_S: Final = 10 * 365 * 86400.0
-"""Ceph's default is one hour, after which a frozen client could write again. See `client_ledger` for the cleanup."""
 _LOCK: Final = "rbd_lock"
 
 
@@ -38,13 +36,31 @@ def close_generation(record: DiskRecord) -> DiskRecord:
         return record
     revoked = (*record.revoked, *record.guests)
     return msgspec.structs.replace(
-        record, open_generation=0, guests=(), revoked=revoked, fenced=record.guests, fenced_ns=time.time_ns()
+        record,
+        open_generation=0,
+        guests=(),
+        revoked=revoked,
+        fenced_generation=record.open_generation,
+        fenced=record.guests,
+        fenced_ns=time.time_ns(),
     )
 
 
 def replace_primary(record: DiskRecord, primary: str) -> DiskRecord:
     """Return the record with the clients of the previous primary revoked. The guest is not affected."""
     return msgspec.structs.replace(record, primary=primary, writers=(), revoked=(*record.revoked, *record.writers))
+
+
+def replace_guests(record: DiskRecord, blocklisted: Collection[str]) -> DiskRecord:
+    """Revoke the open generation's clients that are blocklisted already, and have its host connect again.
+
+    RBD blocklists a frozen guest when another client, such as a snapshot, needs its lock.
+    """
+    lost = tuple(address for address in record.guests if address in blocklisted)
+    if not lost:
+        return record
+    guests = tuple(address for address in record.guests if address not in lost)
+    return msgspec.structs.replace(record, guests=guests, revoked=(*record.revoked, *lost), opened_ns=time.time_ns())
 
 
 async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
@@ -61,7 +77,7 @@ def blocklist(ceph: Ceph, address: str, expire_s: float = PERMANENT_S) -> None:
     """Add a client to the blocklist, or change when its entry expires."""
     if address.endswith("/0"):
         raise CephError(errno.EINVAL, f"blocklist {address}", "that would affect every client on its machine")
-    ceph.command("osd blocklist", blocklistop="add", addr=address, expire=expire_s)
+    ceph.command("osd blocklist", blocklistop="add", addr=address, expire=float(expire_s))
 
 
 def _break_locks(ceph: Ceph, image: RbdImage, addresses: Collection[str]) -> None:

@@ -23,7 +23,17 @@ from plasmacloud.vmc.storage.engine.workers import in_thread as in_thread
 
 INSTALL_HINT: Final = "on Debian: apt-get install qemu-block-extra"
 TIMEOUT_S: Final = 10
-CLIENT_OPTIONS: Final = {"keyring": "/dev/null", "log_file": "", "admin_socket": "", "rbd_cache": "false"}
+PERMANENT_S: Final = 10 * 365 * 86400
+"""How long a client stays blocklisted. After Ceph's default of one hour, a frozen client could write again."""
+CLIENT_OPTIONS: Final = {
+    "keyring": "/dev/null",
+    "log_file": "",
+    "admin_socket": "",
+    "rbd_cache": "false",
+    "rbd_plugins": "",
+    "rbd_blocklist_on_break_lock": "true",
+    "rbd_blocklist_expire_seconds": str(PERMANENT_S),
+}
 """The options of every client. They override those in the monitors' configuration database."""
 
 _DIGEST: Final = b"plasmacloud.digest"
@@ -59,7 +69,7 @@ def load_library(name: str) -> ctypes.CDLL:
     try:
         return ctypes.CDLL(name)
     except OSError as error:
-        raise ConfigError(f"Ceph's library {name} is not installed", hint=INSTALL_HINT) from error
+        raise ConfigError(f"Ceph's library {name} is not installed; {INSTALL_HINT}") from error
 
 
 def client_address(text: str) -> str:

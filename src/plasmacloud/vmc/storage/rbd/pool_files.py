@@ -15,12 +15,16 @@ import msgspec
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.vmc.model.ceph_pools import CephPool
 
-SOCKET: Final = "server.sock"
 CONFIG: Final = "pool.json"
 
 
 def pool_directory(data_dir: Path, pool: str) -> Path:
     return data_dir / "ceph" / pool
+
+
+def socket_name(pool: str) -> str:
+    """Return the path of the server's socket, relative to the host's data directory."""
+    return str(pool_directory(Path(), pool) / "server.sock")
 
 
 def read_config(directory: Path) -> CephPool:

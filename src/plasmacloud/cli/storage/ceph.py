@@ -1,0 +1,78 @@
+"""`plasma pool add` and `plasma pool remove`: pools in an existing Ceph cluster."""
+
+from typing import TextIO
+
+import click
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+
+_FILE = click.File(errors="replace")
+
+
+@click.command(epilog=examples("plasma pool add ceph --ceph-conf ceph.conf --keyring plasma.keyring --ceph-pool vms"))
+@click.argument("name")
+@click.option("--ceph-conf", required=True, type=_FILE, metavar="FILE", help="A ceph.conf that names the monitors.")
+@click.option("--keyring", required=True, type=_FILE, metavar="FILE", help="The keyring of the Ceph user.")
+@click.option("--ceph-pool", default="", metavar="POOL", help="The RBD pool in Ceph. Default: NAME.")
+@click.option("--ceph-user", default="", metavar="ID", help="The Ceph user, if the keyring has several.")
+@click.option(
+    "--overcommit",
+    type=float,
+    default=3.0,
+    show_default=True,
+    metavar="FACTOR",
+    help="Refuse disks whose sizes add up to more than this multiple of the Ceph pool's capacity.",
+)
+@click.option("--replace", is_flag=True, help="Change the key, the monitors or the overcommit of an existing pool.")
+@cluster_command
+def add(
+    settings: Settings,
+    name: str,
+    ceph_conf: TextIO,
+    keyring: TextIO,
+    ceph_pool: str,
+    ceph_user: str,
+    overcommit: float,
+    replace: bool,
+) -> None:
+    """Add the pool NAME, whose disks are RBD images in an existing Ceph cluster.
+
+    Every live host first writes to a scratch image and fences its client. The pool is added only if all succeed. The
+    hosts need QEMU's RBD driver (on Debian: qemu-block-extra), but no Ceph configuration. The key is kept in the store.
+
+    \b
+    The Ceph user needs these capabilities:
+      mon 'allow r, allow command "osd blocklist", allow service auth rwx'
+      osd 'profile rbd pool=POOL'
+    """
+    import msgspec
+
+    from plasmacloud.vmc.model.ceph_pools import CephPool
+    from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
+    from plasmacloud.vmc.service.ceph_pools import add_pool
+
+    user, key = read_keyring(keyring.read(), ceph_user)
+    options = read_client_options(ceph_conf.read(), user)
+    pool = CephPool(name=name, ceph_pool=ceph_pool or name, user=user, key=key, options=options, overcommit=overcommit)
+    record = settings.run(lambda client: add_pool(client, pool, replace=replace, progress=say))
+    if record is None:
+        raise PlasmaError(f"the pool {name} was added, but not every host serves it yet", hint="see `plasma pool list`")
+    if settings.output == "table":
+        click.echo(f"the pool {name} is ready ({record.health}); use it with `plasma vm launch --pool {name}`")
+    else:
+        emit(msgspec.to_builtins(record), settings.output)
+
+
+@click.command(epilog=examples("plasma pool remove ceph"))
+@click.argument("name")
+@cluster_command
+def remove(settings: Settings, name: str) -> None:
+    """Remove the Ceph pool NAME, which must have no VMs. Nothing is deleted in Ceph."""
+    from plasmacloud.vmc.service.ceph_pools import remove_pool
+
+    settings.run(lambda client: remove_pool(client, name))
+    say(f"removed the pool {name}")

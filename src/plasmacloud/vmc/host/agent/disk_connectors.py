@@ -1,0 +1,22 @@
+"""Chooses how a running QEMU connects to the volumes of an export."""
+
+from plasmacloud.vmc.host.agent.tls import HostTls
+from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector
+from plasmacloud.vmc.host.data_dir import DataDir
+from plasmacloud.vmc.host.protocol import GuestView
+from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
+from plasmacloud.vmc.host.qemu.nbd_connection import Connector, NbdConnector
+from plasmacloud.vmc.model.records import Export
+
+
+class DiskConnectors:
+    def __init__(self, tls: HostTls, data_dir: DataDir) -> None:
+        self.tls = tls
+        self._data_dir = data_dir
+
+    async def open(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> Connector:
+        """Return the connector for an export. Raises `MonitorError` or `NoCertificate`."""
+        if export.rbd is not None:
+            return RbdConnector(monitor, guest, export, self._data_dir)
+        credentials = await self.tls.add_for_disk(monitor, guest, export)
+        return NbdConnector(monitor, export, credentials, self.tls.local_socket(guest, export))

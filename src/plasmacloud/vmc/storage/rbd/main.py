@@ -1,0 +1,68 @@
+"""Runs the server of an RBD pool, which reports an unreachable Ceph instead of exiting."""
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import Callable
+from typing import Final
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import run_until_first_ends
+from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.rbd.contents import PoolContents
+from plasmacloud.vmc.storage.rbd.guest_socket import serve_guests
+from plasmacloud.vmc.storage.rbd.health import CephHealth, read_health
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, in_thread
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.rbd.registration import Registration
+from plasmacloud.vmc.storage.rbd.server import RbdServer
+
+_PROBE_S: Final = 5.0
+
+log = get_logger("pool")
+
+
+async def serve(connect: Callable[[], RbdPool], registration: Registration, socket_path: str) -> None:
+    """Serve until cancelled. ``connect`` blocks, and is repeated while it raises `PlasmaError`."""
+
+    async def connect_and_serve() -> None:
+        pool = await _connect(connect, registration)
+        contents = PoolContents(pool)
+        registration.describe = contents.describe
+        log.info("serving disks in Ceph", pool=pool.config.name, client=pool.ceph.address)
+        guests = await serve_guests(pool.ceph, pool.directory, socket_path)
+        with contextlib.closing(pool.ceph), contextlib.closing(guests):
+            server = RbdServer(pool, contents, registration)
+            await run_until_first_ends(server.run(), contents.run(), _probe(pool.ceph, registration))
+
+    await run_until_first_ends(registration.run(), connect_and_serve())
+
+
+async def _connect(connect: Callable[[], RbdPool], registration: Registration) -> RbdPool:
+    errors = ErrorThrottle("use Ceph")
+    while True:
+        try:
+            return await in_thread(connect)
+        except PlasmaError as error:
+            errors.failed(error)
+            registration.health = CephHealth(problem=str(error))
+        await asyncio.sleep(_PROBE_S)
+
+
+async def _probe(ceph: Ceph, registration: Registration) -> None:
+    """Keep the health current. One failure is no evidence: it may be due to one OSD, or to a pause of this machine."""
+    errors, has_failed = ErrorThrottle("reach Ceph"), False
+    while True:
+        try:
+            registration.health, has_failed = await in_thread(read_health, ceph), False
+            errors.succeeded()
+        except CephError as error:
+            if error.errno == errno.ESHUTDOWN:
+                raise  # Only a new process gets a new client address.
+            if not has_failed:
+                has_failed = True
+                continue
+            errors.failed(error)
+            registration.health = CephHealth(problem=str(error))
+        await asyncio.sleep(_PROBE_S)

@@ -1,0 +1,191 @@
+"""Decides which server is the primary of a disk in Ceph, and what it does next. These are pure functions.
+
+The `Export` record proves a fence for the same two reasons as in `vmc.storage.steps`: it is written only when no client
+of another generation can write, and no generation below the highest one seen is ever opened.
+"""
+
+import zlib
+from collections.abc import Mapping
+from enum import Enum
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec
+from plasmacloud.vmc.model.snapshots import is_copy, is_rollback_pending
+from plasmacloud.vmc.model.storage_records import ROOT, RbdAccess
+from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
+from plasmacloud.vmc.storage.rbd.guest_users import user_name
+from plasmacloud.vmc.storage.steps import Vm, Write, report_problem
+
+BACKEND: Final = "Ceph"
+
+
+class ServerView(msgspec.Struct, frozen=True, kw_only=True):
+    """What a server knows about itself and its pool."""
+
+    name: str
+    pool: str
+    ceph_pool: str
+    address: str
+    healthy: Mapping[str, str] = {}  # by host: the live server that reaches Ceph
+    settled: bool = False  # whether the other servers have had time to register
+
+
+class DiskState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a disk on its primary."""
+
+    record: DiskRecord
+    needs_grant: bool = False
+    has_work: bool = False  # its volumes differ from the spec
+    is_working: bool = False
+    is_removed: bool = False
+    progress: str = ""
+    problem: str = ""  # why the last work on its volumes has failed
+    may_retry: bool = True
+
+
+class Action(Enum):
+    """A step that changes the disk in Ceph."""
+
+    ADVANCE = "record the owner's generation, and fence all others"
+    CLOSE = "fence the open generation"
+    FENCE = "finish an interrupted fence"
+    OPEN = "open the recorded generation"
+    GRANT = "update the capabilities of the guest's user"
+    WORK = "start to bring the volumes in line with the spec"
+    REMOVE = "delete the images"
+
+
+class Commit(msgspec.Struct, frozen=True):
+    """Write the disk's `Copies`, or delete it."""
+
+    copies: Copies | None
+
+
+Step = Action | Commit | Write
+
+
+def claim(vm: Vm, server: ServerView) -> Commit | None:
+    """Return the step that makes this server the primary, if it should be.
+
+    That is the server on the VM's host, so that a failover waits for no other machine. Any server can stand in for it.
+    """
+    copies, spec, owner = vm.copies, current_spec(vm), vm.owner
+    if copies is None:
+        if spec is None or owner is None or owner.generation < 1:
+            return None
+        copies = Copies(vm=vm.name, uuid=vm.uuid, pool=spec.pool, epoch=0, server="", backend=BACKEND)
+        copies = replace(copies, original_name=spec.original_name, since_ns=spec.created_ns)
+    if copies.pool != server.pool or not copies.backend or copies.server == server.name:
+        return None
+    chosen, healthy = server.healthy.get(owner.host if owner else ""), sorted(server.healthy.values())
+    if chosen is None and healthy and copies.server not in healthy and (server.settled or not copies.server):
+        chosen = healthy[zlib.crc32(copies.disk.encode()) % len(healthy)]
+    if chosen != server.name:
+        return None
+    epoch = copies.epoch + 1
+    return Commit(replace(copies, server=chosen, holders=(chosen,), epoch=epoch, term=epoch))
+
+
+def current_spec(vm: Vm) -> VmSpec | None:
+    """Return the spec, unless it belongs to a later VM of the same name."""
+    return vm.spec if vm.spec is not None and vm.spec.uuid == vm.uuid else None
+
+
+def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
+    """Return the primary's next step, or None if there is nothing to do."""
+    copies, spec, owner, record = vm.copies, current_spec(vm), vm.owner, disk.record
+    assert copies is not None
+    if record.revoked:
+        return Action.FENCE
+    if copies.deleted:
+        return _remove(vm, copies, disk)
+    if owner is None:
+        return None
+    if owner.generation < record.generation:  # The store was restored. The controller continues above this generation.
+        return _publish(vm, disk, server)
+    if owner.generation > record.generation:
+        return Action.ADVANCE
+    if not owner.host and (record.open_generation or record.users):
+        return Action.CLOSE
+    if spec is None:
+        return _publish(vm, disk, server)
+    if spec.deleted and not owner.host:
+        return Commit(replace(copies, deleted=True))
+    if copies.size_bytes and ROOT not in record.volumes:
+        return report_problem(vm, f"the Ceph pool {server.ceph_pool} has no record of the disk", data_missing=True)
+    if (described := _with_contents(copies, record, spec)) != copies:
+        return Commit(described)
+    return _serve(vm, spec, owner, disk, server)
+
+
+def _serve(vm: Vm, spec: VmSpec, owner: Owner, disk: DiskState, server: ServerView) -> Step | None:
+    record = disk.record
+    exists = ROOT in record.volumes
+    if not (exists or owner.host or is_copy(spec)):
+        return _publish(vm, disk, server)
+    if disk.has_work and disk.may_retry and not disk.is_working:
+        return Action.WORK
+    if record.open_generation:
+        return Action.GRANT if disk.needs_grant else _publish(vm, disk, server)
+    rolls_back = bool(record.restoring) or is_rollback_pending(spec.rollback, record.restored)
+    boots = bool(owner.host) and owner.generation != owner.next_generation
+    if not exists or rolls_back or (boots and disk.has_work and not disk.problem):
+        status = disk.problem or disk.progress
+        return report_problem(vm, status, rollback_fails=rolls_back and bool(disk.problem)) if status else None
+    return Action.OPEN if owner.host else _publish(vm, disk, server)
+
+
+def _remove(vm: Vm, copies: Copies, disk: DiskState) -> Step | None:
+    is_newer = disk.record.since_ns > copies.since_ns  # A restored store has deleted the predecessor of this disk.
+    if not (disk.is_removed or is_newer):
+        return Action.REMOVE
+    spec = current_spec(vm)
+    if vm.owner is None or spec is None or not spec.deleted:
+        return Commit(None)
+    return _write(vm, Export(uuid=vm.uuid, generation=vm.owner.generation, name="", disk_removed=True))
+
+
+def _with_contents(copies: Copies, record: DiskRecord, spec: VmSpec) -> Copies:
+    sizes = record.sizes
+    return replace(
+        copies,
+        since_ns=copies.since_ns if spec.deleted else record.since_ns,
+        size_bytes=sizes.pop(ROOT, 0),
+        volumes=sizes,
+        volume_ids={volume: record.volumes[volume].id for volume in sizes},
+        restored=record.restored,
+        restoring=record.restoring,
+    )
+
+
+def _publish(vm: Vm, disk: DiskState, server: ServerView) -> Write | None:
+    record = disk.record
+    assert not record.revoked
+    assert record.open_generation in (0, record.generation)
+    export = Export(
+        uuid=vm.uuid,
+        generation=record.generation,
+        name="",
+        proof="blocklist",
+        closed=(vm.export_name(record.fenced_generation), *record.fenced) if record.fenced_generation else (),
+        closed_ns=record.fenced_ns,
+        volume_problem=disk.problem,
+    )
+    if record.open_generation and vm.disk:
+        access = RbdAccess(
+            pool=server.pool,
+            ceph_pool=server.ceph_pool,
+            disk=vm.disk,
+            user=user_name(server.pool, vm.disk, record.generation),
+            images={volume: (image.namespace, image.name) for volume, image in record.volumes.items()},
+        )
+        export = replace(export, name=vm.export_name(record.generation), address=server.address, rbd=access)
+        export = replace(export, opened_ns=record.opened_ns, volumes=record.sizes)
+    return _write(vm, export)
+
+
+def _write(vm: Vm, export: Export) -> Write | None:
+    return None if export == vm.export else Write(export)

@@ -1,0 +1,155 @@
+"""The fence and the confinement of RBD clients, against a real Ceph with cephx."""
+
+import asyncio
+import datetime
+import errno
+import functools
+import os
+import secrets
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+from rbd_servers import administrator, connect_as, definition
+
+from plasmacloud.vmc.storage.rbd import fence, guest_users
+from plasmacloud.vmc.storage.rbd.access_check import check_access
+from plasmacloud.vmc.storage.rbd.client_ledger import expire_dead_clients, note_client, read_blocklist
+from plasmacloud.vmc.storage.rbd.disk import RbdDisk
+from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, register_guest, update_record
+from plasmacloud.vmc.storage.rbd.librados import CephError, client_address
+from plasmacloud.vmc.storage.rbd.librbd import create_image, open_image
+
+
+@pytest.fixture(scope="module")
+def admin(ceph):
+    with administrator(ceph) as connection:
+        yield connection
+
+
+@pytest.fixture
+def pool(admin, tmp_path):
+    return SimpleNamespace(ceph=admin, config=admin.config, server="s", directory=tmp_path, changed=lambda _disk: None)
+
+
+@pytest.fixture
+def disk(pool):
+    """A disk that is open to generation 1. Its only image has the disk's name."""
+    return asyncio.run(create_disk(pool))
+
+
+async def create_disk(pool):
+    disk = await take_over(pool, secrets.token_hex(4))
+    create_image(pool.ceph, disk.name, 1 << 20)
+    with open_image(pool.ceph, disk.name, read_only=True) as image:
+        await disk.update(lambda record: replace(record, volumes={"": image.describe()}))
+    await fail_over(disk, 1)
+    return disk
+
+
+async def take_over(pool, name):
+    disk = RbdDisk(pool, name)
+    await disk.take_over(lambda: asyncio.sleep(0, True))
+    await disk.fence()
+    return disk
+
+
+async def fail_over(disk, generation):
+    await disk.advance(generation, 0, has_host=True)
+    await disk.open(generation)
+
+
+def error_of(call, *arguments):
+    with pytest.raises(CephError) as raised:
+        call(*arguments)
+    return raised.value.errno
+
+
+def days_blocklisted(admin, address):
+    (until,) = (it["until"] for it in admin.command("osd blocklist ls") if client_address(it["addr"]) == address)
+    return (datetime.datetime.fromisoformat(until) - datetime.datetime.now(datetime.UTC)).days
+
+
+def test_a_client_without_a_lock_or_a_watch_is_fenced_for_years(admin, disk):
+    data = disk.record.volumes[""].data_prefix + ".0000000000000000"
+    with connect_as(admin, disk.user(1)) as guest:
+        register_guest(admin, disk.name, 1, [guest.address])
+        asyncio.run(fail_over(disk, 2))
+        assert error_of(guest.compare_and_swap, data, None, b"late") == errno.ESHUTDOWN
+    assert disk.record.fenced == (guest.address,)
+    assert days_blocklisted(admin, guest.address) > 3000
+    assert error_of(guest_users.read_key, admin, disk.user(1)) == errno.ENOENT
+
+
+def test_a_client_that_missed_the_fence_is_never_admitted_although_its_ticket_is_valid(admin, disk):
+    with connect_as(admin, disk.user(1)) as guest:
+        asyncio.run(fail_over(disk, 2))
+        assert guest.read(disk.record.volumes[""].header) is not None
+        with pytest.raises(Fenced):
+            register_guest(admin, disk.name, 1, [guest.address])
+
+
+def test_a_registration_between_the_read_and_the_write_of_a_fence_is_included(admin, pool, disk):
+    with connect_as(admin, disk.user(1)) as guest:
+
+        def close_slowly(record):
+            register_guest(admin, disk.name, 1, [guest.address])
+            return fence.close_generation(record)
+
+        assert update_record(admin, disk.name, close_slowly).revoked == (guest.address,)
+    asyncio.run(disk.open(1))
+    assert not read_record(admin, disk.name).open_generation, "nothing opens before the fence is complete"
+    asyncio.run(take_over(pool, disk.name))
+    assert guest.address in read_blocklist(admin), "the next primary finishes an interrupted fence"
+
+
+def test_a_replaced_primary_can_write_neither_data_nor_the_record(pool, disk):
+    async def run():
+        async with disk.writer() as writer:
+            with open_image(writer, disk.name) as image:
+                image.write(0, b"rollback")
+                await take_over(pool, disk.name)
+                assert error_of(image.write, 0, b"late") in (errno.ESHUTDOWN, errno.EROFS)
+        with pytest.raises(Fenced):
+            await disk.close()
+
+    asyncio.run(run())
+
+
+def test_a_server_that_was_frozen_in_a_takeover_does_not_displace_its_successor(pool, disk):
+    with pytest.raises(Fenced):
+        asyncio.run(RbdDisk(pool, disk.name).take_over(functools.partial(take_over, pool, disk.name)))
+
+
+def test_a_guest_reaches_only_its_own_images(admin, pool, disk):
+    other = asyncio.run(create_disk(pool)).record.volumes[""]
+    with connect_as(admin, disk.user(1)) as guest:
+        for name in (other.header, f"{other.data_prefix}.0000000000000000", "rbd_directory", f"disk.{disk.name}"):
+            assert error_of(guest.read, name) == errno.EPERM
+        assert error_of(fence.blocklist, guest, guest.address) == errno.EACCES
+        assert error_of(guest_users.read_key, guest, disk.user(1)) == errno.EACCES
+
+
+def test_a_blocklist_entry_is_shortened_only_once_its_process_has_exited(admin, tmp_path):
+    alive, dead = "127.0.0.1:0/1", "127.0.0.1:0/2"
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        for address, pid in ((alive, os.getpid()), (dead, process.pid)):
+            note_client(tmp_path, address, pid)
+            fence.blocklist(admin, address)
+    expire_dead_clients(admin, tmp_path, read_blocklist(admin))
+    assert days_blocklisted(admin, alive) > 3000
+    assert days_blocklisted(admin, dead) <= 1
+
+
+@pytest.mark.parametrize(
+    ("caps", "missing"),
+    [("allow r, profile rbd", "auth get-or-create"), ("allow r, allow service auth rwx", "blocklist")],
+)
+def test_the_access_check_names_a_missing_permission_and_cleans_up(ceph, admin, caps, missing):
+    user = secrets.token_hex(4)
+    admin.command("auth get-or-create", entity=f"client.{user}", caps=["mon", caps, "osd", "profile rbd"])
+    with pytest.raises(CephError, match=missing):
+        check_access(replace(definition(ceph, "check"), user=user, key=guest_users.read_key(admin, user)))
+    assert "plasma.check" not in str(admin.command("auth ls"))
+    assert not ceph.run("rbd", "ls", f"{ceph.pool}/plasma-check")
