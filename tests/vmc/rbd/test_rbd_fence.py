@@ -1,7 +1,6 @@
 """The fence and the confinement of RBD clients, against a real Ceph with cephx."""
 
 import asyncio
-import datetime
 import errno
 import functools
 import os
@@ -15,10 +14,11 @@ from rbd_servers import administrator, connect_as, definition
 
 from plasmacloud.vmc.storage.rbd import fence, guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
-from plasmacloud.vmc.storage.rbd.client_ledger import expire_dead_clients, note_client, read_blocklist
+from plasmacloud.vmc.storage.rbd.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, register_guest, update_record
-from plasmacloud.vmc.storage.rbd.librados import CephError, client_address
+from plasmacloud.vmc.storage.rbd.fence import read_blocklist
+from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.librbd import create_image, open_image
 
 
@@ -66,19 +66,17 @@ def error_of(call, *arguments):
     return raised.value.errno
 
 
-def days_blocklisted(admin, address):
-    (until,) = (it["until"] for it in admin.command("osd blocklist ls") if client_address(it["addr"]) == address)
-    return (datetime.datetime.fromisoformat(until) - datetime.datetime.now(datetime.UTC)).days
-
-
-def test_a_client_without_a_lock_or_a_watch_is_fenced_for_years(admin, disk):
+@pytest.mark.parametrize("has_brief_entry", [False, True])
+def test_a_client_without_a_lock_or_a_watch_is_fenced_for_years(admin, disk, has_brief_entry):
     data = disk.record.volumes[""].data_prefix + ".0000000000000000"
     with connect_as(admin, disk.user(1)) as guest:
         register_guest(admin, disk.name, 1, [guest.address])
+        if has_brief_entry:
+            fence.blocklist(admin, guest.address, 3600)
         asyncio.run(fail_over(disk, 2))
         assert error_of(guest.compare_and_swap, data, None, b"late") == errno.ESHUTDOWN
     assert disk.record.fenced == (guest.address,)
-    assert days_blocklisted(admin, guest.address) > 3000
+    assert read_blocklist(admin)[guest.address] > 3000 * 86400
     assert error_of(guest_users.read_key, admin, disk.user(1)) == errno.ENOENT
 
 
@@ -131,15 +129,15 @@ def test_a_guest_reaches_only_its_own_images(admin, pool, disk):
         assert error_of(guest_users.read_key, guest, disk.user(1)) == errno.EACCES
 
 
-def test_a_blocklist_entry_is_shortened_only_once_its_process_has_exited(admin, tmp_path):
+def test_a_blocklist_entry_is_removed_only_a_day_after_its_process_has_exited(admin, tmp_path):
     alive, dead = "127.0.0.1:0/1", "127.0.0.1:0/2"
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         for address, pid in ((alive, os.getpid()), (dead, process.pid)):
             note_client(tmp_path, address, pid)
             fence.blocklist(admin, address)
-    expire_dead_clients(admin, tmp_path, read_blocklist(admin))
-    assert days_blocklisted(admin, alive) > 3000
-    assert days_blocklisted(admin, dead) <= 1
+    for now_s, expected in ((0, {alive, dead}), (AFTER_EXIT_S, {alive, dead}), (AFTER_EXIT_S + 1, {alive})):
+        forget_dead_clients(admin, tmp_path, read_blocklist(admin), now_s)
+        assert read_blocklist(admin).keys() & {alive, dead} == expected
 
 
 @pytest.mark.parametrize(

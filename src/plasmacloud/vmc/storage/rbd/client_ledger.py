@@ -5,18 +5,16 @@ A lost note is harmless: the entry then stays until `librados.PERMANENT_S` has p
 """
 
 import contextlib
-import time
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.boot_id import boot_id
-from plasmacloud.vmc.storage.rbd.fence import blocklist
-from plasmacloud.vmc.storage.rbd.librados import Ceph, client_address
+from plasmacloud.vmc.storage.rbd.fence import remove_from_blocklist
+from plasmacloud.vmc.storage.rbd.librados import Ceph
 
 AFTER_EXIT_S: Final = 86400.0
 """Requests of a process that has exited may still wait in the network or in an OSD."""
-_FORGET_AFTER_S: Final = 7 * 86400.0
 
 
 def note_client(directory: Path, address: str, pid: int) -> None:
@@ -26,17 +24,16 @@ def note_client(directory: Path, address: str, pid: int) -> None:
         (directory / "clients" / address.replace("/", "_")).symlink_to(f"{pid} {_identity(pid)}")
 
 
-def read_blocklist(ceph: Ceph) -> set[str]:
-    """Return the blocklisted addresses. Raises `CephError`."""
-    return {client_address(entry["addr"]) for entry in ceph.command("osd blocklist ls") or ()}
-
-
-def expire_dead_clients(ceph: Ceph, directory: Path, listed: Collection[str]) -> None:
-    """Shorten the entries of the ``listed`` clients whose process has exited. Raises `CephError` or `OSError`."""
-    for note in filter(_has_exited, directory.glob("clients/*")):
-        if (address := note.name.replace("_", "/")) in listed:
-            blocklist(ceph, address, AFTER_EXIT_S)
-        if address in listed or time.time() > note.lstat().st_mtime + _FORGET_AFTER_S:
+def forget_dead_clients(ceph: Ceph, directory: Path, listed: Collection[str], now_s: float) -> None:
+    """Remove the entries of the ``listed`` clients whose process exited long ago. Raises `CephError` or `OSError`."""
+    for note in list(directory.glob("clients/*")):
+        address, _, exited_s = note.name.replace("_", "/").partition(" ")
+        if not exited_s:
+            if _has_exited(note):
+                note.rename(f"{note} {now_s:.0f}")
+        elif now_s > float(exited_s) + AFTER_EXIT_S:
+            if address in listed:
+                remove_from_blocklist(ceph, address)
             note.unlink()
 
 

@@ -13,20 +13,22 @@ not connected yet. So every client is registered before it may write:
 4. New clients connect after that. Their requests carry the epoch of the new OSD map, and an OSD serves such a request
    only once it has that map. So no old write can follow a new client's read or write of the same object.
 
-A server that was itself frozen in a fence does no harm when it continues, since it acts only on revoked addresses.
+A server that was itself frozen in a fence cannot hit a later client, since it acts only on revoked addresses.
 """
 
 import asyncio
 import errno
 import time
 from collections.abc import Collection
+from datetime import datetime
 from typing import Final
 
 import msgspec
 
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
-from plasmacloud.vmc.storage.rbd.librados import PERMANENT_S, Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.rbd.librados import PERMANENT_S, Ceph, CephError, client_address, ignoring, in_thread
 
+_ATTEMPTS: Final = 3
 _LOCK: Final = "rbd_lock"
 
 
@@ -68,16 +70,37 @@ async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
 
     The monitors commit about once a second, so the commands are sent together.
     """
-    await asyncio.gather(*(in_thread(blocklist, ceph, address) for address in record.revoked))
+    await asyncio.gather(*(in_thread(_blocklist_permanently, ceph, address) for address in record.revoked))
     await in_thread(ceph.wait_for_latest_map)
     await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in record.volumes.values()))
 
 
 def blocklist(ceph: Ceph, address: str, expire_s: float = PERMANENT_S) -> None:
-    """Add a client to the blocklist, or change when its entry expires."""
+    """Add a client to the blocklist. An existing entry keeps its expiry."""
     if address.endswith("/0"):
         raise CephError(errno.EINVAL, f"blocklist {address}", "that would affect every client on its machine")
     ceph.command("osd blocklist", blocklistop="add", addr=address, expire=float(expire_s))
+
+
+def remove_from_blocklist(ceph: Ceph, address: str) -> None:
+    ceph.command("osd blocklist", blocklistop="rm", addr=address)
+
+
+def read_blocklist(ceph: Ceph) -> dict[str, float]:
+    """Return the blocklisted addresses, each with the seconds until its entry expires."""
+    listing = ceph.command("osd blocklist ls") or []
+    entries = listing["blocklist"] if isinstance(listing, dict) else listing
+    return {client_address(it["addr"]): datetime.fromisoformat(it["until"]).timestamp() - time.time() for it in entries}
+
+
+def _blocklist_permanently(ceph: Ceph, address: str) -> None:
+    """Blocklist a client. A brief entry, such as the `rbd` tool adds to break a lock, can only be replaced."""
+    for _ in range(_ATTEMPTS):
+        blocklist(ceph, address)
+        if read_blocklist(ceph).get(address, 0.0) > PERMANENT_S / 10:
+            return
+        remove_from_blocklist(ceph, address)
+    raise CephError(errno.EINVAL, f"blocklist {address}", "Ceph does not keep the entry for long enough")
 
 
 def _break_locks(ceph: Ceph, image: RbdImage, addresses: Collection[str]) -> None:

@@ -13,7 +13,7 @@ from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.rbd import fence, steps
-from plasmacloud.vmc.storage.rbd.client_ledger import expire_dead_clients, read_blocklist
+from plasmacloud.vmc.storage.rbd.client_ledger import forget_dead_clients
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.librados import in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
@@ -146,17 +146,17 @@ class RbdServer:
             await self._store(vm, report_problem(vm, problem))
 
     async def _watch_blocklist(self) -> None:
-        """Reconnect the guests that someone else has blocklisted, and let the entries of dead clients expire."""
+        """Reconnect the guests that someone else has blocklisted, and remove the entries of dead clients."""
         pool, known, errors = self._pool, set[str](), ErrorThrottle("check Ceph's blocklist")
         while True:
             await asyncio.sleep(_BLOCKLIST_S)
             try:
-                listed = await in_thread(read_blocklist, pool.ceph)
+                listed = set(await in_thread(fence.read_blocklist, pool.ceph))
                 for disk in tuple(pool.disks.values()) if listed - known else ():
                     if disk.record.open_generation:
                         await disk.update(functools.partial(fence.replace_guests, blocklisted=listed))
                 known = listed
-                await in_thread(expire_dead_clients, pool.ceph, pool.directory, listed)
+                await in_thread(forget_dead_clients, pool.ceph, pool.directory, listed, time.time())
                 errors.succeeded()
             except (PlasmaError, OSError) as error:
                 errors.failed(str(error))
