@@ -60,7 +60,7 @@ from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, q
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.log_file import last_log_line
-from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError
+from plasmacloud.vmc.host.qemu.monitor import CommandRefused, GuestMonitor, MonitorError
 from plasmacloud.vmc.host.qemu.nic_slots import write_slot_table
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records
@@ -554,6 +554,10 @@ class GuestLoop:
             log.error("cannot resume the migrated guest; killing it", vm=guest.vm, problem=str(error))
             await self._request(protocol.End, guest)
             return
+        except CommandRefused as error:
+            if guest.boots and wanted.owner is not None and self._problems.get(guest.vm) == str(error):
+                await self._report(guest.vm, never_ran(self._host, wanted.owner, str(error)), owner)  # It persists.
+            raise
         await self._request(protocol.Resume, guest, epoch=epoch)
         await self._keeper.wait_for_change(guest, LOOK_EVERY_S)
         if guest.segment or self._plugged.of(guest).devices.nics:

@@ -29,6 +29,7 @@ def _grants(ceph_pool: str, image: RbdImage, access: str) -> Iterator[str]:
     for rights, pool, prefix in (
         ("r class-read", ceph_pool, f"rbd_id.{image.name}"),
         ("class rbd metadata_list", ceph_pool, "rbd_info"),
+        ("class rbd dir_state_assert", ceph_pool, "rbd_directory"),  # QEMU checks that the namespace exists.
         (access, ceph_pool, image.header),
         (access, ceph_pool, f"rbd_object_map.{image.id}"),
         (access, image.data_pool, f"{image.data_prefix}."),
