@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 from rbd_servers import administrator, connect_as, definition
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.storage.rbd import fence, guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
 from plasmacloud.vmc.storage.rbd.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
@@ -20,6 +21,7 @@ from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, registe
 from plasmacloud.vmc.storage.rbd.fence import read_blocklist
 from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.librbd import create_image, open_image
+from plasmacloud.vmc.storage.rbd.ownership import check_owner
 
 
 @pytest.fixture(scope="module")
@@ -120,6 +122,20 @@ def test_a_server_that_was_frozen_in_a_takeover_does_not_displace_its_successor(
         asyncio.run(RbdDisk(pool, disk.name).take_over(functools.partial(take_over, pool, disk.name)))
 
 
+def test_another_cluster_needs_a_takeover_which_works_once_and_not_for_its_copies(admin, monkeypatch):
+    def owns(store_id, takeover=""):
+        monkeypatch.setattr(admin, "config", replace(admin.config, takeover=takeover))
+        try:
+            check_owner(admin, store_id, claim=True)
+        except ConfigError:
+            return False
+        return True
+
+    assert [owns(1), owns(2), owns(3, "2:a")] == [True, False, False]
+    assert [owns(2, "2:a"), owns(1)] == [True, False]
+    assert [owns(1, "1:b"), owns(2, "2:a")] == [True, False]
+
+
 def test_a_guest_reaches_only_its_own_images(admin, pool, disk):
     other = asyncio.run(create_disk(pool)).record.volumes[""]
     with connect_as(admin, disk.user(1)) as guest:
@@ -148,6 +164,6 @@ def test_the_access_check_names_a_missing_permission_and_cleans_up(ceph, admin, 
     user = secrets.token_hex(4)
     admin.command("auth get-or-create", entity=f"client.{user}", caps=["mon", caps, "osd", "profile rbd"])
     with pytest.raises(CephError, match=missing):
-        check_access(replace(definition(ceph, "check"), user=user, key=guest_users.read_key(admin, user)))
+        check_access(replace(definition(ceph, "check"), user=user, key=guest_users.read_key(admin, user)), 1)
     assert "plasma.check" not in str(admin.command("auth ls"))
     assert not ceph.run("rbd", "ls", f"{ceph.pool}/plasma-check")

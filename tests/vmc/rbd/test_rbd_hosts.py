@@ -99,7 +99,7 @@ def test_an_unreachable_ceph_is_reported_and_restarts_nothing(cluster, ceph):
     before = cluster.record(REPORTS, Report)
     ceph.freeze()
     try:
-        wait_until(lambda: "Ceph is unreachable for the pool vms" in cluster.cli("status").output, explain=cluster.logs)
+        wait_until(lambda: "Ceph is unavailable for the pool vms" in cluster.cli("status").output, explain=cluster.logs)
         wait_until(lambda: cluster.record(REPORTS, Report).stall == "disk", explain=cluster.logs)
         assert "Ceph does not respond" in cluster.cli.fails("vm", "launch", "ticker", "second", "--pool", "vms")
     finally:

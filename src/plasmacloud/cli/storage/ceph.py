@@ -28,6 +28,9 @@ _FILE = click.File(errors="replace")
     help="Refuse disks whose sizes add up to more than this multiple of the Ceph pool's capacity.",
 )
 @click.option("--replace", is_flag=True, help="Change the key, the monitors or the overcommit of an existing pool.")
+@click.option(
+    "--take-over", is_flag=True, help="Take the disks from a cluster that no longer runs, as after a restore."
+)
 @cluster_command
 def add(
     settings: Settings,
@@ -38,6 +41,7 @@ def add(
     ceph_user: str,
     overcommit: float,
     replace: bool,
+    take_over: bool,
 ) -> None:
     """Add the pool NAME, whose disks are RBD images in an existing Ceph cluster.
 
@@ -58,7 +62,7 @@ def add(
     user, key = read_keyring(keyring.read(), ceph_user)
     options = read_client_options(ceph_conf.read(), user)
     pool = CephPool(name=name, ceph_pool=ceph_pool or name, user=user, key=key, options=options, overcommit=overcommit)
-    record = settings.run(lambda client: add_pool(client, pool, replace=replace, progress=say))
+    record = settings.run(lambda client: add_pool(client, pool, replace=replace, take_over=take_over, progress=say))
     if record is None:
         raise PlasmaError(f"the pool {name} was added, but not every host serves it yet", hint="see `plasma pool list`")
     if settings.output == "table":

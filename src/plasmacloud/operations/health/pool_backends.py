@@ -25,7 +25,7 @@ def backend_problems(snapshot: Snapshot) -> Iterator[BackendProblem]:
         servers = [server for server in snapshot.disks.active(name).values() if server.backend]
         if servers and pool.problem:
             yield BackendProblem(
-                name, servers[0].backend, f"is unreachable for the pool {name}", pool.problem, down=True
+                name, servers[0].backend, f"is unavailable for the pool {name}", pool.problem, down=True
             )
         elif servers:
             for server in (server for server in servers if server.problem):

@@ -23,6 +23,7 @@ class CephPool(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     options: dict[str, str]  # client options, such as ``mon_host``
     overcommit: float = DEFAULT_OVERCOMMIT
+    takeover: str = ""  # ``STORE-ID:NONCE`` lets that store take the namespace from another cluster, once
 
     def __repr__(self) -> str:
         return f"CephPool({self.name!r})"  # The key must not reach a log.

@@ -26,7 +26,12 @@ _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 
 
 async def add_pool(
-    client: Client, pool: CephPool, *, replace: bool = False, progress: Callable[[str], None] = lambda _text: None
+    client: Client,
+    pool: CephPool,
+    *,
+    replace: bool = False,
+    take_over: bool = False,
+    progress: Callable[[str], None] = lambda _text: None,
 ) -> PoolRecord | None:
     """Store a definition that works on every live host, and return the pool's record once those hosts serve it.
 
@@ -39,8 +44,10 @@ async def add_pool(
     if not 0 < pool.overcommit < math.inf:
         raise ConfigError(f"--overcommit {pool.overcommit:g} is not a positive number", hint="1 forbids overcommit")
     key = CEPH_POOLS + pool.name
-    stored, inventory = (await client.get(key)).first, await read_inventory(client)
-    if stored is not None:
+    answer, inventory = await client.get(key), await read_inventory(client)
+    if take_over:
+        pool = msgspec.structs.replace(pool, takeover=f"{answer.header.cluster_id}:{secrets.token_hex(8)}")
+    if (stored := answer.first) is not None:
         _check_replacement(msgspec.json.decode(stored.value, type=CephPool), pool, replace=replace)
     elif pool.name in inventory.pools or not all(
         copies.backend for copies in (await read_replica_status(client)).of(pool.name).values()
@@ -70,7 +77,7 @@ async def add_pool(
 
 
 def _check_replacement(before: CephPool, after: CephPool, *, replace: bool) -> None:
-    if before != after and not replace:
+    if msgspec.structs.replace(before, takeover=after.takeover) != after and not replace:
         raise VmError(f"the pool {after.name!r} already exists", hint="pass --replace to change its key or monitors")
     clusters = {each.options["fsid"] for each in (before, after) if "fsid" in each.options}
     if before.ceph_pool != after.ceph_pool or len(clusters) > 1:

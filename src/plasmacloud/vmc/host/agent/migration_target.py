@@ -85,7 +85,8 @@ async def take_over(path: str, connect_volumes: Callable[[GuestMonitor], Awaitab
     Raises `MemoryLost`, which is permanent. Other `MonitorError` and `NoCertificate` errors may be retried.
     """
     async with connect(path) as monitor:
-        if (await monitor.execute("query-status"))["status"] != "prelaunch":
+        is_incoming = (await monitor.execute("query-status"))["status"] == "inmigrate"
+        if is_incoming or "status" in await monitor.execute("query-migrate"):
             await _wait_until_complete(monitor)
         await connect_volumes(monitor)
 

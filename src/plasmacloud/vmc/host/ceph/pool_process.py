@@ -34,15 +34,16 @@ from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 async def run(host: HostConfig, client: Client, key: str, listen: str) -> None:
     """Check or serve the definition under ``key``. Raises `PlasmaError` or `OSError`."""
-    if (stored := (await client.get(key)).first) is None:
+    answer = await client.get(key)
+    if (stored := answer.first) is None:
         return
     config = msgspec.json.decode(stored.value, type=CephPool)
     if key.startswith(CEPH_CANDIDATES):
-        problem = await asyncio.to_thread(_check, config)  # The process waits for this thread, which cleans up.
+        problem = await asyncio.to_thread(_check, config, answer.header.cluster_id)
         await client.put(f"{CEPH_CHECKS}{key.removeprefix(CEPH_CANDIDATES)}/{host.name}", problem, lease=stored.lease)
         return
     write_config(pool_directory(Path(host.data_dir), config.name), config)
-    registration = Registration(client, config, stored.mod_revision, host.name, host.console)
+    registration = Registration(client, config, stored.mod_revision, answer.header.cluster_id, host.name, host.console)
     connect = functools.partial(_connect, host, client, config, registration.view.name, listen)
     data_dir = os.open(host.data_dir, os.O_PATH)  # The full path may be too long for a socket.
     try:
@@ -51,10 +52,10 @@ async def run(host: HostConfig, client: Client, key: str, listen: str) -> None:
         os.close(data_dir)
 
 
-def _check(config: CephPool) -> str:
+def _check(config: CephPool, store_id: int) -> str:
     try:
         check_qemu(find_qemu())
-        check_access(config)
+        check_access(config, store_id)
     except PlasmaError as error:
         return str(error)
     return ""

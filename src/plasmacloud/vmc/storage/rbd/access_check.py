@@ -15,6 +15,7 @@ from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.rbd import fence, guest_users, librbd
 from plasmacloud.vmc.storage.rbd.health import read_health
 from plasmacloud.vmc.storage.rbd.librados import INSTALL_HINT, Ceph, ignoring
+from plasmacloud.vmc.storage.rbd.ownership import check_owner
 
 _PROBE_S: Final = 30.0
 _BLOCKLIST_S: Final = 60.0
@@ -32,13 +33,14 @@ def check_qemu(qemu: Qemu) -> None:
         raise ConfigError(f"{qemu} has no RBD driver; {INSTALL_HINT}")
 
 
-def check_access(config: CephPool) -> None:
+def check_access(config: CephPool, store_id: int) -> None:
     """Use every permission that a pool's server needs. Raises `PlasmaError`."""
     name = f"check-{secrets.token_hex(8)}"
     user = guest_users.user_name(config.name, name, 0)
     with contextlib.ExitStack() as cleanup:
         ceph = cleanup.enter_context(contextlib.closing(Ceph(config)))
         read_health(ceph)
+        check_owner(ceph, store_id, claim=False)
         librbd.create_namespace(ceph)
         librbd.create_image(ceph, name, 1 << 20)
         cleanup.callback(librbd.remove_image, ceph, name)

@@ -13,7 +13,8 @@ from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.guest_socket import serve_guests
 from plasmacloud.vmc.storage.rbd.health import CephHealth, read_health
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, in_thread
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.rbd.server import RbdServer
@@ -41,9 +42,12 @@ async def serve(connect: Callable[[], RbdPool], registration: Registration, sock
 
 async def _connect(connect: Callable[[], RbdPool], registration: Registration) -> RbdPool:
     errors = ErrorThrottle("use Ceph")
+    pool: RbdPool | None = None
     while True:
         try:
-            return await in_thread(connect)
+            pool = pool or await in_thread(connect)
+            await in_thread(check_owner, pool.ceph, registration.store_id, claim=True)
+            return pool
         except PlasmaError as error:
             errors.failed(error)
             registration.health = CephHealth(problem=str(error))
@@ -57,6 +61,8 @@ async def _probe(ceph: Ceph, registration: Registration) -> None:
         try:
             registration.health, has_failed = await in_thread(read_health, ceph), False
             errors.succeeded()
+            with ignoring(errno.ETIMEDOUT):  # One unavailable object must not stop the whole pool.
+                await in_thread(check_owner, ceph, registration.store_id, claim=False)
         except CephError as error:
             if error.errno == errno.ESHUTDOWN:
                 raise  # Only a new process gets a new client address.

@@ -28,9 +28,10 @@ _UPDATE_S: Final = 0.5
 class Registration:
     """Maintains the records for as long as the pool's definition has the given ``revision``."""
 
-    def __init__(self, client: Client, config: CephPool, revision: int, host: str, address: str) -> None:
+    def __init__(self, client: Client, config: CephPool, revision: int, store_id: int, host: str, address: str) -> None:
         name = f"{config.name}.{host}"
         self.view = ServerView(name=name, pool=config.name, ceph_pool=config.ceph_pool, address=address)
+        self.store_id = store_id
         self.health: CephHealth | None = None
         """Nothing is registered before the first result."""
         self.describe: Callable[[PoolRecord], PoolRecord] = lambda record: record
@@ -47,6 +48,8 @@ class Registration:
             try:
                 async with self._client.mirror([POOLS, self._prefix]) as mirror, self._client.lease(_LEASE_S) as lease:
                     errors.succeeded()
+                    if (await self._client.get(self._prefix)).header.cluster_id != self.store_id:
+                        return  # The store was restored, so the server must start again.
                     await self._keep(mirror, lease)
             except ClientError as error:
                 errors.failed(error)
@@ -78,7 +81,7 @@ class Registration:
             replicas=1,
             overcommit=self._config.overcommit,
             hosts=tuple(sorted(view.healthy)),
-            health=f"{BACKEND} {health.status or 'unreachable'}",
+            health=f"{BACKEND} {health.status or 'unavailable'}",
             warning=health.warning,
             problem="" if view.healthy else health.problem,
             unsupported=OPTIONAL_FEATURES,
