@@ -26,8 +26,8 @@ def check_owner(ceph: Ceph, store_id: int, *, claim: bool) -> None:
         owner = _Owner(store_id, (*owner.takeovers, takeover))
     if owner.store_id != store_id:
         raise ConfigError(
-            f"the RBD namespace {ceph.config.namespace} belongs to another cluster, or to this one before its store was "
-            "restored; if that cluster no longer runs, use `plasma pool add --take-over`"
+            f"the RBD namespace {ceph.config.namespace} belongs to another cluster, or to this one before its store "
+            "was restored; if that cluster no longer runs, use `plasma pool add --take-over`"
         )
     content = msgspec.json.encode(owner)
     if claim and content != stored and not ceph.compare_and_swap(_OBJECT, stored, content):

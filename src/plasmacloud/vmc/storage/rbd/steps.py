@@ -107,7 +107,8 @@ def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
     if owner.generation < record.generation:  # The store was restored. The controller continues above this generation.
         return _publish(vm, disk, server)
     if owner.generation > record.generation:
-        return Action.ADVANCE
+        is_leaving = server.healthy.get(owner.host, server.name) != server.name  # Two fences would delay each other.
+        return None if is_leaving else Action.ADVANCE
     if not owner.host and (record.open_generation or record.users):
         return Action.CLOSE
     if spec is None:
