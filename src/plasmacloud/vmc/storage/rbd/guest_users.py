@@ -30,6 +30,7 @@ def _grants(ceph_pool: str, image: RbdImage, access: str) -> Iterator[str]:
         ("r class-read", ceph_pool, f"rbd_id.{image.name}"),
         ("class rbd metadata_list", ceph_pool, "rbd_info"),
         ("class rbd dir_state_assert", ceph_pool, "rbd_directory"),  # QEMU checks that the namespace exists.
+        ("class rbd dir_get_name", ceph_pool, "rbd_directory"),  # A clone opens its parent by ID.
         (access, ceph_pool, image.header),
         (access, ceph_pool, f"rbd_object_map.{image.id}"),
         (access, image.data_pool, f"{image.data_prefix}."),
