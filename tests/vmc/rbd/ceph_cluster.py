@@ -1,6 +1,5 @@
 """Two real hosts without a storage server, and access to the RBD image of their VM ``clock``."""
 
-
 from host_rig import HostCluster, ask_monitor
 
 from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Export, Report, decode_record

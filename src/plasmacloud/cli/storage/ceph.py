@@ -27,7 +27,13 @@ _FILE = click.File(errors="replace")
     metavar="FACTOR",
     help="Refuse disks whose sizes add up to more than this multiple of the Ceph pool's capacity.",
 )
-@click.option("--replace", is_flag=True, help="Change the key, the monitors or the overcommit of an existing pool.")
+@click.option(
+    "--image-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Port on every host for image imports and backups. Default: any free port.",
+)
+@click.option("--replace", is_flag=True, help="Change the key, the monitors or other options of an existing pool.")
 @click.option(
     "--take-over", is_flag=True, help="Take the disks from a cluster that no longer runs, as after a restore."
 )
@@ -40,6 +46,7 @@ def add(
     ceph_pool: str,
     ceph_user: str,
     overcommit: float,
+    image_port: int | None,
     replace: bool,
     take_over: bool,
 ) -> None:
@@ -61,7 +68,15 @@ def add(
 
     user, key = read_keyring(keyring.read(), ceph_user)
     options = read_client_options(ceph_conf.read(), user)
-    pool = CephPool(name=name, ceph_pool=ceph_pool or name, user=user, key=key, options=options, overcommit=overcommit)
+    pool = CephPool(
+        name=name,
+        ceph_pool=ceph_pool or name,
+        user=user,
+        key=key,
+        options=options,
+        overcommit=overcommit,
+        image_port=image_port or 0,
+    )
     record = settings.run(lambda client: add_pool(client, pool, replace=replace, take_over=take_over, progress=say))
     if record is None:
         raise PlasmaError(f"the pool {name} was added, but not every host serves it yet", hint="see `plasma pool list`")

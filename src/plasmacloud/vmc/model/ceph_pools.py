@@ -23,6 +23,7 @@ class CephPool(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     options: dict[str, str]  # client options, such as ``mon_host``
     overcommit: float = DEFAULT_OVERCOMMIT
+    image_port: int = 0  # where each host accepts image requests; 0 for any free port
     takeover: str = ""  # ``STORE-ID:NONCE`` lets that store take the namespace from another cluster, once
 
     def __repr__(self) -> str:

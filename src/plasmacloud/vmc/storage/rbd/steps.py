@@ -104,6 +104,10 @@ def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
         return _remove(vm, copies, disk)
     if owner is None:
         return None
+    if _is_another_disk(copies, record):
+        if spec is not None and spec.deleted and not owner.host:
+            return Commit(replace(copies, deleted=True))
+        return report_problem(vm, "Ceph has another disk of this name; restore the VM under a new name")
     if owner.generation < record.generation:  # The store was restored. The controller continues above this generation.
         return _publish(vm, disk, server)
     if owner.generation > record.generation:
@@ -139,9 +143,14 @@ def _serve(vm: Vm, spec: VmSpec, owner: Owner, disk: DiskState, server: ServerVi
     return Action.OPEN if owner.host else _publish(vm, disk, server)
 
 
+def _is_another_disk(copies: Copies, record: DiskRecord) -> bool:
+    """Return whether a VM from a backup meets the disk of its predecessor, which the store has lost."""
+    return bool(record.volumes) and not copies.size_bytes and copies.since_ns != record.since_ns
+
+
 def _remove(vm: Vm, copies: Copies, disk: DiskState) -> Step | None:
     is_newer = disk.record.since_ns > copies.since_ns  # A restored store has deleted the predecessor of this disk.
-    if not (disk.is_removed or is_newer):
+    if not (disk.is_removed or is_newer or _is_another_disk(copies, disk.record)):
         return Action.REMOVE
     spec = current_spec(vm)
     if vm.owner is None or spec is None or not spec.deleted:

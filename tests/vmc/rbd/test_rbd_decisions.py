@@ -1,0 +1,117 @@
+"""The pure parts of RBD pools: Ceph's files and reports, a primary's steps, and the controller's use of the pool."""
+
+import pytest
+from msgspec.structs import replace
+from vm_cluster import Cluster
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec
+from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
+from plasmacloud.vmc.storage.rbd import fence
+from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
+from plasmacloud.vmc.storage.rbd.health import parse_health
+from plasmacloud.vmc.storage.rbd.steps import Action, DiskState, ServerView, claim, next_step
+from plasmacloud.vmc.storage.steps import Vm
+
+KEY = "A" * 38 + "=="
+SERVER = ServerView(name="a", pool="default", ceph_pool="vms", address="h1:1", healthy={"h1": "a", "h2": "b"})
+IMAGE = RbdImage(namespace="", name="root", id="1", size_bytes=512, data_prefix="rbd_data.1", data_pool="vms")
+RECORD = DiskRecord(generation=2, volumes={"": IMAGE})
+VM = Vm(
+    name="web",
+    spec=VmSpec(name="web", uuid="u", image="ticker"),
+    owner=Owner(uuid="u", generation=2, phase=Phase.FENCING, host="h1"),
+    copies=Copies(vm="web", uuid="u", pool="default", epoch=1, server="a", size_bytes=512, backend="Ceph"),
+)
+
+
+def step(vm=VM, **changes):
+    return next_step(vm, DiskState(record=replace(RECORD, **changes)), SERVER)
+
+
+def test_only_portable_options_of_the_users_sections_are_read():
+    text = """[global]
+        mon host = [v2:a:3300,v1:a:6789] b  # two monitors
+          ms-client-mode = crc
+        [client]
+        keyring = /etc/pve/priv/$cluster.$name.keyring
+        [client.me]
+        ms_client_mode = "secure"
+        [osd]
+        ms_client_mode = crc"""
+    assert read_client_options(text, "me") == {"mon_host": "[v2:a:3300,v1:a:6789] b", "ms_client_mode": "secure"}
+    with pytest.raises(ConfigError, match="no mon_host"):
+        read_client_options("[global]", "me")
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        (KEY, r"no \[client"),
+        (KEY[:38], "INI"),
+        ("[client.a]\n[client.b]", "several"),
+        ("[client.a]\nkey=x", "no valid"),
+    ],
+)
+def test_a_bad_keyring_is_refused_without_being_quoted(text, problem):
+    with pytest.raises(ConfigError, match=problem) as raised:
+        read_keyring(text)
+    assert KEY[:38] not in str(raised.value)
+
+
+def test_free_space_respects_the_quota_and_muted_warnings_are_left_out():
+    checks = {"A": {"summary": {"message": "1 osds down"}}, "B": {"summary": {"message": "noout"}, "muted": True}}
+    usage = {"pools": [{"name": "vms", "stats": {"stored": 30, "max_avail": 200, "quota_bytes": 100}}]}
+    health = parse_health({"status": "HEALTH_WARN", "checks": checks}, usage, "vms")
+    assert (health.warning, health.free_bytes, health.total_bytes) == ("1 osds down", 70, 100)
+
+
+def test_the_new_host_claims_a_disk_at_once_and_others_only_when_its_primary_stays_away():
+    moved = replace(VM, copies=replace(VM.copies, server="b"))
+    assert claim(moved, SERVER).copies.server == "a"
+    stopped, alone = replace(moved, owner=replace(VM.owner, host="")), replace(SERVER, healthy={"h1": "a"})
+    assert claim(stopped, replace(SERVER, settled=True)) is None
+    assert claim(stopped, alone) is None
+    assert claim(stopped, replace(alone, settled=True)).copies.server == "a"
+
+
+def test_a_generation_opens_only_after_the_fence_and_the_rollback():
+    assert step(generation=1, open_generation=1) is Action.ADVANCE
+    assert step(revoked=("client",)) is Action.FENCE
+    assert step(replace(VM, spec=replace(VM.spec, rollback="1:snapshot"))) is None
+    assert step() is Action.OPEN
+
+
+def test_a_disk_that_ceph_has_lost_is_not_created_again():
+    assert next_step(VM, DiskState(record=DiskRecord(generation=2), has_work=True), SERVER).export.data_missing
+
+
+def test_a_restored_vm_neither_uses_nor_deletes_the_forgotten_disk_of_its_predecessor():
+    restored = replace(VM, copies=replace(VM.copies, size_bytes=0, since_ns=5))
+    assert "another disk of this name" in step(restored).export.problem
+    deleted = replace(restored, spec=replace(VM.spec, deleted=True), owner=replace(VM.owner, host=""))
+    assert step(replace(deleted, copies=step(deleted).copies)).export.disk_removed
+
+
+def test_a_guest_that_another_tool_has_blocklisted_is_told_to_reconnect():
+    record = replace(RECORD, open_generation=2, guests=("a", "b"))
+    assert fence.replace_guests(record, {"c"}) == record
+    after = fence.replace_guests(record, {"a"})
+    assert (after.guests, after.revoked, after.open_generation) == (("b",), ("a",), 2)
+    assert after.opened_ns != record.opened_ns
+
+
+def test_a_stalled_guest_is_restarted_only_if_another_host_reaches_its_pool():
+    def reached_by(*hosts):
+        cluster.put(POOLS + "default", PoolRecord(name="default", address="rbd:vms", hosts=hosts))
+        cluster.settle(after_s=600)
+        return cluster.owner("web").host, cluster.owner("web").generation
+
+    cluster = Cluster()
+    cluster.launch("web")
+    assert reached_by() == ("", 0)
+    assert reached_by("h2") == ("h2", 1)
+    assert reached_by("h3") == ("h2", 1)
+    cluster.put(REPORTS + "web", replace(cluster.vm("web").report, stall=DISK_STALL))
+    assert reached_by() == ("h2", 1)
+    assert reached_by("h3") == ("h3", 2)
