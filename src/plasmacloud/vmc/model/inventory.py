@@ -233,7 +233,7 @@ class InventoryReader:
 
 
 def _disk_hosts(disks: Iterable[Copies], servers: Iterable[DiskServer]) -> dict[str, tuple[str, ...]]:
-    hosts = {server.name: server.host for server in servers if server.host and not server.problem}
+    hosts = {server.name: server.host for server in servers if server.host and not (server.problem or server.backend)}
     return {each.disk: tuple(hosts[name] for name in each.complete if name in hosts) for each in disks} if hosts else {}
 
 
