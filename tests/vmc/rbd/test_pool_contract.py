@@ -11,9 +11,10 @@ from rbd_servers import administrator, connect_as, rbd_servers
 
 from plasmacloud.client import Client
 from plasmacloud.guests import ticker
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Phase, Volume, export_name
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Phase, Volume, disk_name, export_name
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
-from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.adoption import adopt_disk
+from plasmacloud.vmc.service.vms import VmError, read_inventory
 from plasmacloud.vmc.storage.rbd.disk_record import register_guest
 from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.librbd import open_image
@@ -70,6 +71,29 @@ def test_a_pool_keeps_the_contract_through_the_life_of_a_disk(implementation, vm
                     await clause(pool, connect)
 
     asyncio.run(run())
+
+
+def test_a_vm_that_the_store_has_lost_is_adopted_from_ceph(ceph, vm_store, tmp_path):
+    async def run(admin):
+        async with Client(vm_store.endpoints, timeout=DEADLINE_S) as client:
+            await client.delete("/", prefix=True)
+            pool, disk = Pool(client, tmp_path), disk_name("lost", UUID)
+            pool.log = str
+            async with rbd_servers(client, admin.config, tmp_path, ["h1"]):
+                await pool.spec("lost", cpus=3)
+                await pool.owner("lost", 4)
+                before = await pool.proof("lost", 4)
+                await wait_until_async(lambda: admin.read(f"definition.{disk}"))
+            await client.delete("/", prefix=True)
+            async with rbd_servers(client, admin.config, tmp_path, ["h2"]):
+                await wait_until_async(lambda: adopt_disk(client, disk, "found"), tolerate=VmError)
+                assert (await pool.proof("found", 5)).closed == (before.name,)
+                await pool.owner("found", 6, "h2")
+                assert (await pool.proof("found", 6)).rbd.images == before.rbd.images
+                assert (await read_inventory(client)).vms["found"].spec.cpus == 3
+
+    with administrator(ceph) as admin:
+        asyncio.run(run(admin))
 
 
 async def opened(pool, generation, host):

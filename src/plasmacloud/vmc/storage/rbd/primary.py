@@ -11,7 +11,9 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec, decode_record
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
+from plasmacloud.vmc.storage.rbd.definitions import delete_definition
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
+from plasmacloud.vmc.storage.rbd.librados import in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import Action, DiskState, current_spec
 from plasmacloud.vmc.storage.steps import Vm
@@ -48,7 +50,7 @@ class Primary:
 
     def state(self, vm: Vm) -> DiskState:
         record, spec = self.disk.record, current_spec(vm)
-        has_work = spec is not None and self._contents.has_work(spec, record)
+        has_work = spec is not None and not spec.deleted and self._contents.has_work(spec, record)
         if not has_work:
             self._problem = ""
         return DiskState(
@@ -81,6 +83,7 @@ class Primary:
                 await self.cancel_work()
                 await disk.close()
                 await self._contents.remove(disk)
+                await in_thread(delete_definition, self._pool.ceph, disk.name)
                 await disk.update(lambda it: replace(it, generation=0, fenced_generation=0, restored="", restoring=""))
                 self._is_removed = True
                 log.info("deleted a disk", disk=disk.name)

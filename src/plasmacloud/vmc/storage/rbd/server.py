@@ -15,6 +15,7 @@ from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.rbd import fence, steps
 from plasmacloud.vmc.storage.rbd.client_ledger import forget_dead_clients
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
+from plasmacloud.vmc.storage.rbd.definitions import Definitions
 from plasmacloud.vmc.storage.rbd.librados import in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.primary import Primary
@@ -47,7 +48,9 @@ class RbdServer:
             mirror.subscribe(self._records_changed)
             self._registration.changed = lambda: self._records_changed(list(mirror.current))
             try:
-                await run_until_first_ends(self._dispatch(), self._watch_blocklist())
+                await run_until_first_ends(
+                    self._dispatch(), self._watch_blocklist(), Definitions(self._pool, self._vm).run()
+                )
             finally:
                 await cancel_all(*self._working.values())
                 await asyncio.gather(*(primary.cancel_work() for primary in self._primaries.values()))

@@ -76,8 +76,7 @@ def claim(vm: Vm, server: ServerView) -> Commit | None:
     if copies is None:
         if spec is None or owner is None or owner.generation < 1:
             return None
-        copies = Copies(vm=vm.name, uuid=vm.uuid, pool=spec.pool, epoch=0, server="", backend=BACKEND)
-        copies = replace(copies, original_name=spec.original_name, since_ns=spec.created_ns)
+        copies = new_copies(spec)
     if copies.pool != server.pool or not copies.backend or copies.server == server.name:
         return None
     chosen, healthy = server.healthy.get(owner.host if owner else ""), sorted(server.healthy.values())
@@ -87,6 +86,12 @@ def claim(vm: Vm, server: ServerView) -> Commit | None:
         return None
     epoch = copies.epoch + 1
     return Commit(replace(copies, server=chosen, holders=(chosen,), epoch=epoch, term=epoch))
+
+
+def new_copies(spec: VmSpec) -> Copies:
+    """Return the record of a disk that has no primary yet."""
+    copies = Copies(vm=spec.name, uuid=spec.uuid, pool=spec.pool, epoch=0, server="", backend=BACKEND)
+    return replace(copies, original_name=spec.original_name, since_ns=spec.created_ns)
 
 
 def current_spec(vm: Vm) -> VmSpec | None:
@@ -121,7 +126,7 @@ def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
         return Commit(replace(copies, deleted=True))
     if copies.size_bytes and ROOT not in record.volumes:
         return report_problem(vm, f"the Ceph pool {server.ceph_pool} has no record of the disk", data_missing=True)
-    if (described := _with_contents(copies, record, spec)) != copies:
+    if not spec.deleted and (described := with_contents(copies, record)) != copies:
         return Commit(described)
     return _serve(vm, spec, owner, disk, server)
 
@@ -158,11 +163,14 @@ def _remove(vm: Vm, copies: Copies, disk: DiskState) -> Step | None:
     return _write(vm, Export(uuid=vm.uuid, generation=vm.owner.generation, name="", disk_removed=True))
 
 
-def _with_contents(copies: Copies, record: DiskRecord, spec: VmSpec) -> Copies:
+def with_contents(copies: Copies, record: DiskRecord) -> Copies:
+    """Return the store's record with what Ceph knows of the disk."""
     sizes = record.sizes
     return replace(
         copies,
-        since_ns=copies.since_ns if spec.deleted else record.since_ns,
+        since_ns=record.since_ns,
+        awaited=(),
+        recovered=(),
         size_bytes=sizes.pop(ROOT, 0),
         volumes=sizes,
         volume_ids={volume: record.volumes[volume].id for volume in sizes},

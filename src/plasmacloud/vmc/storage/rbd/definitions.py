@@ -1,0 +1,118 @@
+"""Saves each VM's definition in Ceph, and reports the disks that a restored store does not know."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.common.network_model.nics import is_on_ovn
+from plasmacloud.common.network_model.records import TOPOLOGY
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.vmc.model.cloud_init import stored_seed
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
+from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.rbd.disk_record import read_record
+from plasmacloud.vmc.storage.rbd.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.rbd.steps import current_spec, new_copies, with_contents
+from plasmacloud.vmc.storage.steps import Vm
+
+_INDEX: Final = "definitions"
+"""This object names the disks that have a definition. Listing the namespace would visit every object of the pool."""
+_INTERVAL_S: Final = 1.0
+_REREAD_S: Final = 30.0
+_ATTEMPTS: Final = 100
+
+
+class Definitions:
+    """The definitions of one server's disks. ``records`` returns what the store has for a disk."""
+
+    def __init__(self, pool: RbdPool, records: Callable[[str], Vm]) -> None:
+        self._pool, self._records = pool, records
+        self._saved: dict[str, VmDefinition] = {}
+        self._topology: Topology | None = None
+
+    async def run(self) -> None:
+        errors, reread_at = ErrorThrottle("update the VM definitions in Ceph"), 0.0
+        while True:
+            self._saved = {disk: saved for disk, saved in self._saved.items() if disk in self._pool.disks}
+            try:
+                if time.monotonic() >= reread_at:
+                    self._topology, reread_at = None, time.monotonic() + _REREAD_S
+                    await self._report_orphans()
+                for disk in tuple(self._pool.disks):
+                    if (spec := current_spec(self._records(disk))) is not None and self._has_data(spec):
+                        await self._save(spec)
+                errors.succeeded()
+            except (PlasmaError, msgspec.MsgspecError) as error:
+                errors.failed(str(error))
+            await asyncio.sleep(_INTERVAL_S)
+
+    def _has_data(self, spec: VmSpec) -> bool:
+        copies = self._records(spec.disk).copies
+        return copies is not None and bool(copies.size_bytes) and not (copies.deleted or spec.deleted)
+
+    async def _save(self, spec: VmSpec) -> None:
+        client, saved, groups = self._pool.client, self._saved.get(spec.disk), {}
+        if is_on_ovn(spec.segment):
+            if saved is None or self._topology is None:
+                self._topology = (await read_state(client, TOPOLOGY)).confirmed
+            groups = self._topology.groups_of(spec.name)
+        if saved is None or (saved.spec, saved.groups) != (spec, groups):
+            definition = VmDefinition(spec, await stored_seed(client, spec) if spec.cloud_init else None, groups)
+            await in_thread(_write_definition, self._pool.ceph, definition)
+            self._saved[spec.disk] = definition
+
+    async def _report_orphans(self) -> None:
+        pool, prefix = self._pool, f"{ORPHANS}{self._pool.server}/"
+        unknown = {it for it in _names(await in_thread(pool.ceph.read, _INDEX)) if self._records(it).copies is None}
+        stored = await pool.client.get(prefix, prefix=True, keys_only=True)
+        reported = {each.key.decode().removeprefix(prefix) for each in stored}
+        for disk in reported - unknown:
+            await pool.client.delete(prefix + disk)
+        for disk in unknown - reported:
+            if (orphan := await in_thread(_read_orphan, pool, disk)) is not None:
+                await pool.client.put(prefix + disk, msgspec.json.encode(orphan))
+
+
+def delete_definition(ceph: Ceph, disk: str) -> None:
+    """Delete the definition of a disk that has been removed. Raises `PlasmaError`."""
+    ceph.remove(_object_name(disk))
+    _rewrite(ceph, _INDEX, lambda stored: sorted(_names(stored) - {disk}))
+
+
+def _write_definition(ceph: Ceph, definition: VmDefinition) -> None:
+    _rewrite(ceph, _INDEX, lambda stored: sorted(_names(stored) | {definition.spec.disk}))
+    _rewrite(ceph, _object_name(definition.spec.disk), lambda _stored: definition)
+
+
+def _read_orphan(pool: RbdPool, disk: str) -> Orphan | None:
+    stored, record = pool.ceph.read(_object_name(disk)), read_record(pool.ceph, disk)
+    if stored is None or ROOT not in record.volumes:
+        return None
+    definition = msgspec.json.decode(stored, type=VmDefinition)
+    copies = with_contents(new_copies(definition.spec), record)
+    return Orphan(server=pool.server, definition=definition, copies=copies, generation=record.generation)
+
+
+def _rewrite(ceph: Ceph, name: str, change: Callable[[bytes | None], object]) -> None:
+    for _ in range(_ATTEMPTS):
+        stored = ceph.read(name)
+        content = msgspec.json.encode(change(stored))
+        if content == stored or ceph.compare_and_swap(name, stored, content):
+            return
+    raise PlasmaError(f"cannot update the object {name} in Ceph: other clients keep changing it")
+
+
+def _names(index: bytes | None) -> set[str]:
+    return msgspec.json.decode(index or b"[]", type=set[str])
+
+
+def _object_name(disk: str) -> str:
+    return f"definition.{disk}"
