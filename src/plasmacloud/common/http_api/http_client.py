@@ -96,7 +96,10 @@ def client_tls(*, ca: Path | None = None, cert: Path | None = None, key: Path | 
 
 @contextlib.asynccontextmanager
 async def reusing_connections(idle_s: float) -> AsyncIterator[None]:
-    """Let this task's `fetch` calls reuse a connection with the same TLS context that was idle for under ``idle_s``."""
+    """Let this task's `fetch` calls reuse a connection with the same TLS context that was idle for under ``idle_s``.
+
+    Tasks that are created in the block share its connections, so they must end before it does.
+    """
     async with open_session(aiohttp.TCPConnector(keepalive_timeout=idle_s)) as session:
         token = _shared_session.set(session)
         try:
