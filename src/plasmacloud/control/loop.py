@@ -12,10 +12,11 @@ transaction guarded by the leadership's fence, so the store rejects the in-fligh
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import backoff_s
 from plasmacloud.client import Client, ClientError, Leadership, Mirror, OutcomeUnknown, RequestRefused, Txn, TxnResult
 from plasmacloud.control.reconciler import Decision, Reconciler, View, Write
@@ -26,6 +27,8 @@ _TOO_OFTEN: Final = 20
 _PAUSE_S: Final = 0.05  # doubled from round to round
 _PAUSE_MAX_S: Final = 5.0
 
+Companion = Callable[[Client, Leadership], Coroutine[Any, Any, None]]
+
 log = get_logger("control")
 
 
@@ -34,6 +37,7 @@ class ElectedLoop:
 
     ``election`` is the election's name in the store, and ``identity`` identifies this instance to others. ``prefixes``
     selects the records that the controller sees. A leader that crashes is replaced after ``ttl_s`` seconds.
+    ``companion`` runs during each leadership, independently of the controller.
     """
 
     def __init__(
@@ -45,6 +49,7 @@ class ElectedLoop:
         prefixes: Sequence[str],
         reconciler: Reconciler,
         ttl_s: int = 3,
+        companion: Companion | None = None,
     ) -> None:
         self._client = client
         self._election = election
@@ -52,6 +57,7 @@ class ElectedLoop:
         self._prefixes = prefixes
         self._reconciler = reconciler
         self._ttl_s = ttl_s
+        self._companion = companion
 
     async def run(self) -> None:
         """Campaign, lead, and campaign again, until cancelled."""
@@ -67,7 +73,11 @@ class ElectedLoop:
     async def _lead(self, mirror: Mirror) -> None:
         async with self._client.election(self._election).lead(self._identity, self._ttl_s) as leadership:
             log.info("became leader", election=self._election, identity=self._identity, token=leadership.token)
-            await leadership.during(reconcile(self._client, self._reconciler, mirror, leadership, self._ttl_s))
+            companions = [asyncio.create_task(self._companion(self._client, leadership))] if self._companion else []
+            try:
+                await leadership.during(reconcile(self._client, self._reconciler, mirror, leadership, self._ttl_s))
+            finally:
+                await cancel_all(*companions)
         log.info("lost leadership", election=self._election, identity=self._identity, token=leadership.token)
 
 

@@ -27,6 +27,7 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
     """
     import socket
 
+    from plasmacloud.common.tasks.recorder import recording
     from plasmacloud.operations.backup.destinations import open_destination, stored_sources
     from plasmacloud.operations.backup.jobs.store import list_jobs
     from plasmacloud.operations.backup.ownership import claim_home
@@ -39,12 +40,15 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
         rules = dict.fromkeys((BY_SCHEDULE, BY_COMMAND), await read_retention(home))
         rules |= {job.series: job.settings.retention for job in await list_jobs(client)}
         deleted, code = 0, ExitCode.OK
-        for source in await stored_sources(home):
-            try:
-                deleted += await prune_source(client, home.below(source), rules)
-            except PlasmaError as error:
-                errors.say(f"{source or 'store'}: {error}", color="red")
-                code = ExitCode.STORAGE
+        async with recording(client, "prune", "all", "backup") as task:
+            for source in await stored_sources(home):
+                try:
+                    deleted += await prune_source(client, home.below(source), rules)
+                except PlasmaError as error:
+                    errors.say(f"{source or 'store'}: {error}", color="red")
+                    task.fail(f"{source or 'store'}: {error}")
+                    code = ExitCode.STORAGE
+            task.result = f"deleted {deleted} backups"
         click.echo(f"deleted {deleted} backups")
         return code
 

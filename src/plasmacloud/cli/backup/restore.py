@@ -115,6 +115,7 @@ def restore_bucket(
 
     Exit code 7 means that the listed objects could not be restored.
     """
+    from plasmacloud.common.tasks.recorder import recording
     from plasmacloud.operations.backup.reading import open_chunks
     from plasmacloud.operations.backup.services.bucket_restore import restore_objects
     from plasmacloud.operations.backup.services.outcome import Outcome
@@ -125,9 +126,16 @@ def restore_bucket(
     target = new_name or bucket
 
     async def work(client: "Client") -> Outcome:
-        async with open_chunks(*found, f"buckets/{bucket}") as reader:
-            progress = functools.partial(Progress(), target)
-            return await restore_objects(client, reader, target, settings.tls, errors.say, progress)
+        async with (
+            recording(client, "restore", target, "bucket") as task,
+            open_chunks(*found, f"buckets/{bucket}") as reader,
+        ):
+            progress = task.tee_bytes(functools.partial(Progress(), target))
+            outcome = await restore_objects(client, reader, target, settings.tls, errors.say, progress)
+            task.result = f"restored {outcome.restored} objects from {chosen.name}"
+            if outcome.missing:
+                task.fail(f"{len(outcome.missing)} objects could not be restored")
+        return outcome
 
     outcome = settings.run(work)
     if settings.output != "table":

@@ -46,6 +46,7 @@ def verify(
 
     Exit code 7 means that a backup cannot be restored, or could not be checked.
     """
+    from plasmacloud.common.tasks.recorder import recording
     from plasmacloud.operations.backup.destinations import stored_sources
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.selection import Selection
@@ -58,10 +59,12 @@ def verify(
         single = bool(of or name or boot)
         sources = [of] if single else await stored_sources(top)
         try:
-            if single:
-                await _verify_one(client, top.below(of), selection.source(of), name, key, boot=boot)
-            else:
-                await _verify_all(client, top, selection, sources, key)
+            async with recording(client, "verify", of or ("store" if single else "all"), "backup") as task:
+                task.result = "the backups can be restored"
+                if single:
+                    await _verify_one(client, top.below(of), selection.source(of), name, key, boot=boot)
+                else:
+                    await _verify_all(client, top, selection, sources, key)
         finally:
             await _update_status(client, settings, top, sources)
 

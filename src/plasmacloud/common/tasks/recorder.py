@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.units import format_size
 from plasmacloud.client import ClientError, Txn, ops
 from plasmacloud.common.tasks.records import ALIVE, OPEN, OpenTask, TaskState, new_task, sanitize
 from plasmacloud.common.tasks.store import commit, saving
@@ -35,18 +36,25 @@ class TaskRecorder:
     """
 
     def __init__(self, entry: OpenTask) -> None:
-        self.entry = entry
+        self._entry = entry
+        self._progress = ""
         self.result = ""
         self.discarded = False
         self._outcome: tuple[TaskState, str] | None = None
 
+    @property
+    def entry(self) -> OpenTask:
+        """The task's present record."""
+        task = self._entry.task
+        return replace(self._entry, task=replace(task, message=sanitize(self._progress) or task.message))
+
     def log(self, text: str) -> None:
         """Add a line to the log."""
-        self.entry = self.entry.with_line(text, time.time_ns())
+        self._entry, self._progress = self._entry.with_line(text, time.time_ns()), ""
 
     def progress(self, text: str) -> None:
         """Replace the progress message without adding to the log."""
-        self.entry = replace(self.entry, task=replace(self.entry.task, message=sanitize(text)))
+        self._progress = text
 
     def tee(self, report: Callable[[str], object] | None) -> Callable[[str], None]:
         """Return a function that logs a line and passes it on to ``report``."""
@@ -57,6 +65,23 @@ class TaskRecorder:
                 report(text)
 
         return log_and_report
+
+    def tee_bytes(self, report: Callable[..., object]) -> Callable[..., None]:
+        """Return a function that shows a byte count, and optionally its total, and passes both on to ``report``."""
+
+        def show_and_report(*counts: int) -> None:
+            self.progress(" of ".join(map(format_size, counts)) + " copied")
+            report(*counts)
+
+        return show_and_report
+
+    async def counting(self, data: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Pass a stream on, and show how much of it has arrived."""
+        received_bytes = 0
+        async for part in data:
+            received_bytes += len(part)
+            self.progress(f"{format_size(received_bytes)} received")
+            yield part
 
     def warn(self, text: str) -> None:
         """Record that the task does not finish entirely as requested."""
@@ -97,6 +122,7 @@ async def recording(
     """
     recorder = TaskRecorder(OpenTask(new_task(kind, subject, subject_type)))
     publisher = asyncio.create_task(_publish(client, recorder, delay_s))
+    published_from_s = time.monotonic() + delay_s
     failure: BaseException | None = None
     try:
         yield recorder
@@ -109,7 +135,7 @@ async def recording(
                 await commit(client, saving(recorder.finish(failure)))
         finally:
             await cancel_all(publisher)
-        if recorder.discarded:
+        if recorder.discarded and time.monotonic() >= published_from_s:
             await commit(client, Txn().then(ops.delete(OPEN + recorder.entry.task.id)))
 
 

@@ -40,8 +40,8 @@ def saving(entry: OpenTask) -> Txn:
     )
 
 
-async def commit(client: "Client", txn: Txn) -> int:
-    """Write to the history, and prune it if it is full. Return the revision, or 0 if the write may have failed."""
+async def commit(client: "Client", txn: Txn) -> bool:
+    """Write to the history, and prune it if it is full. Return whether the write has certainly been applied."""
     counts = [ops.get(prefix, prefix=True, count_only=True) for prefix in (OPEN, DONE)]
     try:
         async with asyncio.timeout(_TIMEOUT_S):
@@ -50,8 +50,8 @@ async def commit(client: "Client", txn: Txn) -> int:
                 await _prune(client)
     except (ClientError, TimeoutError) as error:
         log.debug("cannot write the task history", error=str(error))
-        return 0
-    return result.header.revision
+        return False
+    return result.succeeded
 
 
 async def read_records(client: "Client", *prefixes: str) -> dict[str, KeyValue]:

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from litestar import Response, get
@@ -41,7 +41,7 @@ from plasmacloud.console.web.layout import Page, document, icon_of
 from plasmacloud.console.web.pages import ROUTES
 from plasmacloud.operations.api.app import make_app as make_api
 from plasmacloud.operations.api.backup_routes import BackupTarget
-from plasmacloud.vmc.api.auth import Callers
+from plasmacloud.vmc.api.auth import VIA, Callers
 from plasmacloud.vmc.api.waits import Waits
 
 _TICK_S: Final = 1.0
@@ -124,7 +124,7 @@ class ConsoleApp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == ScopeType.HTTP:
-            scope = with_identity(scope)
+            scope = cast(Scope, {**with_identity(scope), VIA: "console"})
         app = self._api if scope["path"].startswith(_OF_THE_API) else self._pages
         try:
             await app(scope, receive, send)

@@ -32,9 +32,8 @@ from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
-from plasmacloud.vmc.service.tasks import REPORTED
 
-PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS, REPORTED)
+PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS)
 """The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0

@@ -7,7 +7,7 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level, format_elapsed
-from plasmacloud.vmc.service.tasks import Task, find_tasks, reported_tasks
+from plasmacloud.vmc.service.tasks import Task, find_tasks
 
 _EVENTS = 100
 _DRILLS = 20
@@ -22,7 +22,7 @@ def activity_page(scene: PageContext) -> Page:
     now = scene.snapshot
     found = [
         task
-        for task in (*reported_tasks(scene.view.values()), *find_tasks(now.inventory, now.disks))
+        for task in find_tasks(now.inventory, now.disks)
         if (scene.selects(task.subject) if task.kind not in _OF_CLUSTER else scene.sees_cluster)
     ]
     events = [each for each in scene.events if each.kind != "vm" or scene.selects(each.name)]

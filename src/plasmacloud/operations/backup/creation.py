@@ -19,6 +19,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.blobs import DeleteRefused
 from plasmacloud.operations.backup.chunks.damage import read_damage
@@ -59,11 +60,16 @@ async def take_backup(
 
     ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
     called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
-    free is discarded.
+    free is discarded. The backup of a VM is recorded as a task of that VM.
     """
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
-    async with place.taking(client, subject.kind, taken_ns) as (name, draft):
+    history = recording(client, "backup", subject.below.removeprefix("vms/")) if subject.kind == "vm" else None
+    async with (
+        place.taking(client, subject.kind, taken_ns) as (name, draft),
+        history or contextlib.nullcontext() as task,
+    ):
+        progress = task.tee_bytes(progress) if task else progress
         facts = None
         if isinstance(subject, ChunkedSource):
             facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
@@ -93,6 +99,10 @@ async def take_backup(
             backup = await _protect(place, backup)
         with contextlib.suppress(DeleteRefused):  # An append-only destination is pruned with other credentials.
             await prune(place, series, keep)
+        if task and backup.failed:
+            task.fail(f"{name} failed its test restore: {backup.problem}")
+        elif task:
+            task.result = f"took {name}" + (", verified by a test restore" if backup.proven else "")
     return backup
 
 

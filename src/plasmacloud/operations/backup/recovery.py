@@ -12,6 +12,7 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.operations import read_map
 from plasmacloud.lightningstor.health import object_health
@@ -62,9 +63,17 @@ class Recovery:
 
     async def run(self) -> None:
         """Restore what is still missing, continuing after failures. Raises `ClientError`."""
+        async with recording(self._client, "restore", "cluster", "cluster") as task:
+            await self._restore_all(task)
+            task.result = f"restored {len(self.restored)} sources"
+            if incomplete := [*self.failed, *self.missing]:
+                task.fail(f"not restored completely: {', '.join(incomplete)}")
+
+    async def _restore_all(self, task: TaskRecorder) -> None:
         for kind in _KINDS:  # Restoring the object settings adds the buckets to the list.
             for name, lost in (await read_lost(self._client)).items():
                 if name.startswith(f"{kind}/"):
+                    task.log(f"restoring {name}")
                     try:
                         await self._restore(name, lost)
                     except (PlasmaError, OSError) as error:

@@ -13,6 +13,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, ClientError
+from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
+from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.control.silence import until_resumed
 from plasmacloud.operations.backup import scope
 from plasmacloud.operations.backup.creation import take_backup
@@ -34,11 +36,12 @@ from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPOR
 from plasmacloud.operations.backup.reports import refresh_reports, with_listings
 from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
-from plasmacloud.vmc.service.tasks import reporting
 
 _AGAIN_S: Final = 600.0
 _LEAST_S: Final = 10.0
 _CLOCK_S: Final = 60.0
+_UNLISTED_S: Final = 2.0
+"""A run is listed as a task only after this time, because most runs find that nothing is due."""
 
 Announce = Callable[[BackupDestination, Source, Backup], None]
 """Receives each new backup with its location and source."""
@@ -74,11 +77,11 @@ class JobRun(NamedTuple):
 class _Run:
     """The results of one pass over the sources. ``errors`` is as for `with_listings`."""
 
-    def __init__(self, *, ignores_busy: bool) -> None:
+    def __init__(self, task: TaskRecorder, *, ignores_busy: bool) -> None:
+        self.task = task
         self.listings: dict[str, list[Backup]] = {}
         self.began_ns = time.time_ns()
         self.position = ""
-        self.read_bytes = 0
         self.cluster = ""
         self.store_only = False
         self.incarnations: dict[str, Incarnation] = {}
@@ -87,8 +90,8 @@ class _Run:
         self.problems: list[PlasmaError] = []
         self._ignores_busy = ignores_busy
 
-    def describe(self) -> str:
-        return f"{self.position}: {format_size(self.read_bytes)} read"
+    def show_progress(self, read_bytes: int) -> None:
+        self.task.progress(f"{self.position}: {format_size(read_bytes)} read")
 
     @contextlib.contextmanager
     def isolating(self, source: str) -> Iterator[None]:
@@ -135,6 +138,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def run(self, client: Client) -> None:
         """Take backups as they become due, until cancelled."""
+        set_origin(SCHEDULE)
         while True:
             try:
                 await until_resumed(client)
@@ -147,15 +151,25 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
-        run, folder = _Run(ignores_busy=self.series == BY_SCHEDULE), str(self.place())
+        name = self.job.name if self.job else self.machine
+        async with recording(client, "backup", name, "backup", delay_s=_UNLISTED_S) as task:
+            run = _Run(task, ignores_busy=self.series == BY_SCHEDULE)
+            await self._take_all(client, run, tell)
+            for problem in run.problems:
+                task.fail(str(problem))
+            task.result, task.discarded = f"backups taken: {len(run.taken)}", not (run.taken or run.problems)
+        return run.problems
+
+    async def _take_all(self, client: Client, run: _Run, tell: Announce) -> None:
+        folder = str(self.place())
         try:
             subjects = await self._select(client, run)
-            async with reporting(client, "backup", self.job.name if self.job else self.machine, run.describe):
-                for number, subject in enumerate(subjects, 1):
-                    run.position, run.read_bytes = f"source {number} of {len(subjects)} ({subject.kind})", 0
-                    home = await self._open(client, run)  # for each source, because a mount can vanish at any time
-                    with run.isolating(subject.below):
-                        await self._visit(client, home, subject, run, tell)
+            for number, subject in enumerate(subjects, 1):
+                run.position = f"source {number} of {len(subjects)} ({subject.kind})"
+                run.show_progress(0)
+                home = await self._open(client, run)  # for each source, because a mount can vanish at any time
+                with run.isolating(subject.below):
+                    await self._visit(client, home, subject, run, tell)
         except PlasmaError as error:
             run.problems.insert(0, error)
         await self._report(client, folder, run)
@@ -164,7 +178,6 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 with run.isolating(source):
                     await self._scrub(client, source, run)
                 await self._report(client, folder, run)
-        return run.problems
 
     async def _select(self, client: Client, run: _Run) -> list[Source]:
         home, subjects = await self._open(client, run), list[Source]([StoreSource()])
@@ -194,6 +207,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         else:
             tell(top.below(subject.below), subject, newest := await self._take(client, top, subject, run))
             run.taken.add(subject.below)
+            run.task.log(f"{subject.below or 'store'}: took {newest.name}")
             await self._list(top, subject.below, run)
         if newest.failed:
             raise StorageError(f"{newest.name} failed its test restore: {newest.problem}")
@@ -219,7 +233,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _take(self, client: Client, top: BackupDestination, subject: Source, run: _Run) -> Backup:
         def progress(read_bytes: int) -> None:
-            run.read_bytes = read_bytes
+            run.show_progress(read_bytes)
             self.progress(subject, read_bytes)
 
         rules = Retention(**self.keep) if self.job else await self._retention(top)

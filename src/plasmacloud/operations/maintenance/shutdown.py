@@ -17,6 +17,7 @@ from plasmacloud.cluster.replica_hold import REPLICA_HOLD, hold_replicas
 from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.supervisor.readiness import ask, ask_state
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST, MAX_SHUTDOWN_TIMEOUT_S, POWER_CUT, Phase, VmSpec
@@ -57,7 +58,10 @@ class ClusterPower:
         machines = halt.machines
         if halt.stage is Stage.RUNNING:
             machines = await self._find_machines(force=force)
-            await self._stop_guests(guest_timeout_s, force=force, vm_timeouts=vm_timeouts)
+            async with recording(self._client, "shutdown", "cluster", "cluster") as task:
+                task.log("stopping the VMs")
+                await self._stop_guests(guest_timeout_s, force=force, vm_timeouts=vm_timeouts)
+                task.result = "stopped the VMs; the store cannot record the remaining steps"
         for stage, what in _STAGES.items():
             if list(Stage).index(stage) >= list(Stage).index(halt.stage):
                 self._say(f"stopping {what}")
@@ -89,14 +93,18 @@ class ClusterPower:
         vms = (await vm_service.read_inventory(self._client)).vms
         waves = start_order(spec for name in names if name in vms and (spec := vms[name].spec) and not spec.deleted)
         late = []
-        for wave in waves:
-            self._say(f"starting {', '.join(wave)}")
-            for name in wave:
-                if (spec := vms[name].spec) is not None and not spec.running:
-                    # A guest that is still shutting down now gets only its host's timeout.
-                    await vm_service.stop(self._client, name, force=spec.force)
-                    await vm_service.start(self._client, name)
-            late += await self._wait_for_vms(wave, lambda phase: phase is Phase.RUNNING, within_s)
+        async with recording(self._client, "startup", "cluster", "cluster") as task:
+            for wave in waves:
+                task.tee(self._say)(f"starting {', '.join(wave)}")
+                for name in wave:
+                    if (spec := vms[name].spec) is not None and not spec.running:
+                        # A guest that is still shutting down now gets only its host's timeout.
+                        await vm_service.stop(self._client, name, force=spec.force)
+                        await vm_service.start(self._client, name)
+                late += await self._wait_for_vms(wave, lambda phase: phase is Phase.RUNNING, within_s)
+            task.result = "started the VMs"
+            if late:
+                task.fail(f"not running yet: {', '.join(late)}")
         await self._client.delete(SHUTDOWN)
         if late:
             raise Incomplete(f"{', '.join(late)} did not start in time", hint="see `plasma status`")

@@ -14,6 +14,7 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.records import RejectedRelease
 from plasmacloud.cluster.supervisor.releases import Release, accept, accepted_release
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.service import hosts
@@ -71,6 +72,15 @@ class Upgrade:
 
     async def run(self) -> None:
         """Run or resume the upgrade. Raises `NotNow`, `RolledBack`, `Unfinished` or `ClientError`."""
+        site, say = self._site, self._site.say
+        async with recording(site.client, "upgrade", site.name, "host") as task:
+            task.result, site.say = f"upgraded to {self.name}", task.tee(say)
+            try:
+                await self._run_in_turn()
+            finally:
+                site.say = say
+
+    async def _run_in_turn(self) -> None:
         site = self._site
         async with site.turn("upgrade", _TURN_S) as turn:
             problem = ""

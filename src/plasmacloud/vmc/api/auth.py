@@ -9,15 +9,18 @@ from litestar.handlers import BaseRouteHandler
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.files.machine_roster import roster_of
-from plasmacloud.common.authorization.guard import OPEN, IdentityGuard
+from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, caller_of
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import Authenticator, certificate_name, client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
 from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem
+from plasmacloud.common.tasks.origin import Origin, set_origin
 
 SECRET = {"secret": True}
 """A route option: reading this route requires the same credentials as making changes."""
+VIA = "plasma.via"
+"""The key of a request's scope under which the console names itself as the origin of tasks."""
 
 
 class Callers:
@@ -33,10 +36,16 @@ class Callers:
         self._authenticator = Authenticator(token=access.token, certificates=access.certificates, command="")
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
-        """Authorize a request, or raise `Problem`.
+        """Authorize a request and attribute its tasks to the caller, or raise `Problem`.
 
         Without IAM, reads are open unless the route is marked `SECRET` or the cluster is closed.
         """
+        await self._authorize(connection, handler)
+        caller = caller_of(connection.scope)
+        user = caller.name if caller else certificate_name(connection.scope)
+        set_origin(Origin(user, str(connection.scope.get(VIA, "api"))))
+
+    async def _authorize(self, connection: Connection, handler: BaseRouteHandler) -> None:
         if self._identities is not None:
             await self._identities.admit(connection, handler)
             return

@@ -21,6 +21,7 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
 from plasmacloud.common.authorization.verifier import Caller, Verifier
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.common.tasks.origin import Origin, set_origin
 from plasmacloud.vmc.ec2 import image_parameters
 from plasmacloud.vmc.ec2.actions import ACTIONS, ENTRY, is_read_only
 from plasmacloud.vmc.ec2.authentication import Connect, identify, read_claim, read_key
@@ -127,6 +128,7 @@ class Ec2Api:
             raise invalid("DryRun must be true or false")
         request.notes.dry_run = dry_run == "true"
         actor = actor_for(verifier, request.caller)
+        set_origin(Origin(actor.name, "ec2"))
         actor.require_in(ENTRY, request.project)
         if request.project not in (DEFAULT_PROJECT, *verifier.directory.projects):
             raise invalid(f"the project {request.project!r} in the endpoint's URL does not exist")

@@ -5,12 +5,14 @@ from typing import TYPE_CHECKING
 
 from plasmacloud.client import Txn, missing
 from plasmacloud.client.ops import delete
+from plasmacloud.common.tasks.records import new_task
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.records import Drain
 from plasmacloud.vmc.service.vms import NoSuchHost as NoSuchHost
 from plasmacloud.vmc.service.vms import VmError, read_inventory
 from plasmacloud.vmc.service.vms import no_such_host as no_such_host
+from plasmacloud.vmc.tasks.goals import DrainGoal, record_request
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -37,6 +39,9 @@ async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = 
                 Drain(reason=reason or (before.reason if before else ""), disks=disks, since_ns=since_ns)
             ),
         )
+        vms = tuple(vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host)
+        description = f"drain requested: {reason}" if reason else "drain requested"
+        await record_request(client, new_task("drain", host, "host"), DrainGoal(since_ns, vms), description)
     return inventory.hosts[host].closed
 
 

@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_size
+from plasmacloud.common.tasks.records import new_task
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.quotas import with_image_sizes
 from plasmacloud.vmc.model.records import VmSpec
@@ -16,6 +17,7 @@ from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.storage.drives.classes import can_store, class_capacity, offered_classes
 from plasmacloud.vmc.storage.placement import Placement, promised_by_class, promised_bytes
 from plasmacloud.vmc.storage.placement_rebalance import read_placement
+from plasmacloud.vmc.tasks.goals import RebalanceGoal, record_request
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -134,6 +136,8 @@ def _judge_classes(now: Placement, then: Placement, spec: VmSpec) -> Iterable[st
 async def start_rebalance(client: "Client", pool: str, moves: dict[str, ReplicaMove]) -> None:
     """Ask a pool's servers to carry out these moves, in place of any earlier rebalance."""
     await client.put(REBALANCES + pool, msgspec.json.encode(Rebalance(pool=pool, moves=moves)))
+    goal = RebalanceGoal({disk: move.target for disk, move in moves.items()})
+    await record_request(client, new_task("rebalance", pool, "pool"), goal, "rebalance requested")
 
 
 async def cancel_rebalance(client: "Client", pool: str) -> None:

@@ -1,20 +1,17 @@
-"""Long-running tasks.
+"""The running tasks, which can be watched and cancelled.
 
-Tasks are not stored, but derived from the difference between desired and observed state. A task therefore cannot be
-lost when its client exits, or be left behind when the work is done. Work that one process does by itself, such as a
-backup, is the exception: that process reports it in a record on a lease.
+The work of the cluster is derived from the difference between desired and observed state, so it is listed whichever
+release has requested it. The work of single processes, such as a backup, comes from the task history.
 """
 
-import asyncio
 import contextlib
-import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from plasmacloud.base.tasks import cancel_all
-from plasmacloud.client import ClientError, KeyValue
+from plasmacloud.client import RequestRefused
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.vmc.controller.drain import progress
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -23,6 +20,8 @@ from plasmacloud.vmc.service import hosts, vms
 from plasmacloud.vmc.service.moving import plan as move_plan
 from plasmacloud.vmc.service.moving.staging import cancel_move
 from plasmacloud.vmc.service.pool_capacity import cancel_rebalance
+from plasmacloud.vmc.service.task_history import read_running
+from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
 from plasmacloud.vmc.storage.placement import Placement
 
@@ -30,9 +29,6 @@ if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
 
-REPORTED: Final = "/plasmacloud/vmc/tasks/v1/"
-_REPORT_S: Final = 2.0
-_LEASE_S: Final = 15
 _KINDS: Final = {
     **dict.fromkeys(("new", "waiting", "fencing", "starting"), "start"),
     "migrating": "migrate",
@@ -40,14 +36,26 @@ _KINDS: Final = {
     "deleting": "delete",
 }
 """The kind of task for each VM state."""
+DERIVED_KINDS: Final = (
+    *_KINDS.values(),
+    "create",
+    "restart",
+    "failover",
+    "evacuate",
+    "recover",
+    "drain",
+    "copy",
+    "rebalance",
+)
+"""The kinds of recorded tasks whose work `find_tasks` lists."""
 _MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value, Cause.HOST_UNHEALTHY.value)
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
     """A running task.
 
-    ``id`` is ``KIND/SUBJECT``. ``subject`` is a host for a drain, a pool for a rebalance, a job or machine for a
-    backup, and otherwise a VM. ``says`` describes its progress.
+    ``id`` is ``KIND/SUBJECT``. ``subject`` is a VM or an image if ``in_project`` is set, and otherwise a host, a pool
+    or a backup job. ``says`` describes its progress.
     """
 
     id: str
@@ -55,6 +63,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     subject: str
     says: str
     cancellable: bool
+    in_project: bool = True
 
 
 def find_tasks(inventory: Inventory, disks: ReplicaStatus) -> list[Task]:
@@ -64,7 +73,14 @@ def find_tasks(inventory: Inventory, disks: ReplicaStatus) -> list[Task]:
 
 
 def _task(kind: str, subject: str, says: str, *, cancellable: bool = False) -> Task:
-    return Task(id=f"{kind}/{subject}", kind=kind, subject=subject, says=says, cancellable=cancellable)
+    return Task(
+        id=f"{kind}/{subject}",
+        kind=kind,
+        subject=subject,
+        says=says,
+        cancellable=cancellable,
+        in_project=kind not in ("drain", "rebalance"),
+    )
 
 
 def _of_vms(inventory: Inventory) -> Iterator[Task]:
@@ -113,36 +129,21 @@ def _of_pools(inventory: Inventory, disks: ReplicaStatus) -> Iterator[Task]:
             yield _task("rebalance", pool, says, cancellable=True)
 
 
-async def read_tasks(client: "Client") -> list[Task]:
-    """Read the running tasks. Raises `ClientError`."""
+async def read_tasks(client: "Client", actor: Actor = UNRESTRICTED) -> list[Task]:
+    """Read the running tasks that the actor may see. Raises `ClientError`."""
     derived = find_tasks(await vms.read_inventory(client), await read_replica_status(client))
-    return reported_tasks(await client.get(REPORTED, prefix=True)) + derived
+    tasks = {task.id: task for task in derived if sees_task(actor, task)}
+    with contextlib.suppress(RequestRefused):  # A user of the store may have no access to the history.
+        for each in await read_running(client, actor):
+            if each.kind not in DERIVED_KINDS:
+                task = _task(each.kind, each.subject, each.message or "running")
+                tasks.setdefault(task.id, msgspec.structs.replace(task, in_project=each.in_project))
+    return list(tasks.values())
 
 
-def reported_tasks(stored: Iterable[KeyValue]) -> list[Task]:
-    """Return the tasks that `reporting` has published among these records."""
-    return [msgspec.json.decode(each.value, type=Task) for each in stored if each.key.startswith(REPORTED.encode())]
-
-
-@contextlib.asynccontextmanager
-async def reporting(client: "Client", kind: str, subject: str, describe: Callable[[], str]) -> AsyncIterator[None]:
-    """Show the block as a task, once it has run for a moment. ``describe`` returns its progress."""
-    key = REPORTED + secrets.token_hex(8)
-
-    async def publish() -> None:
-        while True:
-            await asyncio.sleep(_REPORT_S)
-            with contextlib.suppress(ClientError):  # The work continues while the store is away.
-                async with client.lease(_LEASE_S) as lease:
-                    while True:
-                        await client.put(key, msgspec.json.encode(_task(kind, subject, describe())), lease=lease.id)
-                        await asyncio.sleep(_REPORT_S)
-
-    publisher = asyncio.create_task(publish())
-    try:
-        yield
-    finally:
-        await cancel_all(publisher)
+def sees_task(actor: Actor, task: Task) -> bool:
+    """Return whether the actor may see a derived task. The progress of drains names the VMs of all projects."""
+    return sees_vm(actor, task.subject) if task.in_project else sees_cluster(actor)
 
 
 async def cancel(client: "Client", task: Task, tls: "TlsFiles | None" = None) -> None:

@@ -17,6 +17,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
+from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
 from plasmacloud.control.duties import repeat
 from plasmacloud.control.silence import is_silent
 from plasmacloud.operations.backup.coverage import DAY_S, vms_with_disks
@@ -45,6 +46,7 @@ class JobRunner:
 
     async def run(self) -> None:
         """Run jobs until cancelled."""
+        set_origin(SCHEDULE)
         await repeat("running backup jobs", self.step, _POLL_S)
 
     async def step(self) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.services.vms import SavedVm
 from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, disks_of
@@ -27,11 +28,14 @@ async def restore_in_place(upload: VolumeUpload, vm: str, say: Callable[[str], N
         raise vm_service.VmRuns(f"{vm} has not been stopped", hint=f"run: plasma vm stop {vm}")
     planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=upload.sizes)
     check_volumes(spec, planned, (await find_copies(client, spec))[1])
-    async with upload.as_snapshot_of(spec, {volume: volume for volume in upload.sizes}) as snapshot:
-        requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
-    for disk in sorted(disks_of(spec).keys() - upload.sizes.keys()):
-        say(f"the disk {disk} is not in the backup, and keeps its data")
-    await await_rollback(client, requested, _STALLED_S, say)
+    async with recording(client, "restore", vm) as task:
+        upload.report_to(task)
+        task.result, say = "restored its disks in place", task.tee(say)
+        async with upload.as_snapshot_of(spec, {volume: volume for volume in upload.sizes}) as snapshot:
+            requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
+        for disk in sorted(disks_of(spec).keys() - upload.sizes.keys()):
+            say(f"the disk {disk} is not in the backup, and keeps its data")
+        await await_rollback(client, requested, _STALLED_S, say)
 
 
 async def attach_disk(upload: VolumeUpload, disk: str, vm: str, name: str, say: Callable[[str], None]) -> None:
@@ -42,6 +46,9 @@ async def attach_disk(upload: VolumeUpload, disk: str, vm: str, name: str, say: 
         raise ConfigError(f"{vm} already has a disk {name!r}", hint="choose another name with --name")
     blank = Configuration(disks={**disks_of(spec), name: WantedDisk(size_bytes=upload.sizes[volume])})
     await vm_service.change(client, vm, configuration=blank, dry_run=True)  # Refuse before the upload.
-    async with upload.as_snapshot_of(spec, {name: volume}) as snapshot:
-        wanted = WantedDisk(size_bytes=upload.sizes[volume], image=snapshot_image(snapshot.id, name))
-        await add_disk(client, vm, name, wanted, say)
+    async with recording(client, "restore", vm) as task:
+        upload.report_to(task)
+        task.result = f"added the disk {name} from a backup"
+        async with upload.as_snapshot_of(spec, {name: volume}) as snapshot:
+            wanted = WantedDisk(size_bytes=upload.sizes[volume], image=snapshot_image(snapshot.id, name))
+            await add_disk(client, vm, name, wanted, say)

@@ -1,5 +1,6 @@
 """Restores a VM: a new VM gets the backed-up settings, identity, security groups and volumes."""
 
+import copy
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -14,12 +15,13 @@ from plasmacloud.common.authorization.projects import project_of, qualify, short
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup
 from plasmacloud.operations.backup.services.restore_images import delete_images, file_parts, image_name, import_image
 from plasmacloud.operations.backup.services.vms import SavedVm, take_settings
-from plasmacloud.operations.backup.services.volume_upload import Lost, VolumeUpload
+from plasmacloud.operations.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
 from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import for_clone
@@ -67,6 +69,17 @@ class VmRestore:
         """Restore the VM ``vm`` as ``name``. With ``start=None``, it runs if it ran then. Raises `PlasmaError`."""
         if name in (await vm_service.read_inventory(self._client)).vms:
             raise ConfigError(f"VM {name} already exists", hint="delete it, or choose another name with --as NAME")
+        async with recording(self._client, "restore", name) as task:
+            task.log(f"reading {backup.name}")
+            task.result = f"restored from {backup.name}"
+            job = copy.copy(self)
+            job._say, job._progress = task.tee(self._say), task.tee_bytes(self._progress)
+            job._lost = warning_of_loss(task, self._lost)
+            return await job._restore(place, backup, key, vm, name, start=start)
+
+    async def _restore(
+        self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None
+    ) -> VmSpec:
         if backup.layout:
             async with open_chunks(place, backup, key, f"vms/{vm}") as reader:
                 saved = SavedVm.of(reader.manifest)

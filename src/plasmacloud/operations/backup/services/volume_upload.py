@@ -10,6 +10,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.tasks.recorder import TaskRecorder
 from plasmacloud.operations.backup.chunks.extents import Range
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.services.restore_images import delete_images, import_volumes
@@ -26,6 +27,18 @@ Lost = Callable[[str, Range], None] | None
 """Receives the volume and range of damaged data, which is then restored as zeros. With None, damage is an error."""
 
 
+def warning_of_loss(task: TaskRecorder, lost: Lost) -> Lost:
+    """Return a callback like ``lost`` that also gives the task a warning."""
+    if lost is None:
+        return None
+
+    def warn_and_report(volume: str, damaged: Range) -> None:
+        task.warn("damaged parts of the backup were restored as zeros")
+        lost(volume, damaged)
+
+    return warn_and_report
+
+
 class VolumeUpload:
     """Uploads from one opened backup. ``progress`` receives the bytes sent so far. Methods raise `PlasmaError`."""
 
@@ -40,6 +53,10 @@ class VolumeUpload:
         self.client, self.reader, self.tls = client, reader, tls
         self.sizes = {volume: file.size_bytes for volume, file in reader.manifest.files.items()}
         self._progress, self._lost = progress, lost
+
+    def report_to(self, task: TaskRecorder) -> None:
+        """Also report progress and damage to a task."""
+        self._progress, self._lost = task.tee_bytes(self._progress), warning_of_loss(task, self._lost)
 
     @contextlib.asynccontextmanager
     async def for_new_vm(self, spec: VmSpec) -> AsyncIterator[tuple[VmSpec, Txn]]:

@@ -35,6 +35,7 @@ from plasmacloud.vmc.host.progress.watch import ProgressWatch
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.tasks.tracker import track_tasks
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 _STORE_AGAIN_S = 0.3
@@ -107,6 +108,7 @@ async def run_agent(config: AgentConfig) -> None:
                 lambda: boottime_s() - keeper.view.since_s,
                 lambda: keeper.view.since_outage_s(boottime_s()),
                 outages.since_s,
+                track_tasks,
             ),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]

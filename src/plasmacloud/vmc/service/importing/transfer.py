@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.units import format_size
+from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.network_warnings import missing_bridge_warnings
@@ -74,14 +76,19 @@ async def import_vm(
         raise ImageRefused("an import needs a newer release on the storage servers", hint="finish the upgrade first")
     if not dry_run:
         sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in disks}
-        content = SnapshotData(sizes, header.data_bytes, _writes(stream), "import", "temporary, from an import")
-        async with upload_for_new_vm(client, spec, servers, content) as (spec, record):
-            await vms.create(client, spec, new.cloud_init, also=lambda _: record)
+        async with recording(client, "import", name) as task:
+            content = SnapshotData(
+                sizes, header.data_bytes, _writes(stream, task), "import", "temporary, from an import"
+            )
+            async with upload_for_new_vm(client, spec, servers, content) as (spec, record):
+                await vms.create(client, spec, new.cloud_init, also=lambda _: record)
+            task.result = f"imported into the pool {spec.pool}"
     return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
 
 
-async def _writes(stream: ByteStream) -> AsyncIterator[Write]:
+async def _writes(stream: ByteStream, task: TaskRecorder) -> AsyncIterator[Write]:
     while (write := await _read_message(stream, DiskWrite)) is not None:
+        task.progress(f"writing the disk {write.disk} at {format_size(write.offset)}")
         volume = ROOT if write.disk == ROOT_DISK else write.disk
         yield WriteExtents(volume=volume, extents=((write.offset, write.length),)), await _read(stream, write.length)
 

@@ -12,7 +12,6 @@ from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.vmc.service.host_details import HostDetails
 from plasmacloud.vmc.service.host_status import HostStatus
 from plasmacloud.vmc.service.machine_loss import Kind, Risk, join_names
-from plasmacloud.vmc.service.tasks import Task
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.what_if import Outlook
 
@@ -52,8 +51,3 @@ def _visible_risk(risk: Risk, actor: Actor) -> Risk:
         return risk
     why = _RISKS[risk.kind] + (f", including {join_names(own)}" if own else "") if risk.kind in _RISKS else risk.why
     return replace(risk, vms=own, why=why)
-
-
-def sees_task(actor: Actor, task: Task) -> bool:
-    """Return whether the actor may see a task. The progress of drains and rebalances names VMs of all projects."""
-    return sees_cluster(actor) if task.kind in ("drain", "rebalance", "backup") else sees_vm(actor, task.subject)

@@ -9,6 +9,7 @@ import msgspec
 
 from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
 from plasmacloud.vmc.service.vms import read_inventory
@@ -68,9 +69,11 @@ async def upload_image(
         replace=upload.replace,
         must_boot=not upload.data_disk,
     )
-    imported = await import_file(places, request, data, upload.max_bytes)
-    for image in imported.images:
-        await until_known(client, upload.pool, image.name, image)
+    async with recording(client, "upload", upload.name, "image") as task:
+        imported = await import_file(places, request, task.counting(data), upload.max_bytes)
+        for image in imported.images:
+            await until_known(client, upload.pool, image.name, image)
+        task.result = f"uploaded to the pool {upload.pool}"
     return UploadedImages(imported.images, imported.appliance)
 
 

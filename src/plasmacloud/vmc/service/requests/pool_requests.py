@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from plasmacloud.common.tasks.records import new_task
 from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.replica_status import ReplicaMove, read_replica_status
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest
@@ -13,6 +14,7 @@ from plasmacloud.vmc.service.pool_capacity import start_rebalance
 from plasmacloud.vmc.service.vms import NoSuchPool, VmError
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
+from plasmacloud.vmc.tasks.goals import DriveDrainGoal, ScrubGoal, record_request
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -76,6 +78,8 @@ async def drain_drive(client: "Client", request: DriveDrain) -> DriveDrain:
         raise NoSuchPool(f"{request.server} has no drive {path!r}", hint=f"its drives: {', '.join(owners)}")
     if request.draining:
         await client.put(drain_key(owners[path], path), b"")
+        task = new_task("drain-drive", next(each.pool for each in servers if each.name == owners[path]), "pool")
+        await record_request(client, task, DriveDrainGoal(owners[path], path), f"draining {path} on {owners[path]}")
     else:
         await client.delete(drain_key(owners[path], path))
     return DriveDrain(server=owners[path], path=path, draining=request.draining)
@@ -91,6 +95,9 @@ async def scrub_pool(client: "Client", pool: str, *, cancel: bool = False) -> Sc
         raise VmError(f"the servers of the pool {pool!r} run a release without scrubs", hint="upgrade them first")
     request = ScrubRequest(id=secrets.token_hex(8), cancel=cancel)
     await client.put(SCRUB_REQUESTS + pool, msgspec.json.encode(request))
+    if not cancel:
+        goal = ScrubGoal(tuple(server.name for server in servers if server.scrub is not None), request.id)
+        await record_request(client, new_task("scrub", pool, "pool"), goal, "scrub requested")
     return request
 
 

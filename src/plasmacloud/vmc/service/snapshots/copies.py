@@ -12,6 +12,8 @@ import msgspec
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.client.errors import after_commit
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices
 from plasmacloud.vmc.model.records import VMS, VmSpec, Volume
@@ -93,7 +95,11 @@ async def clone_vm(
     if (await client.get(VMS + vms.check_name(name))).first is not None:
         raise vms.NameTaken(f"VM {name!r} already exists", hint="choose another name")
     seed, groups = await stored_seed(client, spec), await read_groups(client, spec)
-    async with snapshot_or_now(client, spec, snapshot, f"for the clone {name}", tls, progress) as source:
+    async with (
+        recording(client, "clone", vm) as task,
+        snapshot_or_now(client, spec, snapshot, f"for the clone {name}", tls, task.tee_bytes(progress)) as source,
+    ):
+        task.result = f"created {name}" if project_of(name) == spec.project else "created a VM in another project"
         template = clone_template(spec, source)
         return await vms.create_like(
             client,
@@ -125,7 +131,11 @@ async def save_image(
     there = await list_everywhere((await image_servers(client, spec.pool, tls))[spec.pool])
     if not replace and any(image.name == name for images in there.values() for image in images):
         raise ImageRefused(f"the image {name!r} already exists", hint="pass --replace, or choose another name")
-    async with snapshot_or_now(client, spec, snapshot, f"for the image {name}", tls, progress) as source:
+    async with (
+        recording(client, "save-image", name, "image") as task,
+        snapshot_or_now(client, spec, snapshot, f"for the image {name}", tls, progress) as source,
+    ):
+        task.result, progress = f"saved in the pool {spec.pool}", task.tee_bytes(progress)
         request = SaveImage(name=name, id=source.id, volume=volume_named(source.sizes, disk, vm), replace=replace)
         async with Connection(await find_holder(client, source, tls)) as server:
             (image,) = (await server.ask(request, lambda step: progress(step.done_bytes, step.total_bytes))).images
@@ -142,7 +152,9 @@ async def open_volume(
     spec, _ = await read_spec(client, vm)
     saved = await find_snapshot(client, spec, snapshot) if snapshot else None
     source = open_disk(client, spec, tls, keep_checkpoint=False) if saved is None else open_snapshot(client, saved, tls)
-    async with source as volumes:
+    async with recording(client, "export", vm) as task, source as volumes:
+        task.log(f"reading the disk {disk}")
+        task.result = f"exported the disk {disk}"
         yield volumes, volume_named(volumes.sizes, disk, vm)
 
 

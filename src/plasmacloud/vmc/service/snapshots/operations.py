@@ -13,6 +13,7 @@ import msgspec
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id
@@ -148,7 +149,10 @@ async def create_snapshot(
         raise VmError(f"{vm} has {MAX_SNAPSHOTS} snapshots, which is the limit", hint="delete one first")
     await check_snapshot_quota(client, spec)
     began_s = time.monotonic()
-    snapshot = await _take(client, spec, name, description, tls, progress, counted=True)
+    async with recording(client, "snapshot", vm) as task:
+        task.log(f"taking the snapshot {name}")
+        snapshot = await _take(client, spec, name, description, tls, task.tee_bytes(progress), counted=True)
+        task.result = f"took the snapshot {name}"
     deadline = time.monotonic() + (time.monotonic() - began_s) + _SECONDARIES_S
     with after_commit():
         while (status := await status_of(client, spec, snapshot)).state != "ready" and time.monotonic() < deadline:

@@ -37,6 +37,7 @@ from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint, ask
 from plasmacloud.vmc.storage.images.protocol import CheckRollback
+from plasmacloud.vmc.tasks.goals import record_vm_request
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -84,7 +85,7 @@ async def request_rollback(
             await find_snapshot(client, spec, name)
             txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, encode_record(wanted)))
             if (await client.txn(txn)).succeeded:
-                return wanted
+                return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
         await asyncio.sleep(_LOOK_S)
     raise vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint="try again once it has stopped")
 

@@ -12,6 +12,7 @@ from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_su
 from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
+from plasmacloud.vmc.tasks.goals import record_vm_request
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -23,7 +24,8 @@ async def start(client: "Client", name: str) -> VmSpec:
     def started(spec: VmSpec, _owner: Owner | None) -> VmSpec:
         return msgspec.structs.replace(spec, running=True, force=False, paused=False, starts=spec.starts + 1)
 
-    return await update_spec(client, name, started)
+    written = await update_spec(client, name, started)
+    return await record_vm_request(client, "start", written, "start requested")
 
 
 async def pause(client: "Client", name: str, *, paused: bool = True) -> VmSpec:
@@ -51,7 +53,8 @@ async def restart(client: "Client", name: str, *, shutdown_timeout_s: float = 0.
             shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S),
         )
 
-    return await update_spec(client, name, restarted)
+    written = await update_spec(client, name, restarted)
+    return await record_vm_request(client, "restart", written, "restart requested")
 
 
 async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:
@@ -70,7 +73,8 @@ async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool 
             raise VmStopped(f"{name} is {state}; only a running VM can migrate", hint=f"see `plasma vm show {name}`")
         return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to, local_disk=with_disk)
 
-    return await update_spec(client, name, migrated)
+    written = await update_spec(client, name, migrated)
+    return await record_vm_request(client, "migrate", written, f"migration to {to or 'any host'} requested")
 
 
 async def stay(client: "Client", name: str) -> VmSpec:
@@ -95,7 +99,8 @@ async def stop(client: "Client", name: str, *, force: bool = False, shutdown_tim
             spec, running=False, force=force, shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S)
         )
 
-    return await update_spec(client, name, stopped)
+    written = await update_spec(client, name, stopped)
+    return await record_vm_request(client, "stop", written, "power-off requested" if force else "shutdown requested")
 
 
 def may_run(owner: Owner) -> bool:
@@ -119,6 +124,7 @@ async def delete(client: "Client", name: str, *, force: bool = False, also: Also
         return spec, join_transactions(release, also(spec) if also else Txn())
 
     written = await write_spec(client, name, deleted)
+    await record_vm_request(client, "delete", written, "deletion requested")
     if len(release.success) >= MAX_FOLLOWERS:
         await release_remaining_followers(client, written)
     return written

@@ -52,6 +52,7 @@ from plasmacloud.vmc.service.vms.errors import (
 from plasmacloud.vmc.service.vms.memberships import join_groups
 from plasmacloud.vmc.service.vms.reads import decode_or_none, read_allocator, read_inventory
 from plasmacloud.vmc.service.vms.writes import ATTEMPTS, Also, join_transactions
+from plasmacloud.vmc.tasks.goals import record_vm_request
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -230,8 +231,10 @@ async def create(
                 for warning in warnings:
                     if warn is not None:
                         warn(warning)
-                return wanted
-    raise Busy(f"the creation of {name} kept conflicting with concurrent requests", hint="try again")
+                break
+        else:
+            raise Busy(f"the creation of {name} kept conflicting with concurrent requests", hint="try again")
+    return wanted if dry_run else await record_vm_request(client, "create", wanted, "creation requested")
 
 
 async def _commit_new(client: "Client", txn: Txn, spec: VmSpec) -> bool:

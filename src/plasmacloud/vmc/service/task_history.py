@@ -1,0 +1,146 @@
+"""Reads the task history, and reduces it to what a user may see."""
+
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS, Project
+from plasmacloud.common.tasks.records import (
+    ALIVE,
+    DONE,
+    LOGS,
+    OPEN,
+    LogLine,
+    TaskDetails,
+    TaskRecord,
+    TaskState,
+    sanitize,
+)
+from plasmacloud.common.tasks.store import decode_all, open_tasks, read_records
+from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.service.visibility import in_project, sees_cluster
+from plasmacloud.vmc.service.vms import VmError
+from plasmacloud.vmc.tasks.goals import goal_of
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+
+_BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune")
+
+
+class NoSuchTask(VmError):
+    """The history has no task with this ID that the user may see."""
+
+    exit_code = ExitCode.FAILED
+
+
+class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
+    """The conditions that listed tasks must meet. An empty field matches every task."""
+
+    project: str = ""
+    subject: str = ""
+    kind: str = ""
+    user: str = ""
+    state: str = ""
+
+    def matches(self, task: TaskRecord) -> bool:
+        """Return whether a task meets the conditions. The tasks of the cluster are listed with every project."""
+        subjects = ("", task.subject, task.subject.removesuffix(f"@{self.project}"))
+        return (
+            (not task.in_project or in_project(task.subject, self.project))
+            and self.subject in subjects
+            and self.kind in ("", task.kind)
+            and self.user in ("", task.user)
+            and self.state in ("", task.state)
+        )
+
+
+def current_tasks(view: View, now_ns: int) -> list[TaskDetails]:
+    """Return the open tasks with their present progress, or with a result that the tracker has yet to store."""
+    from plasmacloud.vmc.tasks.tracker import observe
+
+    reader, tasks = InventoryReader(), []
+    for entry in open_tasks(view):
+        task, log = entry.task, entry.log
+        if (goal := goal_of(entry)) is not None:
+            seen = observe(view, reader, task, goal)
+            if seen.state is not TaskState.CANCELLED:  # Only the tracker knows whether it had finished before.
+                task = replace(task, state=seen.state, message=sanitize(seen.progress or seen.text) or task.message)
+                log = entry.with_line(seen.text, now_ns).log
+        tasks.append(TaskDetails(task, log))
+    return tasks
+
+
+def history_in(view: View) -> list[TaskRecord]:
+    """Return all tasks: first those that are running, and then the others, each with the newest first."""
+    tasks = [*(each.task for each in current_tasks(view, 0)), *decode_all(view, DONE, TaskRecord)]
+    return sorted(tasks, key=lambda task: (task.state is TaskState.RUNNING, task.started_ns), reverse=True)
+
+
+def visible_tasks(tasks: Iterable[TaskRecord], actor: Actor, view: View) -> list[TaskRecord]:
+    """Return the tasks that the actor may see. ``view`` includes the records of the projects.
+
+    The name of another user needs ``audit.read``, as it does in the audit log. A project does not inherit the tasks of
+    a deleted project of the same name.
+    """
+    if actor.unrestricted:
+        return list(tasks)
+    created_s = {each.name: each.created_s for each in decode_all(view, PROJECTS, Project)} | {DEFAULT_PROJECT: 0.0}
+    everywhere, sees_users = sees_cluster(actor), actor.may_in("audit.read", EVERYWHERE)
+
+    def sees(task: TaskRecord) -> bool:
+        actions = ["backup.read"] if task.kind in _BACKUP_KINDS else []
+        if not task.in_project:
+            return everywhere and all(actor.may_in(action, EVERYWHERE) for action in (*actions, "cluster.read"))
+        if not everywhere and task.started_ns / 1e9 < created_s.get(project_of(task.subject), float("inf")):
+            return False
+        return all(actor.may(action, task.subject) for action in (*actions, f"{task.subject_type}.read"))
+
+    return [task if sees_users or task.user == actor.name else replace(task, user="") for task in tasks if sees(task)]
+
+
+async def read_history(
+    client: "Client", wanted: TaskFilter, limit: int, actor: Actor = UNRESTRICTED
+) -> list[TaskRecord]:
+    """Return the first ``limit`` matching tasks in the order of `history_in`. Raises `ClientError`."""
+    view = await _read(client, actor, OPEN, ALIVE, DONE)
+    return [task for task in visible_tasks(history_in(view), actor, view) if wanted.matches(task)][:limit]
+
+
+async def read_running(client: "Client", actor: Actor = UNRESTRICTED) -> list[TaskRecord]:
+    """Return the running tasks, without reading the finished ones. Raises `ClientError`."""
+    view = await _read(client, actor, OPEN, ALIVE)
+    return [task for task in visible_tasks(history_in(view), actor, view) if task.state is TaskState.RUNNING]
+
+
+async def read_task(client: "Client", task_id: str, actor: Actor = UNRESTRICTED) -> TaskDetails:
+    """Return a task with its log. Raises `NoSuchTask` or `ClientError`."""
+    if task_id.isascii() and task_id.isalnum():
+        view = await _read(client, actor, *(prefix + task_id for prefix in (OPEN, ALIVE, DONE, LOGS)))
+        for task in visible_tasks(history_in(view), actor, view):
+            if task.id == task_id:
+                return TaskDetails(task, log_in(view, task_id, time.time_ns()))
+    raise NoSuchTask(f"there is no task {task_id!r}", hint="see `plasma task history`")
+
+
+def log_in(view: View, task_id: str, now_ns: int) -> tuple[LogLine, ...]:
+    """Return the log of an open or finished task."""
+    logs = [each.log for each in current_tasks(view, now_ns) if each.task.id == task_id]
+    return next(iter(logs or decode_all(view, LOGS + task_id, tuple[LogLine, ...])), ())
+
+
+async def _read(client: "Client", actor: Actor, *prefixes: str) -> View:
+    """Read the history's records, together with those of the cluster only if an open task depends on them."""
+    from plasmacloud.vmc.tasks.tracker import EVIDENCE
+
+    prefixes += () if actor.unrestricted else (PROJECTS,)
+    view = await read_records(client, *prefixes)
+    if any(entry.goal for entry in open_tasks(view)):
+        return await read_records(client, *prefixes, *EVIDENCE)
+    return view

@@ -1,0 +1,25 @@
+"""What the store's records show about a task."""
+
+from typing import NamedTuple
+
+import msgspec
+
+from plasmacloud.common.tasks.records import TaskState
+from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.model.records import Record, decode_record
+
+
+class Observation(NamedTuple):
+    """A task's step or result. ``text`` goes into its log, whereas ``progress`` changes too often to be stored."""
+
+    text: str = ""
+    state: TaskState = TaskState.RUNNING
+    progress: str = ""
+
+
+def record_at(view: View, key: str, kind: type[Record]) -> Record | None:
+    """Return a record, or None if it is missing or unreadable."""
+    try:
+        return decode_record(view[key].value, kind)
+    except (KeyError, msgspec.MsgspecError):
+        return None

@@ -1,0 +1,89 @@
+"""Judges the tasks of storage servers from the store's records."""
+
+import msgspec
+
+from plasmacloud.common.tasks.records import TaskState
+from plasmacloud.vmc.model.drives import drain_key
+from plasmacloud.vmc.model.inventory import View
+from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, DiskServer
+from plasmacloud.vmc.model.replica_status import REBALANCES, format_progress
+from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest, describe_scrub
+from plasmacloud.vmc.tasks.goals import DriveDrainGoal, RebalanceGoal, ResyncGoal, ScrubGoal, VolumeMoveGoal
+from plasmacloud.vmc.tasks.observation import Observation, record_at
+
+
+def _server(view: View, pool: str, name: str) -> DiskServer | None:
+    return record_at(view, f"{SERVERS}{pool}/{name}", DiskServer)
+
+
+def observe_resync(view: View, goal: ResyncGoal) -> Observation:
+    """Judge the sync of one replica."""
+    copies = record_at(view, COPIES + goal.disk, Copies)
+    if copies is None or copies.deleted:
+        return Observation("the disk was deleted", TaskState.CANCELLED)
+    if goal.target in copies.complete:
+        return Observation(f"the replica on {goal.target} is in sync", TaskState.SUCCEEDED)
+    if copies.joining != goal.target:
+        return Observation(f"the pool abandoned the sync to {goal.target}", TaskState.CANCELLED)
+    primary = _server(view, copies.pool, copies.server)
+    resync = primary.resyncs.get(goal.disk) if primary else None
+    return Observation(progress=f"syncing a replica to {goal.target}{format_progress(resync)}" if resync else "")
+
+
+def observe_rebalance(view: View, pool: str, goal: RebalanceGoal) -> Observation:
+    """Judge a rebalance, whose record is deleted both when it finishes and when it is cancelled."""
+    disks = [copies for disk in goal.targets if (copies := record_at(view, COPIES + disk, Copies))]
+    moved = sum(goal.targets[copies.disk] in copies.complete for copies in disks)
+    text = f"{moved} of {len(disks)} replicas have moved"
+    if REBALANCES + pool in view:
+        return Observation(text)
+    return Observation(text, TaskState.SUCCEEDED if moved == len(disks) else TaskState.CANCELLED)
+
+
+def observe_scrub(view: View, pool: str, goal: ScrubGoal) -> Observation:
+    """Judge a scrub. It fails if damage remains."""
+    reports = {name: server.scrub for name in goal.servers if (server := _server(view, pool, name)) and server.scrub}
+    text = "; ".join(
+        f"{name}: {describe_scrub(reports[name]) if name in reports else 'offline'}" for name in goal.servers
+    )
+    stored = view.get(SCRUB_REQUESTS + pool)
+    latest = msgspec.json.decode(stored.value, type=ScrubRequest).id if stored and goal.request else ""
+    if latest and any(report.request != latest for report in reports.values()):
+        return Observation()
+    if any(report.running for report in reports.values()):
+        return Observation(progress=text)
+    if any(report.damage for report in reports.values()):
+        return Observation(text, TaskState.FAILED)
+    if any(report.cancelled for report in reports.values()):
+        return Observation("the scrub was cancelled", TaskState.CANCELLED)
+    if len(reports) < len(goal.servers):
+        return Observation(text, TaskState.INTERRUPTED)
+    is_complete = all(report.last and not report.last.skipped for report in reports.values())
+    return Observation(text, TaskState.SUCCEEDED if is_complete else TaskState.WARNING)
+
+
+def observe_drive_drain(view: View, pool: str, goal: DriveDrainGoal) -> Observation:
+    """Judge the drain of a drive."""
+    if drain_key(goal.server, goal.path) not in view:
+        return Observation("the drive was undrained", TaskState.CANCELLED)
+    server = _server(view, pool, goal.server)
+    if server is None:
+        return Observation(f"waiting for {goal.server}, which is offline")
+    drive = next((drive for drive in server.drives if drive.path == goal.path), None)
+    if drive is None:
+        return Observation("the drive was removed", TaskState.CANCELLED)
+    if drive.state == "drained":
+        return Observation(f"{goal.path} on {goal.server} is empty", TaskState.SUCCEEDED)
+    return Observation(drive.problem or f"volumes still to move: {drive.files}")
+
+
+def observe_volume_move(view: View, goal: VolumeMoveGoal) -> Observation:
+    """Judge the move of a volume between two drives."""
+    server = _server(view, goal.pool, goal.server)
+    if server is None:
+        return Observation(f"{goal.server} went offline", TaskState.INTERRUPTED)
+    if (move := server.moving) and (move.disk, move.volume, move.target) == (goal.disk, goal.volume, goal.path):
+        return Observation(progress=f"moving to {goal.path} on {goal.server} ({move.percent}%)")
+    if (drive := server.drive_of(goal.disk, goal.volume)) and drive.path == goal.path:
+        return Observation(f"moved to {goal.path} on {goal.server}", TaskState.SUCCEEDED)
+    return Observation(server.stranded.get(goal.disk, "the volume was not moved"), TaskState.FAILED)
