@@ -76,6 +76,11 @@ class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     ended_ns: int = 0
 
     @property
+    def started_by(self) -> str:
+        """The user with their interface, or only the interface if the user is unknown or hidden."""
+        return f"{self.user} ({self.via})" if self.user else self.via
+
+    @property
     def in_project(self) -> bool:
         """Whether the subject belongs to a project, as opposed to the cluster."""
         return self.subject_type in ("vm", "image")

@@ -56,9 +56,10 @@ log = get_logger("console")
 
 
 @get(list(ROUTES), opt=lists("vm.read"))
-async def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | None) -> Response[str]:
+async def show_page(request: AnyRequest, client: Client, live: LivePages, verifier: Verifier | None) -> Response[str]:
     """Render a page in its current state. The browser then subscribes to `follow_page`."""
     audience, path = audience_of(request, verifier, request.cookies.get(_PROJECT_COOKIE, "")), request.scope["path"]
+    await live.prepare(client, path)
     page = live.page(audience, path, request.url.query)
     if page is None:  # Its subject may be newer than the console's snapshot, and an error page is not updated.
         await live.catch_up()
@@ -70,7 +71,13 @@ async def show_page(request: AnyRequest, live: LivePages, verifier: Verifier | N
 
 @get("/live", opt=lists("vm.read"), sync_to_thread=False)
 def follow_page(
-    request: AnyRequest, page: str, live: LivePages, waits: Waits, verifier: Verifier | None, project: str = ""
+    request: AnyRequest,
+    client: Client,
+    page: str,
+    live: LivePages,
+    waits: Waits,
+    verifier: Verifier | None,
+    project: str = "",
 ) -> ServerSentEvent:
     """Stream the changed parts of a page, and a tick every second. The browser warns after three missed ticks."""
     path, _, query = page.partition("?")
@@ -79,6 +86,7 @@ def follow_page(
         told: dict[str, str] = {}
         shown: Page | None = None
         while not waits.over and still_admitted(request.scope):
+            await live.prepare(client, path)
             audience, before, shown = audience_of(request, verifier, project), shown, None
             with contextlib.suppress(Problem):
                 shown = live.page(audience, path, query)

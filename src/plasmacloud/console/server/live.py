@@ -5,6 +5,7 @@ Memory use is bounded: only the latest events, one snapshot and its rendered pag
 
 import asyncio
 import contextlib
+import functools
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
@@ -12,15 +13,17 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from plasmacloud.client import ClientError
+from plasmacloud.client import Client, ClientError, KeyValue
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.project_limits import LIMITS
 from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.http_api.problems import FORBIDDEN, Problem
+from plasmacloud.common.tasks.records import ALIVE, DONE, LOGS, OPEN
+from plasmacloud.common.tasks.store import read_records
 from plasmacloud.console.server.audience import Audience
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.navigation import refusal
-from plasmacloud.console.web.page_context import PageContext, TimedEvent
+from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
 from plasmacloud.operations.backup.jobs.model import JOBS
@@ -28,12 +31,15 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
+from plasmacloud.vmc.model.drives import DRIVE_DRAINS
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
+from plasmacloud.vmc.service.task_history import history_in, log_in
 
-PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS)
+PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS, OPEN, ALIVE, DONE, DRIVE_DRAINS, SCRUB_REQUESTS)
 """The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0
@@ -58,6 +64,9 @@ class LivePages:
         self._before: Inventory = snapshot.inventory
         self._events.extendleft(_remembered(snapshot))
         self._warnings: tuple[Advice, ...] = ()
+        self._usage = Usage()
+        self._logs: dict[str, KeyValue] = {}
+        self.wants_usage = asyncio.Event()
         self.version = 0
         self.scene = self._scene(snapshot)
 
@@ -107,9 +116,25 @@ class LivePages:
         scene, key = self.scene_for(audience), (audience, path, query)
         if why := refusal(path, scene):
             raise Problem(FORBIDDEN, why)
+        if path == "/vms" or path.startswith("/hosts/"):
+            self.wants_usage.set()
         if key not in self._pages:
             self._pages[key] = draw(path, msgspec.structs.replace(scene, query=dict(parse_qsl(query))))
         return self._pages[key]
+
+    async def prepare(self, client: Client, path: str) -> None:
+        """Load what a page needs beyond the mirror, which leaves out the logs of finished tasks."""
+        task_id = path.removeprefix("/tasks/")
+        if DONE + task_id in self.scene.view and LOGS + task_id not in self._logs:
+            with contextlib.suppress(ClientError):
+                loaded = await read_records(client, LOGS + task_id)
+                self._logs, self._pages = dict(list(self._logs.items())[-_PAGES:]) | loaded, {}
+
+    def set_usage(self, usage: Usage) -> None:
+        """Show new measurements."""
+        if usage != self._usage:
+            self._usage = usage
+            self._look()
 
     def set_warnings(self, warnings: Iterable[Advice]) -> None:
         """Set the warnings from the doctor checks. They appear with the next refresh."""
@@ -126,12 +151,16 @@ class LivePages:
         told.set()
 
     def _scene(self, snapshot: Snapshot) -> PageContext:
+        view = self._follower.view
         return PageContext(
             snapshot=snapshot,
             overview=build_overview(snapshot),
             events=tuple(self._events),
             warnings=self._warnings,
-            view=self._follower.view,
+            view=view,
+            usage=self._usage,
+            tasks=functools.cache(lambda: history_in(view)),
+            log_of=lambda task_id: log_in({**view, **self._logs}, task_id, snapshot.now_ns),
         )
 
 

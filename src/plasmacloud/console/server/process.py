@@ -16,6 +16,7 @@ from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.console.server.app import make_app
+from plasmacloud.console.server.host_usage import poll_usage
 from plasmacloud.console.server.live import PREFIXES, LivePages
 from plasmacloud.console.server.reverse_proxy import BehindProxy, ProxySettings
 from plasmacloud.console.server.sign_in import IdentityService
@@ -82,7 +83,7 @@ async def serve(
 
         stop_on_signals(stop, log=log)
         log.info("serving", url=access.listen.url_with("https" if access.tls else "http"))
-        looking = asyncio.create_task(_together(live.run(), _examine(client, live, tls)))
+        looking = asyncio.create_task(_together(live.run(), _examine(client, live, tls), poll_usage(live, tls)))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         try:
             await asyncio.wait({looking, serving}, return_when=asyncio.FIRST_COMPLETED)

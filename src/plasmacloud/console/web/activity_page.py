@@ -1,19 +1,21 @@
-"""The activity page: running tasks, events and drills."""
+"""The activity page: running tasks, the task history, events and drills."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.common.authorization.records import EVERYWHERE
-from plasmacloud.console.web import components
+from plasmacloud.common.tasks.records import TaskState
+from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.task_pages import history_table
 from plasmacloud.operations.health.verdict import Level, format_elapsed
-from plasmacloud.vmc.service.tasks import Task, find_tasks
+from plasmacloud.vmc.service.tasks import DERIVED_KINDS, Task, find_tasks
 
 _EVENTS = 100
 _DRILLS = 20
 _TASKS = 100
 _TO_CANCEL = {"drain": "host.drain", "rebalance": "cluster.change", "migrate": "vm.migrate"}
-_OF_CLUSTER = {"drain": "/hosts", "rebalance": "/storage", "backup": "/backups"}
+_OF_CLUSTER = {"drain": "/hosts", "rebalance": "/storage"}
 """The page of each kind of task whose subject is not a VM."""
 
 
@@ -36,6 +38,14 @@ def activity_page(scene: PageContext) -> Page:
         ]
         for task in found[:_TASKS]
     ]
+    recorded = [
+        task
+        for task in scene.tasks()
+        if task.state is TaskState.RUNNING and task.kind not in DERIVED_KINDS
+        if not task.in_project or scene.selects(task.subject)
+    ]
+    tasks += [[components.link("tasks", each.id, f"{each.kind}/{each.subject}"), each.message, ""] for each in recorded]
+    running = len(found) + len(recorded)
     drills: list[list[Child]] = [
         [
             components.moment(each.at_ns, now.now_ns),
@@ -44,16 +54,18 @@ def activity_page(scene: PageContext) -> Page:
         ]
         for each in now.drills[:_DRILLS]
     ]
-    said = {0: "No tasks are running", 1: "1 task is running"}.get(len(found), f"{len(found)} tasks are running")
+    said = {0: "No tasks are running", 1: "1 task is running"}.get(running, f"{running} tasks are running")
     no_drill = ["None yet. On a machine that the cluster can lose, run ", el("code", "plasma lab drill host-death")]
-    no_task = "Starts, migrations, drains and replica syncs appear here while they run."
+    no_task = "Starts, migrations, backups and other long operations appear here while they run."
     return Page(
         title="Activity",
         at="/activity",
         said=said,
         top={
             "verdict": components.banner(Level.PASS, said, None),
-            "tasks": components.listing("Tasks", ["task", "progress", components.ACTIONS], tasks, no_task),
+            "tasks": components.listing("Running", ["task", "progress", components.ACTIONS], tasks, no_task),
+            "tools": components.panel("History", paging.search_box(scene, "Search by task, object, user or result")),
+            "history": history_table(scene),
         },
         columns=(
             {"events": components.panel("Events", components.event_list(events[:_EVENTS], now.now_ns))},

@@ -56,6 +56,11 @@ def of_size(mib: int, whole_mib: int) -> str:
     return f"{size(mib).split()[0] if same_unit else size(mib)} of {size(whole_mib)}"
 
 
+def gauge(share: float, text: str) -> Markup:
+    """Render a text after a small bar that is filled to ``share``."""
+    return el("span", el("i", style=f"--s:{share:.0%}"), text, class_="gauge")
+
+
 def running_clock(since_ns: int, now_ns: int) -> Markup:
     """Render an elapsed time that keeps counting in the browser."""
     took_ns = max(0, now_ns - since_ns)
@@ -154,7 +159,7 @@ def _host(line: HostLine) -> Markup:
 def _may_die(line: HostLine) -> Markup:
     if line.may_die is None:
         return el("b", f"✕ {line.status.state}", class_="fail")
-    return el("b", "✓ may die", class_="pass") if line.may_die else el("b", "! must not die", class_="warn")
+    return el("b", "✓ safe to lose", class_="pass") if line.may_die else el("b", "! must not die", class_="warn")
 
 
 def _block(block: Block, memory_mib: int) -> Markup:
@@ -193,15 +198,23 @@ def _named(happening: TimedEvent) -> Child:
     return link(kind, happening.name) if kind is not None else happening.name
 
 
-def table(head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str = "") -> Markup:
-    """Render a table. The first cell of each row is its row header."""
+def table(
+    head: Iterable[Child], rows: Iterable[Iterable[Child]], *, label: str = "", selectable: Sequence[str] = ()
+) -> Markup:
+    """Render a table. The first cell of each row is its row header. ``selectable`` names each row's checkbox."""
     body = []
-    for row in rows:
-        first, *rest = row
-        body.append(el("tr", el("th", first, scope="row"), (el("td", cell) for cell in rest)))
-    heads = [el("th", each, scope="col") for each in head]
+    for number, (first, *rest) in enumerate(rows):
+        box = _checkbox(selectable[number], value=selectable[number], data_select=True) if selectable else None
+        body.append(el("tr", box, el("th", first, scope="row"), (el("td", cell) for cell in rest)))
+    heads = [_checkbox("all on this page", id="select-all")] if selectable else []
+    heads += [el("th", each, scope="col") for each in head]
     inner = join([el("thead", el("tr", heads)) if heads else None, el("tbody", body)])
     return el("div", el("table", inner), class_="wide", tabindex="0", role="group", aria_label=label or None)
+
+
+def _checkbox(name: str, **attributes: object) -> Markup:
+    box = el("input", type="checkbox", aria_label=f"Select {name}", autocomplete="off", **attributes)
+    return el("td", box, class_="select")
 
 
 def panel(title: str, *children: Child) -> Markup:

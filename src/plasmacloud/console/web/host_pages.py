@@ -6,8 +6,10 @@ from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.machine_panels import drives_panel, machine_facts, roles_panel
 from plasmacloud.console.web.overview_page import incident_table
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.task_pages import tasks_panel
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.operations.health.overview import HostLine
 from plasmacloud.operations.health.verdict import Figure, Level
@@ -74,9 +76,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
         return None
     now_ns, status = scene.overview.now_ns, line.status
     level = Level.FAIL if line.may_die is None else Level.PASS if line.may_die else Level.WARN
-    headline = (
-        f"{name} {'is ' + status.state if line.may_die is None else 'may die' if line.may_die else 'must not die'}"
-    )
+    headline = f"{name} " + {None: f"is {status.state}", True: "is safe to lose", False: "must not die"}[line.may_die]
     conditions = [each for each in scene.overview.conditions if each.machine == name]
     if line.may_die is not None and conditions and conditions[0].effect.includes(Effect.WARN):
         level, headline = Level.FAIL if conditions[0].down else Level.WARN, f"{name} {conditions[0].summary}"
@@ -93,10 +93,15 @@ def host_page(scene: PageContext, name: str) -> Page | None:
             "verdict": components.banner(
                 level, headline, count, el("p", el("span", line.says), class_="why"), _figures(line)
             ),
+            "facts": machine_facts(scene, name),
             "actions": _actions(scene, line),
             "hosts": components.host_map((line,)),
-            "conditions": components.panel("Conditions", _conditions(conditions)),
+            "conditions": components.panel("Conditions", _conditions(scene, conditions)),
+            "machine": el(
+                "div", (el("section", panel(scene, name)) for panel in (roles_panel, drives_panel)), class_="pair"
+            ),
             **viewers.host_parts(scene, name),
+            "history": tasks_panel(scene, "host", name),
             "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
         },
         columns=(
@@ -106,11 +111,21 @@ def host_page(scene: PageContext, name: str) -> Page | None:
     )
 
 
-def _conditions(conditions: list[Condition]) -> Markup:
+def _conditions(scene: PageContext, conditions: list[Condition]) -> Markup:
     if not conditions:
         return el("p", "No problems are reported.", class_="soft")
-    rows: list[list[Child]] = [[each.kind, each.sentence, _EFFECTS[each.effect]] for each in conditions]
-    return components.table(["check", "problem", "effect"], rows, label="Conditions of this host")
+    rows: list[list[Child]] = [
+        [_check(each), each.sentence, _EFFECTS[each.effect], each.command and components.command(scene, each.command)]
+        for each in conditions
+    ]
+    return components.table(["check", "problem", "effect", "next step"], rows, label="Conditions of this host")
+
+
+def _check(condition: Condition) -> Child:
+    if not condition.effect.includes(Effect.WARN):
+        return condition.kind
+    level = Level.FAIL if condition.down else Level.WARN
+    return el("b", f"{level.sign} {condition.kind}", class_=level.value)
 
 
 def _figures(line: HostLine) -> Markup:

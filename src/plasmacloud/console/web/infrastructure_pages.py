@@ -92,7 +92,7 @@ def store_page(scene: PageContext) -> Page:
     ]
     nothing = ["None yet: ", el("code", "plasma backup run FOLDER")]
     return Page(
-        title="Store",
+        title="Control plane",
         at="/store",
         said=said,
         top={

@@ -8,7 +8,7 @@ import msgspec
 
 from plasmacloud.base.markup import Markup, el, join, trusted
 from plasmacloud.console.web.assets import VERSION, asset_url
-from plasmacloud.console.web.navigation import SECTIONS
+from plasmacloud.console.web.navigation import GROUPS
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 
@@ -111,12 +111,18 @@ def _main(page: Page) -> Iterator[Markup]:
         yield el("div", columns, class_="cols")
 
 
+def _navigation(page: Page, scene: PageContext) -> Iterator[Markup]:
+    for group, sections in GROUPS.items():
+        links = [
+            el("a", each.name, href=each.path, aria_current="page" if page.at == each.path else None)
+            for each in sections
+            if each.is_open(scene)
+        ]
+        if links:
+            yield el("div", el("small", group, aria_hidden="true"), links, role="group", aria_label=group)
+
+
 def _bar(page: Page, scene: PageContext) -> Markup:
-    links = (
-        el("a", each.name, href=each.path, aria_current="page" if page.at == each.path else None)
-        for each in SECTIONS
-        if each.is_open(scene)
-    )
     # `forms.js` enables the controls. Before it has loaded, Enter would reload the page and discard the command.
     verbatim = {"autocomplete": "off", "autocapitalize": "off", "spellcheck": "false"}
     command = el(
@@ -138,7 +144,7 @@ def _bar(page: Page, scene: PageContext) -> Markup:
         command if not scene.reads_only else None,
         el("p", now, id="live"),
         who if name else None,
-        el("nav", links, aria_label="Pages"),
+        el("nav", _navigation(page, scene), aria_label="Pages"),
         el("output", id="answer", for_="command"),
         class_="bar",
     )

@@ -20,23 +20,27 @@ def _of_cluster(path: str, name: str) -> Section:
     return Section(path, name, lambda scene: scene.sees_cluster, "a role for the whole cluster")
 
 
-SECTIONS: Final = (
-    Section("/", "Overview"),
-    Section("/vms", "VMs"),
-    Section("/images", "Images"),
-    Section("/networks", "Networks"),
-    Section("/backups", "Backups"),
-    Section("/objects", "Objects"),
-    Section("/series", "Metrics"),
-    Section("/activity", "Activity"),
-    _of_cluster("/hosts", "Hosts"),
-    _of_cluster("/storage", "Storage"),
-    _of_cluster("/store", "Store"),
-    _of_cluster("/incidents", "Incidents"),
-    Section("/projects", "Projects"),
-    Section("/identity", "Users", lambda scene: scene.may_in("iam.read", EVERYWHERE), "iam.read for the whole cluster"),
-    Section("/tokens", "API tokens", lambda scene: scene.directory is not None and not scene.reads_only, "signing in"),
-)
+GROUPS: Final = {
+    "Monitor": (Section("/", "Overview"), Section("/activity", "Activity"), Section("/series", "Metrics")),
+    "Compute": (Section("/vms", "VMs"), Section("/images", "Images"), Section("/networks", "Networks")),
+    "Data": (Section("/backups", "Backups"), Section("/objects", "Objects")),
+    "Cluster": (
+        _of_cluster("/hosts", "Hosts"),
+        _of_cluster("/storage", "Storage"),
+        _of_cluster("/store", "Control plane"),
+        _of_cluster("/incidents", "Incidents"),
+    ),
+    "Access": (
+        Section("/projects", "Projects"),
+        Section(
+            "/identity", "Users", lambda scene: scene.may_in("iam.read", EVERYWHERE), "iam.read for the whole cluster"
+        ),
+        Section(
+            "/tokens", "API tokens", lambda scene: scene.directory is not None and not scene.reads_only, "signing in"
+        ),
+    ),
+}
+SECTIONS: Final = tuple(section for sections in GROUPS.values() for section in sections)
 
 
 def refusal(path: str, scene: PageContext) -> str:

@@ -73,7 +73,7 @@ def _project_overview(scene: PageContext) -> Page:
 
 def incident_table(incidents: tuple[Incident, ...], now_ns: int) -> Markup:
     if not incidents:
-        text = "None yet. To test a failover, power off a host that is marked 'may die'."
+        text = "None yet. To test a failover, power off a host that is marked 'safe to lose'."
         return el("p", text, class_="soft")
     rows = []
     for each in incidents:

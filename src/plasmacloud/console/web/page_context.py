@@ -1,12 +1,13 @@
 """The data from which all pages are rendered."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.common.tasks.records import LogLine, TaskRecord
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -23,6 +24,13 @@ class TimedEvent(msgspec.Struct, frozen=True, kw_only=True):
     what: str
 
 
+class Usage(msgspec.Struct, frozen=True):
+    """The hosts' latest measurements: busy cores by host and VM UUID, and free and total bytes by host."""
+
+    busy_cores: Mapping[tuple[str, str], float] = {}
+    root_disks: Mapping[str, tuple[int, int]] = {}
+
+
 class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     """The state shown by the pages. ``events`` are events, newest first; ``warnings`` are doctor warnings."""
 
@@ -32,6 +40,11 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[Advice, ...] = ()
     view: View = {}
     """The store's records, for those that a `Snapshot` does not decode."""
+    usage: Usage = Usage()
+    tasks: Callable[[], Sequence[TaskRecord]] = tuple
+    """Returns the task history. It is a function, because few pages need the records decoded."""
+    log_of: Callable[[str], Sequence[LogLine]] = lambda _task_id: ()
+    """Returns the log of a task. It checks no permission."""
     actor: Actor = UNRESTRICTED
     reads_only: bool = False
     """Whether this is a wall display, which offers no actions."""

@@ -17,7 +17,9 @@ from plasmacloud.console.web.networks_page import networks_page
 from plasmacloud.console.web.overview_page import overview_page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.projects_page import projects_page
-from plasmacloud.console.web.vm_pages import vm_page, vms_page
+from plasmacloud.console.web.task_pages import task_page
+from plasmacloud.console.web.vm_list_page import vms_page
+from plasmacloud.console.web.vm_pages import vm_page
 
 _LISTS: Final[Mapping[str, Callable[[PageContext], Page]]] = {
     "/": overview_page,
@@ -39,6 +41,7 @@ _LISTS: Final[Mapping[str, Callable[[PageContext], Page]]] = {
 _ONES: Final[Mapping[str, Callable[[PageContext, str], Page | None]]] = {
     "hosts": host_page,
     "vms": vm_page,
+    "tasks": task_page,
     "incidents": incident_page,
 }
 ROUTES: Final = (*_LISTS, *(f"/{kind}/{{name:str}}" for kind in _ONES))

@@ -27,8 +27,9 @@ def paged_table(
     words: Callable[[Item], Iterable[str]],
     row: Callable[[Item], Iterable[Child]],
     nothing: Child,
+    select: Callable[[Item], str] | None = None,
 ) -> Markup:
-    """Render one page of the items whose ``words`` contain every search term."""
+    """Render one page of the items whose ``words`` contain every search term. ``select`` adds checkboxes."""
     search = scene.query.get("q", "").strip()
     terms = search.lower().split()
     found = [it for it in items if _matches(terms, words(it))] if terms else items
@@ -40,13 +41,25 @@ def paged_table(
     shown = found[first : first + PAGE_ROWS]
 
     def step(text: str, to: int) -> Markup | None:
-        query = urlencode({"q": search, "page": to} if search else {"page": to})
+        query = _query(scene, page=str(to))
         return el("a", text, href=f"?{query}") if to != page and 1 <= to <= pages else None
 
     position = el("span", f"{first + 1:,} to {first + len(shown):,} of {len(found):,}", class_="soft")
     steps = [position, step("First", 1), step("Previous", page - 1), step("Next", page + 1), step("Last", pages)]
     pager = el("nav", steps, class_="pager", aria_label=f"Pages of {label}") if pages > 1 else None
-    return join([components.table(head, map(row, shown), label=label), pager])
+    names = [select(item) for item in shown] if select else []
+    return join([components.table(head, map(row, shown), label=label, selectable=names), pager])
+
+
+def sort_link(scene: PageContext, column: str) -> Markup:
+    """Render a heading that sorts by its column or, if the list is already sorted so, restores the default order."""
+    is_sorted = scene.query.get("sort") == column
+    return el("a", column, " ▾" * is_sorted, href=f"?{_query(scene, sort='' if is_sorted else column)}")
+
+
+def _query(scene: PageContext, **changes: str) -> str:
+    parameters = {name: scene.query.get(name, "").strip() for name in ("q", "sort")} | changes
+    return urlencode({name: value for name, value in parameters.items() if value})
 
 
 def _matches(terms: list[str], words: Iterable[str]) -> bool:

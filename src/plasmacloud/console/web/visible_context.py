@@ -1,5 +1,6 @@
 """Reduces the state behind the pages to what one user may see, before any page is rendered from it."""
 
+import functools
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.operations.health.verdict import judge_vms
+from plasmacloud.vmc.service.task_history import visible_tasks
 from plasmacloud.vmc.service.visibility import sees_vm, visible_inventory, visible_replicas, visible_view
 
 
@@ -22,6 +24,8 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     whole = replace(whole, actor=actor, directory=directory)
     if actor.unrestricted:
         return whole
+    all_tasks, all_records = whole.tasks, whole.view
+    whole = replace(whole, tasks=functools.cache(lambda: visible_tasks(all_tasks(), actor, all_records)))
     sees_cluster = whole.sees_cluster
     hidden = {name for name in whole.snapshot.inventory.vms if not sees_vm(actor, name)}
     events = tuple(each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster))
@@ -50,6 +54,9 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
         snapshot=snapshot,
         overview=_of_vms(overview, snapshot),
         events=events,
+        usage=whole.usage,
+        tasks=whole.tasks,
+        log_of=whole.log_of,
     )
 
 

@@ -1,73 +1,20 @@
-"""The VM list, and the page of one VM with its protection status and remedies."""
+"""The page of one VM with its protection status and remedies."""
 
 from plasmacloud.base.markup import Child, Markup, el, join
-from plasmacloud.console.web import components, paging, viewers
+from plasmacloud.console.web import components, viewers
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.task_pages import tasks_panel
 from plasmacloud.console.web.vm_devices import disks_panel, nics_panel, snapshots_panel
-from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down, judge_vms
+from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.network_names import ip_address, requested_network
+from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import Copies, Move
 from plasmacloud.vmc.service.protection import Protection
 from plasmacloud.vmc.service.vm_state import health_of, reason_of, state_of
 
 _SHOWN = 20
-
-
-def vms_page(scene: PageContext) -> Page:
-    """Render the VM list, starting with the VMs that need attention."""
-    inventory, protections = scene.snapshot.inventory, scene.overview.protections
-    vms = [vm for vm in inventory.vms.values() if scene.selects(vm.name)]
-    verdict = judge_vms(scene.snapshot, vms, protections)
-    unprotected = {name for name, each in protections.items() if not each.protected}
-    vms.sort(key=lambda vm: (not is_down(vm, inventory), vm.name not in unprotected, vm.name))
-
-    def words(vm: Vm) -> list[str]:
-        of_spec = [vm.spec.image, ip_address(vm.spec), *vm.spec.tags] if vm.spec is not None else []
-        return [vm.name, state_of(vm, inventory), vm.owner.host if vm.owner else "", *vm.guest.addresses, *of_spec]
-
-    count = [f"{verdict.up:,} of {verdict.wanted:,} ", el("small", "VMs up")]
-    search = paging.search_box(scene, "Search by name, state, host, image, address or tag")
-    return Page(
-        title="VMs",
-        at="/vms",
-        said=f"{verdict.up} of {verdict.wanted} VMs up",
-        hint="vm launch IMAGE NAME",
-        top={
-            "verdict": components.banner(verdict.level, verdict.headline, count),
-            "tools": el("div", search, actions(button(scene, "vm launch")), class_="tools"),
-            "vms": paging.paged_table(
-                scene,
-                "VMs",
-                ["VM", "state", "host", "protected", "vCPUs", "memory", "image", "tags", "problem"],
-                vms,
-                words=words,
-                row=lambda vm: _row(scene, vm),
-                nothing="There are no VMs yet.",
-            ),
-        },
-    )
-
-
-def _row(scene: PageContext, vm: Vm) -> list[Child]:
-    inventory, protection, spec = scene.snapshot.inventory, scene.overview.protections.get(vm.name), vm.spec
-    state, host = state_of(vm, inventory), vm.owner.host if vm.owner is not None else ""
-    return [
-        components.link("vms", vm.name),
-        el("b", f"✕ {state}", class_="fail") if is_down(vm, inventory) else state,
-        components.host_link(scene, host) if host else "–",
-        _protected(protection),
-        *([spec.cpus, components.size(spec.memory_mib), spec.image, ", ".join(spec.tags)] if spec else ["–"] * 4),
-        reason_of(vm, inventory) or (protection.why if protection is not None else ""),
-    ]
-
-
-def _protected(protection: Protection | None) -> Child:
-    if protection is None:
-        return "–"
-    return el("b", "✓ yes", class_="pass") if protection.protected else el("b", "! no", class_="warn")
 
 
 def vm_page(scene: PageContext, name: str) -> Page | None:
@@ -104,6 +51,7 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
             "facts": _facts(vm, scene.snapshot.inventory),
             "actions": _actions(scene, vm, state),
             **viewers.vm_parts(scene, vm),
+            "history": tasks_panel(scene, "vm", name),
         },
         columns=(
             {

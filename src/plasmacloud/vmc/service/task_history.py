@@ -1,5 +1,6 @@
 """Reads the task history, and reduces it to what a user may see."""
 
+import functools
 import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
@@ -94,13 +95,15 @@ def visible_tasks(tasks: Iterable[TaskRecord], actor: Actor, view: View) -> list
     created_s = {each.name: each.created_s for each in decode_all(view, PROJECTS, Project)} | {DEFAULT_PROJECT: 0.0}
     everywhere, sees_users = sees_cluster(actor), actor.may_in("audit.read", EVERYWHERE)
 
+    may, may_in = functools.cache(actor.may), functools.cache(actor.may_in)
+
     def sees(task: TaskRecord) -> bool:
         actions = ["backup.read"] if task.kind in _BACKUP_KINDS else []
         if not task.in_project:
-            return everywhere and all(actor.may_in(action, EVERYWHERE) for action in (*actions, "cluster.read"))
+            return everywhere and all(may_in(action, EVERYWHERE) for action in actions)
         if not everywhere and task.started_ns / 1e9 < created_s.get(project_of(task.subject), float("inf")):
             return False
-        return all(actor.may(action, task.subject) for action in (*actions, f"{task.subject_type}.read"))
+        return all(may(action, task.subject) for action in (*actions, f"{task.subject_type}.read"))
 
     return [task if sees_users or task.user == actor.name else replace(task, user="") for task in tasks if sees(task)]
 

@@ -10,6 +10,7 @@ import msgspec
 from litestar import get
 
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.guard import needs
 from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.http_api.problems import NOT_FOUND, Problem
@@ -54,7 +55,7 @@ class UsageGraphs:
             hosts |= {each.host for each in (vm.owner, vm.report) if each is not None}
             reports = await ask_hosts(now.inventory, hosts, self._tls, spec.uuid)
             found, range_s = _points(reports.values(), spec.uuid), RANGES["1h"]
-        charts = usage_charts(found, spec.cpus, spec.memory_mib << 20)
+        charts = usage_charts(found, spec.cpus, None)
         if any(point.cpu is not None for point in found):
             charts = [
                 msgspec.structs.replace(chart, note=_UNMEASURED.get(chart.title, ""))
@@ -62,7 +63,8 @@ class UsageGraphs:
                 else chart
                 for chart in charts
             ]
-        charts[1] = msgspec.structs.replace(charts[1], note="On the host, including QEMU itself.")
+        memory_note = f"Includes QEMU itself. The guest has {format_size(spec.memory_mib << 20)}."
+        charts[1] = msgspec.structs.replace(charts[1], title="Memory on the host", note=memory_note)
         return self._page(charts, range_s, note)
 
     async def of_host(self, name: str, range_s: int) -> Charts:

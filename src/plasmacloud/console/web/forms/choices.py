@@ -1,13 +1,17 @@
 """The choices that forms offer, taken from what the user can see."""
 
 import contextlib
+from collections import Counter
 
 from plasmacloud.common.authorization.projects import project_of, relative_name, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, GROUP
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.console.web.forms.model import PROJECT, Values
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.vmc.model.network_names import requested_network
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
 
 BLANK = "blank"
 
@@ -25,8 +29,23 @@ def _images(scene: PageContext, values: Values, *, iso: bool) -> list[str]:
     return sorted({short_name(name) for name in found if project_of(name) in (project, DEFAULT_PROJECT)})
 
 
+def _specs(scene: PageContext, values: Values) -> list[VmSpec]:
+    project = _project(scene, values)
+    return [vm.spec for vm in scene.snapshot.inventory.vms.values() if vm.spec and vm.spec.project == project]
+
+
 def disk_images(scene: PageContext, values: Values) -> list[str]:
-    return [*(name for name in _images(scene, values, iso=False) if name != BLANK), BLANK]
+    """Return the uploaded images, the empty disk, and then the built-in test images."""
+    images = {*_images(scene, values, iso=False), BLANK}
+    return sorted(images, key=lambda name: (name in BUILT_IN, name == BLANK, name))
+
+
+def suggested_image(scene: PageContext, values: Values) -> str:
+    """Return the bootable image that the project uses most, and never a test image."""
+    unbootable = {short_name(name) for pool in scene.snapshot.inventory.pools.values() for name in pool.unbootable}
+    images = [name for name in disk_images(scene, values) if name not in (*BUILT_IN, BLANK, *unbootable)]
+    uses = Counter(short_name(spec.image) for spec in _specs(scene, values))
+    return max(images, key=lambda name: uses[name], default=BLANK)
 
 
 def isos(scene: PageContext, values: Values) -> list[str]:
@@ -42,6 +61,16 @@ def networks(scene: PageContext, values: Values) -> list[str]:
     with contextlib.suppress(NetworkError):
         found = [name for name in scene.snapshot.networks.topology.network if project_of(name) == project]
     return [*sorted(relative_name(name, project) for name in found), "user", "none"]
+
+
+def suggested_network(scene: PageContext, values: Values) -> str:
+    """Return the network that the project uses most, or else one that it may use without further setup."""
+    project = _project(scene, values)
+    # A bridge without the VLAN of the other VMs would be a different network.
+    used = [requested_network(spec) for spec in _specs(scene, values) if not spec.devices.vlan]
+    uses = Counter(name.removesuffix(f"@{project}") for name in used if name != "none")
+    defined = [name for name in networks(scene, values) if name not in ("user", "none")]
+    return max([*uses, *defined], key=lambda name: uses[name], default="user" if project == DEFAULT_PROJECT else "lan")
 
 
 def other_hosts(scene: PageContext, values: Values) -> list[str]:

@@ -18,7 +18,7 @@ _PAGES: Final[Mapping[str, str]] = {
     **dict.fromkeys(("host list", "host show", "host what-if"), "/hosts"),
     **dict.fromkeys(("network list", "network status"), "/networks"),
     "image list": "/images",
-    "task list": "/activity",
+    **dict.fromkeys(("task list", "task history"), "/activity"),
     "backup status": "/backups",
 }
 _TYPED: Final = (Kind.PASSWORD, Kind.DOCUMENT, Kind.FILE)
@@ -40,6 +40,8 @@ def parse_command(line: str, scene: PageContext) -> str | Entry:
     page, names = _PAGES.get(" ".join(words[:2])), words[2:]
     if page is not None and not names:
         return page
+    if words[:2] == ["task", "show"] and len(names) == 1 and names[0].isalnum():
+        return f"/tasks/{quote(names[0])}"
     if page in ("/vms", "/hosts") and len(names) == 1 and not names[0].startswith("-"):
         return f"{page}/{quote(qualify(names[0], scene.project) if page == '/vms' else names[0], safe='@')}"
     raise ConfigError(f"`plasma {shlex.join(words)}` is not available in the console", hint="Run it in a terminal")

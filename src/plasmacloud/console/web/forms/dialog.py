@@ -16,6 +16,9 @@ def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:
         if each.name == PROJECT and each.kind is Kind.CHOICE and not values[PROJECT]:
             allowed = _choices(each, scene, values)
             values[PROJECT] = next((it for it in (scene.project, DEFAULT_PROJECT, *allowed) if it in allowed), "")
+    for each in form.fields:
+        if each.suggest is not None and each.name not in given:
+            values[each.name] = each.suggest(scene, values)
     entry = Entry(form, scene, values, before)
     basic = [_field(each, entry, values) for each in form.fields if not each.advanced]
     advanced = [_field(each, entry, values) for each in form.fields if each.advanced]
@@ -56,6 +59,7 @@ def _field(each: Field, entry: Entry, values: Values) -> Child:
     key = f"field-{each.name}"
     described = f"{key}-help" if each.help else None
     common = {"id": key, "name": each.name, "required": each.required, "aria_describedby": described}
+    common["data_suggested"] = each.suggest(entry.scene, values) if each.suggest else None
     label, hint = el("label", each.label, for_=key), el("small", each.help, id=described) if each.help else None
     if each.kind is Kind.CHECKBOX:
         box = el("input", type="checkbox", value=YES, checked=bool(value), **common)

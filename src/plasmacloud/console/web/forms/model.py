@@ -71,6 +71,8 @@ class Field:
     query: str = ""
     required: bool = False
     default: str = ""
+    suggest: Callable[[PageContext, Values], str] | None = None
+    """Returns the initial value in a dialog, where that depends on the project."""
     help: str = ""
     choices: Callable[[PageContext, Values], Iterable[str]] | tuple[str, ...] = ()
     """The choices of a `Kind.CHOICE`, or suggestions for a text field."""

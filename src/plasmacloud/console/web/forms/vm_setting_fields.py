@@ -32,7 +32,7 @@ _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
     "cpus": {"default": "1", "help": ""},
     "memory_mib": {"empty": "suited to the image"},
     "pool": {"kind": Kind.CHOICE, "choices": choices.pools},
-    "network": {"choices": choices.networks},
+    "network": {"choices": choices.networks, "suggest": choices.suggested_network},
     "tags": {"undo": "--untag"},
     "cloud_init": {"name": "user_data", "help": ""},
 }
@@ -72,6 +72,7 @@ EDIT_FIELDS: Final = tuple(
         field,
         kind=Kind.TEXT if field.kind is Kind.CHOICE and callable(field.choices) else field.kind,
         empty="",
+        suggest=None,
         replaces=field.kind is Kind.LIST and not field.undo,
         required=not field.advanced and field.kind is not Kind.CHECKBOX,
     )

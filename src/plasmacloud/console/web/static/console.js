@@ -17,8 +17,10 @@ function show(id, text) {
   if (!part || shown.get(id) === html) return;
   shown.set(id, html);
   const focused = part.contains(document.activeElement) ? document.activeElement.outerHTML : null;
+  const scrolled = part.querySelector(".wide")?.scrollLeft;
   part.innerHTML = html;
-  if (focused) [...part.querySelectorAll("a, button")].find((each) => each.outerHTML === focused)?.focus();
+  if (scrolled) part.querySelector(".wide")?.scrollTo(scrolled, 0);
+  if (focused) [...part.querySelectorAll("a, button, input")].find((each) => each.outerHTML === focused)?.focus({ preventScroll: true });
   startClocks(part);
   part.dispatchEvent(new Event("part-shown", { bubbles: true }));
 }

@@ -54,6 +54,13 @@ async function execute(plan, file, options) {
 }
 
 async function carryOut(plan, file, options) {
+  const { result, message } = await sendPlan(plan, file, options);
+  if (plan.then) await visit(plan.then, message);
+  else say(message);
+  return result;
+}
+
+async function sendPlan(plan, file, options) {
   const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"), ...plan.request.headers };
   const result = await send({ ...plan.request, headers, body: file ?? plan.request.body }, options);
   const status = result.status?.state ? result.status : null, notes = [...result.warnings ?? [], ...result.remarks ?? []];
@@ -62,10 +69,7 @@ async function carryOut(plan, file, options) {
   if (status?.stayed && plan.request.path.includes("/migrate")) throw new Error(sentence(`${result.name} was not migrated: ${status.stayed}`));
   if (status?.powered_off && /\/(stop|restart)\?/.test(plan.request.path)) notes.push("It was powered off, because the guest did not shut down");
   const state = status && `${result.name} is ${status.state}${status.reason ? `: ${status.reason}` : ""}`;
-  const message = [plan.done, state, ...notes].filter(Boolean).map(sentence).join(" ");
-  if (plan.then) await visit(plan.then, message);
-  else say(message);
-  return result;
+  return { result, message: [plan.done, state, ...notes].filter(Boolean).map(sentence).join(" ") };
 }
 
 async function visit(path, message) { // the console learns of a new object a moment after the API has stored it
@@ -102,9 +106,25 @@ async function loadChoices(form) {
   }
 }
 
+function checkRetyped() {
+  const retype = $("retype");
+  retype?.setCustomValidity(retype.value === retype.dataset.expected ? "" : `Type ${retype.dataset.expected} exactly.`);
+}
+
+async function loadProject(form) { // Each project has its own images and networks. What the user has chosen is kept.
+  const fresh = document.createElement("template");
+  fresh.innerHTML = (await ask("dialog", { command: form.dataset.command, values: { project: form.elements.project.value } })).dialog;
+  for (const control of form.querySelectorAll("[data-suggested]")) {
+    const next = fresh.content.getElementById(control.id), chosen = control.value;
+    const isChosen = chosen !== control.dataset.suggested && (!next.options || [...next.options].some((each) => each.value === chosen));
+    control.parentElement.replaceWith(next.parentElement);
+    if (isChosen) next.value = chosen;
+  }
+}
+
 function showDialog(html) {
   dialog.innerHTML = html;
-  const form = dialog.firstElementChild, problem = form.querySelector(".problem"), retype = $("retype");
+  const form = dialog.firstElementChild, problem = form.querySelector(".problem");
   const submit = form.querySelector("[type=submit]"), cancel = form.querySelector(".cancel"), upload = new AbortController();
   const equivalent = form.querySelector("#equivalent"); // `showSecret` may remove it while a preview is on its way
   let timer, asked = 0;
@@ -115,11 +135,12 @@ function showDialog(html) {
   form.addEventListener("input", (event) => {
     const name = form.elements.name, file = event.target.files?.[0];
     if (file && name && !name.value) name.value = file.name.toLowerCase().replace(/(\.(img|iso|qcow2|raw|vmdk|vhdx?|vdi|ova|xz|gz|zst|bz2))+$/, "").replace(/[^a-z0-9_.-]+/g, "-");
-    retype?.setCustomValidity(retype.value === retype.dataset.expected ? "" : `Type ${retype.dataset.expected} exactly.`);
+    checkRetyped();
     clearTimeout(timer);
     timer = setTimeout(preview, 150);
   });
   form.addEventListener("change", () => loadChoices(form).then(preview));
+  if (form.querySelector("[data-suggested]")) form.elements.project.onchange = () => loadProject(form).then(preview, (error) => { problem.textContent = error.message; });
   cancel.onclick = () => dialog.close();
   dialog.onclose = () => { clearTimeout(timer); upload.abort(); };
   form.addEventListener("submit", async (event) => {

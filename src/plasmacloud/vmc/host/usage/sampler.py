@@ -7,6 +7,7 @@ admit one client at a time and serve failover, so they are never used for this.
 import asyncio
 import contextlib
 import math
+import shutil
 import time
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -55,7 +56,10 @@ class UsageSampler:
             kept, latest = self._history.of(history_of), self._latest.get(history_of)
             samples = {history_of: kept if latest is None or kept[-1:] == [latest] else [*kept, latest]}
         cpus, memory_bytes = self._kernel.size()
-        return UsageReport(cpus=cpus, memory_bytes=memory_bytes, samples=samples)
+        root = shutil.disk_usage("/")
+        return UsageReport(
+            cpus=cpus, memory_bytes=memory_bytes, samples=samples, root_disk=(root.free, root.used + root.free)
+        )
 
     async def _sample(self) -> None:
         async with self._turn:

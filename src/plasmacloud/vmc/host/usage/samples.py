@@ -36,6 +36,8 @@ class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
     cpus: int
     memory_bytes: int
     samples: dict[str, list[Sample]]
+    root_disk: tuple[int, int] | None = None
+    """The free and the total bytes of the root file system."""
 
 
 class Point(NamedTuple):

@@ -1,0 +1,145 @@
+"""The VM list, with addresses, load, uptime and bulk actions."""
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.console.web import components, paging
+from plasmacloud.console.web.forms.catalog import FORMS, actions, button
+from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.operations.health.verdict import format_elapsed, is_down, judge_vms
+from plasmacloud.vmc.model.inventory import Vm
+from plasmacloud.vmc.model.network_names import ip_address
+from plasmacloud.vmc.service.protection import Protection
+from plasmacloud.vmc.service.vm_state import reason_of, state_of
+
+_BULK_COMMANDS: Final = (
+    *("vm start", "vm stop", "vm restart", "vm migrate"),
+    *("vm snapshot create", "vm backup create", "vm delete"),
+)
+_WITH_GUEST: Final = ("running", "migrating", "paused", "io-error", "unresponsive", "stopping")
+_MINUTE_NS: Final = 60 * 10**9
+_SORT_KEYS: Final[Mapping[str, Callable[[PageContext, Vm], str | float]]] = {
+    "VM": lambda _scene, vm: vm.name,
+    "state": lambda scene, vm: state_of(vm, scene.snapshot.inventory),
+    "host": lambda _scene, vm: vm.owner.host if vm.owner else "",
+    "load": lambda scene, vm: -(_load(scene, vm) or 0.0),
+    "memory": lambda _scene, vm: -vm.spec.memory_mib if vm.spec else 0,
+    "uptime": lambda scene, vm: -_boot(scene, vm)[0],
+}
+_COLUMNS: Final = ("VM", "state", "host", "address", "load", "vCPUs", "memory", "uptime", "protected", "image", "tags")
+
+
+def vms_page(scene: PageContext) -> Page:
+    """Render the VM list. Unless the user sorts it, it starts with the VMs that need attention."""
+    inventory, protections = scene.snapshot.inventory, scene.overview.protections
+    vms = [vm for vm in inventory.vms.values() if scene.selects(vm.name)]
+    verdict = judge_vms(scene.snapshot, vms, protections)
+    unprotected = {name for name, each in protections.items() if not each.protected}
+    vms.sort(key=lambda vm: (not is_down(vm, inventory), vm.name not in unprotected, vm.name))
+    if (sort_key := _SORT_KEYS.get(scene.query.get("sort", ""))) is not None:
+        vms.sort(key=lambda vm: sort_key(scene, vm))
+
+    def words(vm: Vm) -> list[str]:
+        of_spec = [vm.spec.image, *vm.spec.tags] if vm.spec is not None else []
+        return [vm.name, state_of(vm, inventory), vm.owner.host if vm.owner else "", *_addresses(vm), *of_spec]
+
+    count = [f"{verdict.up:,} of {verdict.wanted:,} ", el("small", "VMs up")]
+    search, bulk = paging.search_box(scene, "Search by name, state, host, image, address or tag"), _bulk_actions(scene)
+    return Page(
+        title="VMs",
+        at="/vms",
+        said=f"{verdict.up} of {verdict.wanted} VMs up",
+        hint="vm launch IMAGE NAME",
+        assets=("bulk.js",),
+        top={
+            "verdict": components.banner(verdict.level, verdict.headline, count),
+            "tools": el("div", search, actions(button(scene, "vm launch")), class_="tools"),
+            "bulk": bulk,
+            "vms": paging.paged_table(
+                scene,
+                "VMs",
+                [*(paging.sort_link(scene, each) if each in _SORT_KEYS else each for each in _COLUMNS), "problem"],
+                vms,
+                words=words,
+                row=lambda vm: _row(scene, vm),
+                nothing="There are no VMs yet.",
+                select=(lambda vm: vm.name) if bulk else None,
+            ),
+        },
+    )
+
+
+def _bulk_actions(scene: PageContext) -> Markup:
+    forms = [FORMS[command] for command in _BULK_COMMANDS if FORMS[command].is_offered(scene, {})]
+    buttons = [
+        el(
+            "button",
+            form.button,
+            type="button",
+            class_="risky" if form.warning else None,
+            disabled=True,
+            data_bulk=form.command,
+            data_field=form.fields[0].name,
+        )
+        for form in forms
+    ]
+    return actions(el("span", "0 selected", id="selected", role="status"), *buttons) if buttons else Markup()
+
+
+def _row(scene: PageContext, vm: Vm) -> list[Child]:
+    inventory, protection, spec = scene.snapshot.inventory, scene.overview.protections.get(vm.name), vm.spec
+    state, host, load = state_of(vm, inventory), vm.owner.host if vm.owner is not None else "", _load(scene, vm)
+    first, *others = _addresses(vm) or ["–"]
+    return [
+        components.link("vms", vm.name),
+        el("b", f"✕ {state}", class_="fail") if is_down(vm, inventory) else state,
+        components.host_link(scene, host) if host else "–",
+        [first, el("small", f" +{len(others)}", title=", ".join(others)) if others else None],
+        "–" if load is None else components.gauge(load, f"{load:.0%}"),
+        *([spec.cpus, components.size(spec.memory_mib)] if spec else ["–"] * 2),
+        _uptime(scene, vm),
+        _protected(protection),
+        *([spec.image, ", ".join(spec.tags)] if spec else ["–"] * 2),
+        reason_of(vm, inventory) or (protection.why if protection is not None else ""),
+    ]
+
+
+def _addresses(vm: Vm) -> list[str]:
+    """Return the assigned address and those that the guest agent reports, with IPv4 first."""
+    addresses = dict.fromkeys(filter(None, (ip_address(vm.spec) if vm.spec else "", *vm.guest.addresses)))
+    return sorted(addresses, key=lambda address: ":" in address)
+
+
+def _load(scene: PageContext, vm: Vm) -> float | None:
+    """Return the CPU use of the VM's process as a share of its vCPUs, or None if it has not been measured."""
+    if vm.spec is None or vm.owner is None:
+        return None
+    cores = scene.usage.busy_cores.get((vm.owner.host, vm.spec.uuid))
+    return None if cores is None else cores / (vm.owner.cpus or vm.spec.cpus)
+
+
+def _boot(scene: PageContext, vm: Vm) -> tuple[int, bool]:
+    """Return when the VM was powered on, or 0, and whether that is exact. Only its latest moves are stored."""
+    starts = [move for move in scene.snapshot.moves.get(vm.name, ()) if move.running_ns]
+    if not starts or state_of(vm, scene.snapshot.inventory) not in _WITH_GUEST:
+        return 0, False
+    boots = [move for move in starts if not move.stopped_ns]
+    return (boots[-1].running_ns, True) if boots else (starts[0].running_ns, False)
+
+
+def _uptime(scene: PageContext, vm: Vm) -> str:
+    at_ns, is_exact = _boot(scene, vm)
+    if not at_ns:
+        return "–"
+    elapsed_ns = max(0, scene.snapshot.now_ns - at_ns)
+    if not is_exact:
+        return f"> {format_elapsed(elapsed_ns)}"
+    return "< 1 min" if elapsed_ns < _MINUTE_NS else format_elapsed(elapsed_ns)
+
+
+def _protected(protection: Protection | None) -> Child:
+    if protection is None:
+        return "–"
+    return el("b", "✓ yes", class_="pass") if protection.protected else el("b", "! no", class_="warn")
