@@ -69,6 +69,19 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     assert json.loads(cloud.plasma("vm", "show", "b", "-o", "json"))["state"] == "stopped"
     assert run(page, "vm stop nobody").startswith("there is no VM 'nobody'")
     assert run(page, "pool serve --data-dir x").endswith("is not available in the console. Run it in a terminal.")
+
+    page.goto(url + "/vms")
+    page.check("#select-all")
+    page.uncheck("[data-select][value=c]")
+    page.click("[data-bulk='vm restart']")
+    page.click("dialog [type=submit]")
+    assert "requested for 1 of 2 VMs" in wait_in_page(page, "document.querySelector('dialog .problem').textContent")
+    assert "b is stopped" in page.inner_text(".targets .failed")
+    assert page.locator("[data-select]:checked").get_attribute("value") == "b"
+    page.goto(url + "/activity?q=restart+console+succeeded")
+    page.locator("#history tbody th a").dispatch_event("click")
+    wait_in_page(page, "/restart requested.*running on/.test(document.querySelector('#log')?.textContent)")
+
     page.goto("about:blank")
     urls, errors = observe(page)
     page.goto(url + "/vms/b")

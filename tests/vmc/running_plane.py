@@ -10,6 +10,7 @@ from scripted_plane import LEASE_S, ScriptedPlane
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.controller.task import run_controller
+from plasmacloud.vmc.tasks.tracker import track_tasks
 from support.wait import DEADLINE_S
 
 T = TypeVar("T")
@@ -34,7 +35,9 @@ class RunningPlane:
             Client(self.endpoints) as client,
             ScriptedPlane(client, alike=self._alike, lease_s=self._lease_s) as self.plane,
         ):
-            controllers = [asyncio.create_task(run_controller(client, name)) for name in ("h1", "h2")]
+            controllers = [
+                asyncio.create_task(run_controller(client, name, companion=track_tasks)) for name in ("h1", "h2")
+            ]
             self._started.set()
             await self._stop.wait()
             for controller in controllers:

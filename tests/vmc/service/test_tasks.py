@@ -9,6 +9,7 @@ from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.tasks import find_tasks
 from support.cli import invoke
+from support.wait import wait_until
 
 
 def tasks(cluster):
@@ -41,3 +42,15 @@ def test_a_start_that_finds_no_room_is_listed_watched_and_cancelled(plane, vm_st
     plasma("task", "watch", "start/huge", "--wait", "60s")
     assert plasma("task", "list").stdout == "no tasks are running\n"
     assert plasma("task", "cancel", "start/huge").exit_code == ExitCode.FAILED
+
+
+def test_a_request_gets_its_result_after_its_client_has_exited(plane, plasma) -> None:
+    def finished():
+        return [it for it in json.loads(plasma("task", "history", "late", "-o", "json").stdout) if it["ended_ns"]]
+
+    plasma("vm", "launch", "ticker", "late", "--no-wait")
+    (task,) = wait_until(finished)
+    assert (task["kind"], task["state"], task["via"]) == ("create", "succeeded", "cli")
+    assert task["id"] in plasma("task", "history").stdout
+    assert "creation requested" in plasma("task", "show", task["id"]).stdout
+    assert plasma("task", "show", task["id"][:4]).exit_code == ExitCode.FAILED

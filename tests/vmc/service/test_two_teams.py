@@ -187,6 +187,17 @@ async def test_no_route_shows_or_changes_the_objects_of_the_other_team(cloud: Cl
 
 
 @with_cloud
+async def test_the_task_history_shows_only_the_own_project(cloud: Cloud) -> None:
+    (user, project), (other, _) = [each for each in ROLES.items() if each[1] not in ("*", "default")][:2]
+    await cloud.ok(user, "POST", "/v1/vms", {"name": f"web@{project}", "image": "ticker", "running": False})
+    (task,) = await cloud.ok(user, "GET", "/v1/tasks/history?state=succeeded")
+    assert (task["kind"], task["user"], task["via"]) == ("create", user, "api")
+    assert (await cloud.ok(user, "GET", f"/v1/tasks/history/{task['id']}"))["log"][0]["text"] == "creation requested"
+    assert await cloud.ok(other, "GET", "/v1/tasks/history") == []
+    assert (await cloud.send(other, "GET", f"/v1/tasks/history/{task['id']}")).status_code == 404
+
+
+@with_cloud
 async def test_events_are_those_of_the_own_project(cloud: Cloud) -> None:
     async with contextlib.aclosing(_events(cloud.client, Waits(), lambda: True, cloud.actor("ann"), "")) as events:
         assert (await anext(events)).event == "live"

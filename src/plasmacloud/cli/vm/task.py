@@ -1,4 +1,4 @@
-"""`plasma task`: list, watch and cancel long-running operations on VMs and hosts."""
+"""`plasma task`: list, watch and cancel long-running operations, and read their history."""
 
 import time
 from typing import TYPE_CHECKING
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
@@ -15,16 +16,21 @@ from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.common.tasks.records import TaskRecord
 
-_OF_CLUSTER = ("drain", "rebalance", "backup")
-"""The kinds of task whose subject is a host, a pool or a backup job, and so is in no project."""
+_OF_CLUSTER = ("drain", "rebalance")
+"""The kinds of cancellable task whose subject is a host or a pool, and so is in no project."""
+_STATES = ("running", "succeeded", "warning", "failed", "cancelled", "interrupted")
 
 
 @click.group(
-    cls=LazyGroup, epilog=examples("plasma task list", "plasma task watch drain/h1", "plasma task cancel migrate/web1")
+    cls=LazyGroup,
+    epilog=examples(
+        "plasma task list", "plasma task history web1", "plasma task watch drain/h1", "plasma task cancel migrate/web1"
+    ),
 )
 def task() -> None:
-    """List, watch and cancel long-running tasks: starts, stops, migrations, drains, resyncs, rebalances, backups."""
+    """List, watch and cancel long operations, such as migrations, drains and backups, and read their history."""
 
 
 @task.command("list")
@@ -34,7 +40,9 @@ def list_tasks(settings: CloudSettings) -> None:
     import msgspec
 
     found = [
-        it for it in settings.run(lambda cloud: cloud.tasks()) if it.kind in _OF_CLUSTER or settings.selects(it.subject)
+        it
+        for it in settings.run(lambda cloud: cloud.tasks())
+        if it.kind in _OF_CLUSTER or not it.in_project or settings.selects(it.subject)
     ]
     if settings.output != "table":
         emit(msgspec.to_builtins(found), settings.output)
@@ -42,6 +50,71 @@ def list_tasks(settings: CloudSettings) -> None:
         table(["TASK", "PROGRESS"], [[safe(each.id), safe(each.says)] for each in found])
     else:
         click.echo("no tasks are running")
+
+
+@task.command(epilog=examples("plasma task history web1", "plasma task history --kind backup --state failed"))
+@click.argument("subject", metavar="[OBJECT]", default="")
+@click.option("--kind", default="", metavar="KIND", help="Only tasks of this kind, such as migrate or backup.")
+@click.option("--started-by", default="", metavar="USER", help="Only the tasks of this user.")
+@click.option("--state", type=click.Choice(_STATES), help="Only tasks in this state.")
+@click.option("--limit", type=click.IntRange(1, 2000), default=50, show_default=True, help="The most tasks to list.")
+@project_command()
+def history(settings: CloudSettings, subject: str, kind: str, started_by: str, state: str | None, limit: int) -> None:
+    """List running and finished tasks, newest first. OBJECT is a VM, image, host, pool, bucket or backup job."""
+    import msgspec
+
+    from plasmacloud.vmc.service.task_history import TaskFilter
+
+    project = "" if "@" in subject else settings.project
+    wanted = TaskFilter(
+        project=project, subject=subject.removesuffix("@default"), kind=kind, user=started_by, state=state or ""
+    )
+    tasks = settings.run(lambda cloud: cloud.task_history(wanted, limit))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(tasks), settings.output)
+    elif tasks:
+        rows = [_fields(each) for each in tasks]
+        table([label.upper() for label in rows[0]], [list(row.values()) for row in rows])
+    else:
+        click.echo("no tasks match" if wanted != TaskFilter() else "no tasks have been recorded")
+
+
+@task.command()
+@click.argument("task_id", metavar="ID")
+@project_command()
+def show(settings: CloudSettings, task_id: str) -> None:
+    """Show a task with its log. `plasma task history` lists the IDs."""
+    import msgspec
+
+    if not task_id.isalnum():
+        raise click.BadParameter("take it from the first column of `plasma task history`", param_hint="ID")
+    details = settings.run(lambda cloud: cloud.task(task_id))
+    if settings.output != "table":
+        emit(msgspec.to_builtins(details), settings.output)
+        return
+    for label, value in _fields(details.task).items():
+        click.echo(f"{label + ':':<15}{value}")
+    click.echo()
+    for line in details.log:
+        click.echo(f"{_timestamp(line.at_ns)}  {safe(line.text)}")
+
+
+def _fields(record: "TaskRecord") -> dict[str, str]:
+    fields = {
+        "id": record.id,
+        "started (UTC)": _timestamp(record.started_ns),
+        "task": record.kind,
+        "object": record.subject,
+        "user": record.started_by,
+        "duration": format_duration(max(0, record.ended_ns - record.started_ns) / 1e9) if record.ended_ns else "-",
+        "result": record.state.value,
+        "message": record.message,
+    }
+    return {label: safe(value) for label, value in fields.items()}
+
+
+def _timestamp(at_ns: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at_ns // 10**9))
 
 
 @task.command()
@@ -54,9 +127,9 @@ def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
 
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.model.replica_status import replica_status_in
-    from plasmacloud.vmc.service.tasks import find_tasks
+    from plasmacloud.vmc.service.tasks import DERIVED_KINDS, find_tasks
 
-    name = _full_id(settings, name)
+    typed, name = name, _full_id(settings, name)
 
     async def work(cloud: "Cloud") -> None:
         said, deadline_s = "", time.monotonic() + wait_s
@@ -76,7 +149,9 @@ def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
 
     async def poll(cloud: "Cloud") -> None:
         shown, deadline_s = "", time.monotonic() + wait_s
-        while progress := next((each.says for each in await cloud.tasks() if each.id == name), ""):
+        while progress := next(
+            (each.says for each in await cloud.tasks() if each.id == (name if each.in_project else typed)), ""
+        ):
             if progress != shown:
                 errors.say(safe(shown := progress))
             if time.monotonic() > deadline_s:
@@ -85,7 +160,7 @@ def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
         if not shown:
             raise _no_such_task(name)
 
-    settings.run(poll if name.startswith("backup/") else work)
+    settings.run(work if name.partition("/")[0] in DERIVED_KINDS else poll)
     _say(settings, name, "over")
 
 
@@ -112,7 +187,7 @@ def _full_id(settings: CloudSettings, task_id: str) -> str:
 
 
 def _no_such_task(name: str) -> PlasmaError:
-    return PlasmaError(f"no task {name!r} is running", hint="it may have finished; see `plasma task list`")
+    return PlasmaError(f"no task {name!r} is running", hint="it may have finished; see `plasma task history`")
 
 
 def _say(settings: CloudSettings, name: str, state: str) -> None:

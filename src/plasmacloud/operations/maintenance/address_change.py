@@ -29,6 +29,7 @@ from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.machine_file import write_machine
 from plasmacloud.cluster.supervisor.machine_state import read_state, running_supervisor
 from plasmacloud.cluster.supervisor.supervisor import Role
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.operations.maintenance.address_checks import check_change, check_no_guests
 from plasmacloud.operations.maintenance.machine import NotNow, Site
@@ -75,7 +76,9 @@ class AddressChange:
             if text:
                 write_machine(self._config, text)
                 self._say(f"updated {self._config}")
-            await self._apply()
+            async with recording(self._client, "set-address", new.name, "host") as task:
+                task.result = f"its address is {new.address}"
+                await self._apply()
 
     def _new_text(self, old: MachineConfig) -> str:
         """Return the new configuration file, after checking it. Raises `ConfigError`."""

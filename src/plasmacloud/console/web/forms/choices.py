@@ -8,8 +8,10 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT, GROUP
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.console.web.forms.model import PROJECT, Values
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.guests import linux
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
 
@@ -35,17 +37,17 @@ def _specs(scene: PageContext, values: Values) -> list[VmSpec]:
 
 
 def disk_images(scene: PageContext, values: Values) -> list[str]:
-    """Return the uploaded images, the empty disk, and then the built-in test images."""
+    """Return the uploaded images, followed by the built-in ones."""
     images = {*_images(scene, values, iso=False), BLANK}
-    return sorted(images, key=lambda name: (name in BUILT_IN, name == BLANK, name))
+    return sorted(images, key=lambda name: (name in BUILT_IN, name in (BLANK, linux.IMAGE), name))
 
 
 def suggested_image(scene: PageContext, values: Values) -> str:
-    """Return the bootable image that the project uses most, and never a test image."""
+    """Return the bootable image that the project uses most. Without an uploaded one, it is the built-in Linux."""
     unbootable = {short_name(name) for pool in scene.snapshot.inventory.pools.values() for name in pool.unbootable}
     images = [name for name in disk_images(scene, values) if name not in (*BUILT_IN, BLANK, *unbootable)]
     uses = Counter(short_name(spec.image) for spec in _specs(scene, values))
-    return max(images, key=lambda name: uses[name], default=BLANK)
+    return max(images, key=lambda name: (name != linux.IMAGE, uses[name]), default=BLANK)
 
 
 def isos(scene: PageContext, values: Values) -> list[str]:
@@ -68,7 +70,7 @@ def suggested_network(scene: PageContext, values: Values) -> str:
     project = _project(scene, values)
     # A bridge without the VLAN of the other VMs would be a different network.
     used = [requested_network(spec) for spec in _specs(scene, values) if not spec.devices.vlan]
-    uses = Counter(name.removesuffix(f"@{project}") for name in used if name != "none")
+    uses = Counter(relative_name(name, project) if is_named_network(name) else name for name in used if name != "none")
     defined = [name for name in networks(scene, values) if name not in ("user", "none")]
     return max([*uses, *defined], key=lambda name: uses[name], default="user" if project == DEFAULT_PROJECT else "lan")
 

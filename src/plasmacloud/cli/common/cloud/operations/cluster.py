@@ -2,9 +2,13 @@
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import asdict
+
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
 from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.common.tasks.records import TaskDetails, TaskRecord
 from plasmacloud.vmc.service import tasks
+from plasmacloud.vmc.service.task_history import TaskFilter, read_history, read_task
 from plasmacloud.vmc.service.tasks import Task
 
 if TYPE_CHECKING:
@@ -61,6 +65,17 @@ class ClusterOperations(CloudAccess):
         if self._api:
             return await self._api.get("/v1/tasks", list[Task])
         return await tasks.read_tasks(self._client)
+
+    async def task_history(self, wanted: TaskFilter, limit: int) -> list[TaskRecord]:
+        if self._api:
+            query = {name: value for name, value in asdict(wanted).items() if value}
+            return await self._api.get("/v1/tasks/history", list[TaskRecord], query | {"limit": limit})
+        return await read_history(self._client, wanted, limit)
+
+    async def task(self, task_id: str) -> TaskDetails:
+        if self._api:
+            return await self._api.get(at("tasks", "history", task_id), TaskDetails)
+        return await read_task(self._client, task_id)
 
     async def cancel_task(self, task: Task) -> None:
         if self._api:

@@ -1,0 +1,69 @@
+"""The VM list, the host page and the creation form show what an operator of many VMs needs."""
+
+import re
+
+from msgspec.structs import replace
+from project_scenes import seen_by
+from stories import Story
+
+from plasmacloud.cluster import records as machines
+from plasmacloud.console.server.host_usage import usage_between
+from plasmacloud.console.web.forms.catalog import FORMS
+from plasmacloud.console.web.forms.dialog import render_dialog
+from plasmacloud.console.web.pages import draw
+from plasmacloud.vmc.host.usage.samples import Sample, UsageReport
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.drives import DriveStatus
+
+
+def test_the_list_shows_address_and_load_and_an_uptime_that_survives_a_migration():
+    story = Story()
+    story.cluster.launch("web", cpus=2, ip=("10.0.0.5/24",))
+    story.run(idle=1)
+    story.pass_time(7200)
+    story.cluster.order("web", migrations=1)
+    story.cluster.order("idle", restarts=1)
+    story.cluster.settle()
+    before, now = (
+        {story.cluster.owner("web").host: UsageReport(cpus=4, memory_bytes=1, samples={"uuid-of-web": [sample]})}
+        for sample in (Sample(0, 2, 0, 0), Sample(10, 2, 5, 0))
+    )
+    scene = seen_by(story, "root", usage=usage_between(before, now), query={"sort": "load"})
+    _, _, web, idle = draw("/vms", scene).parts["vms"].split("<tr>")
+    assert re.search(r"10\.0\.0\.5.*25%.*>2 h<", web)
+    assert "&lt; 1 min" in idle
+
+
+def test_bulk_actions_follow_the_role():
+    def offered(user):
+        return set(re.findall(r'data-bulk="vm (\w+)', draw("/vms", seen_by(Story(), user)).parts["bulk"]))
+
+    assert offered("guest") == set()
+    assert offered("owner") - offered("oncall") == {"delete"}
+
+
+def test_the_host_page_shows_its_own_address_roles_and_drives():
+    story = Story()
+    machine = machines.MachineRecord(name="h1", address="10.0.0.1", key="", roles=("store",))
+    story.cluster.put(machines.MACHINES + "h1", machine)
+    drive = DriveStatus(path="/mnt/ssd", free_bytes=1 << 30, total_bytes=4 << 30, problem="I/O error")
+    server = records.DiskServer(name="s1", pool="default", address="", host="h1", drives=(drive,))
+    story.cluster.put(records.SERVERS + "default/s1", server)
+    parts = draw("/hosts/h1", seen_by(story, "root")).parts
+    assert "10.0.0.1" in parts["facts"]
+    assert re.search("store.*does not report.*/mnt/ssd.*75% of.*I/O error", parts["machine"])
+    assert "/mnt/ssd" not in draw("/hosts/h2", seen_by(story, "root")).parts["machine"]
+
+
+def test_the_creation_form_starts_with_a_real_image_and_a_nic():
+    story, pool = Story(), records.PoolRecord(name="default", address="", images=("caller", "linux", "blank"))
+
+    def command(user):
+        story.cluster.put(records.POOLS + "default", pool)
+        return re.search("plasma vm launch ([^<]*)", render_dialog(FORMS["vm launch"], seen_by(story, user), {}))[1]
+
+    assert command("root") == "linux NAME --cpus 1 --network user"
+    pool = replace(pool, images=(*pool.images, "data", "ubuntu"), unbootable={"data": "no boot sector"})
+    story.cluster.launch("web", segment="bridge:br0")
+    assert command("root") == "ubuntu NAME --cpus 1 --network bridge:br0"
+    assert command("owner") == "ubuntu NAME --cpus 1 --network lan"

@@ -1,0 +1,255 @@
+"""The task history records results truthfully, stays bounded, and shows each user only their own part."""
+
+import asyncio
+
+import msgspec
+import pytest
+from project_scenes import DIRECTORY
+from unreliable_client import UnreliableClient, with_client
+from vm_cluster import Cluster
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client import OutcomeUnknown
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.records import PROJECTS, Project
+from plasmacloud.common.tasks import store
+from plasmacloud.common.tasks.origin import Origin
+from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.common.tasks.records import ALIVE, LOGS, MAX_LOG_LINES, PREFIX, OpenTask, TaskState, new_task, sanitize
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove, drain_key
+from plasmacloud.vmc.model.replica_status import REBALANCES
+from plasmacloud.vmc.model.scrubs import (
+    SCRUB_REQUESTS,
+    DataDamage,
+    Problem,
+    ScrubRequest,
+    ScrubRun,
+    ScrubStatus,
+    ScrubSubject,
+)
+from plasmacloud.vmc.service.task_history import TaskFilter, history_in, read_history, read_task, visible_tasks
+from plasmacloud.vmc.tasks import goals
+from plasmacloud.vmc.tasks.tracker import Tracker
+from support.wait import wait_until_async
+
+
+class TrackedCluster(Cluster):
+    """A cluster with the VM ``web`` on h1, whose tracker sees the store after each decision of the controller."""
+
+    def __init__(self, *, alike=True):
+        super().__init__(alike=alike)
+        self.elect()
+        self.launch("web")
+        self.settle()
+
+    def elect(self):
+        self.tracker, self.seen = Tracker(self.store.revision), {}
+
+    def decide(self):
+        super().decide()
+        self.track()
+
+    def track(self):
+        view = dict(self.store.view)
+        self.tracker.update(view, [key for key in view | self.seen if view.get(key) != self.seen.get(key)], 10**18)
+        self.seen, entries = view, list(self.tracker.unsaved.values())
+        for entry in entries:
+            self.store.commit(store.saving(entry))
+        self.tracker.mark_saved(view, entries)
+
+    def record(self, kind, subject, goal):
+        self.store.commit(store.saving(goals.with_goal(new_task(kind, subject, "vm"), goal, "requested")))
+        self.track()
+
+    def request(self, kind, **changes):
+        self.order("web", **changes)
+        spec = self.vm("web").spec
+        self.record(kind, "web", goals.VmGoal(*(getattr(spec, field) for field in goals.VmGoal.__struct_fields__)))
+
+    def report(self, **fields):
+        self.put(records.SERVERS + "default/s1", records.DiskServer(name="s1", pool="default", address="", **fields))
+
+    def replicate(self, **fields):
+        copies = records.Copies(vm="web", uuid="0", pool="default", epoch=1, server="s1", size_bytes=1, **fields)
+        self.put(records.COPIES + "web-0", copies)
+
+    def results(self):
+        self.settle(after_s=1)
+        return sorted(f"{task.kind} {task.state}" for task in history_in(self.store.view) if task.ended_ns)
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes"),
+    [
+        ("stop", {"running": False}),
+        ("restart", {"restarts": 1}),
+        ("migrate", {"migrations": 1}),
+        ("delete", {"running": False, "deleted": True}),
+    ],
+)
+def test_a_request_runs_until_the_cluster_has_carried_it_out(kind, changes):
+    cluster = TrackedCluster()
+    cluster.request(kind, **changes)
+    assert [task.state for task in history_in(cluster.store.view)] == ["running"]
+    cluster.elect()
+    assert cluster.results() == [f"{kind} succeeded"]
+
+
+def test_a_refused_migration_fails_and_a_power_cut_is_a_warning():
+    cluster = TrackedCluster(alike=False)
+    cluster.request("migrate", migrations=1)
+    cluster.settle()
+    cluster.request("stop", running=False)
+    cluster.decide()
+    cluster.guest_ends("web", records.POWER_CUT, clean=True)
+    assert cluster.results() == ["migrate failed", "stop warning"]
+
+
+@pytest.mark.parametrize(("watched", "state"), [(True, "cancelled"), (False, "interrupted")])
+def test_a_replaced_request_is_cancelled_only_if_the_tracker_saw_that(watched, state):
+    cluster = TrackedCluster()
+    cluster.request("restart", restarts=1)
+    cluster.order("web", running=False)
+    if not watched:
+        cluster.elect()
+    assert cluster.results() == [f"restart {state}"]
+
+
+def test_a_failover_is_recorded_once_although_the_leader_changes():
+    cluster = TrackedCluster()
+    cluster.lose("h1")
+    cluster.decide()
+    cluster.now_s += 1
+    cluster.decide()
+    for _ in range(2):
+        cluster.elect()
+        assert cluster.results() == ["failover succeeded"]
+
+
+@pytest.mark.parametrize(("alike", "state"), [(True, "succeeded"), (False, "warning")])
+def test_a_drain_warns_if_it_restarted_a_guest(alike, state):
+    cluster = TrackedCluster(alike=alike)
+    cluster.drain("h1")
+    cluster.record("drain", "h1", goals.DrainGoal(0, ("web",)))
+    assert cluster.results() == [f"drain {state}", "evacuate succeeded"]
+
+
+def test_a_rebalance_ends_with_its_replica_sync():
+    cluster = TrackedCluster()
+    cluster.replicate(replica="s2")
+    cluster.store.put(REBALANCES + "default", b"{}")
+    cluster.record("rebalance", "default", goals.RebalanceGoal({"web-0": "s2"}))
+    assert cluster.results() == []
+    cluster.replicate(replica="s2", in_sync=True)
+    cluster.store.delete(REBALANCES + "default")
+    assert cluster.results() == ["copy succeeded", "rebalance succeeded"]
+
+
+def test_a_drive_drain_ends_when_its_volume_has_moved():
+    cluster = TrackedCluster()
+    cluster.replicate()
+    cluster.report(drives=(DriveStatus(path="/a", files=1),), moving=VolumeMove(disk="web-0", volume="", target="/b"))
+    cluster.store.put(drain_key("s1", "/a"), b"")
+    cluster.record("drain-drive", "default", goals.DriveDrainGoal("s1", "/a"))
+    assert cluster.results() == []
+    cluster.report(drives=(DriveStatus(path="/a", draining=True), DriveStatus(path="/b", volumes={"web-0": ("",)})))
+    assert cluster.results() == ["drain-drive succeeded", "move-volume succeeded"]
+
+
+def test_a_scrub_ignores_the_previous_result_and_fails_on_damage():
+    cluster, run = TrackedCluster(), ScrubRun(started_ns=1)
+    cluster.report(scrub=ScrubStatus(running=run))
+    cluster.track()
+    cluster.report(scrub=ScrubStatus(last=run))
+    cluster.put(SCRUB_REQUESTS + "default", ScrubRequest(id="new"))
+    cluster.record("scrub", "default", goals.ScrubGoal(("s1",), "new"))
+    assert cluster.results() == ["scrub succeeded"]
+    damage = DataDamage(subject=ScrubSubject("disk", "web-0"), problem=Problem.CHECKSUM, offset=0, chunks=1)
+    cluster.report(scrub=ScrubStatus(request="new", last=run, damage=(damage,)))
+    assert cluster.results() == ["scrub failed", "scrub succeeded"]
+
+
+def test_a_log_is_bounded_and_has_no_credentials():
+    entry = OpenTask(new_task("upload", "debian", "image"))
+    for number in range(200):
+        entry = entry.with_line(str(number), 0)
+    assert (len(entry.log), entry.log[0].text, entry.log[-1].text) == (MAX_LOG_LINES, "0", "199")
+    text = sanitize("https://ann:hush@nas/a?sig=hush password=hush\nplasma-api_0a_hush")
+    assert text == "https://nas/a password=*** plasma-api_0a…"
+
+
+def test_users_see_neither_other_projects_nor_earlier_projects_nor_other_users():
+    cluster = Cluster(0)
+    cluster.put(PROJECTS + "shop", Project(name="shop", created_s=1.0))
+    subjects = [("web@shop", "vm", 2 * 10**9), ("old@shop", "vm", 1), ("db@rival", "vm", 0), ("h1", "host", 0)]
+    tasks = [new_task("stop", name, kind, origin=Origin("owner", "api"), at_ns=at_ns) for name, kind, at_ns in subjects]
+
+    def seen_by(user):
+        return visible_tasks(tasks, Actor.of(user, lambda: DIRECTORY), cluster.store.view)
+
+    assert seen_by("auditor") == tasks
+    assert seen_by("owner") == tasks[:1]
+    assert seen_by("guest") == [msgspec.structs.replace(tasks[0], user="")]
+    assert seen_by("wall") == []
+
+
+@pytest.mark.parametrize(
+    ("error", "state"),
+    [
+        (PlasmaError("full"), "failed"),
+        (KeyError("hush"), "failed"),
+        (OutcomeUnknown("lost"), "interrupted"),
+        (asyncio.CancelledError(), "cancelled"),
+    ],
+)
+def test_an_error_becomes_the_result(vm_store, error, state):
+    async def main(client):
+        with pytest.raises(type(error)):
+            async with recording(client, "clone", "web") as task:
+                raise error
+        details = await read_task(client, task.entry.task.id)
+        assert details.task.state == state
+        assert "hush" not in str(details)
+
+    with_client(vm_store, main)
+
+
+def test_a_task_without_its_lease_is_interrupted_until_its_process_reports_a_result(vm_store):
+    async def main(client):
+        async with recording(client, "restore", "web") as task:
+            task_id = task.entry.task.id
+            alive = await wait_until_async(lambda: client.get(ALIVE + task_id))
+            assert (await read_task(client, task_id)).task.state == "running"
+            await client.delete(alive.first.key)  # The store does this when the lease expires.
+            assert (await read_task(client, task_id)).task.state == "interrupted"
+        assert not await store.commit(client, store.saving(task.entry))
+        assert (await read_task(client, task_id)).task.state == "succeeded"
+
+    with_client(vm_store, main)
+
+
+def test_an_operation_succeeds_although_the_history_cannot_be_written(vm_store):
+    async def main(client):
+        cut_off = UnreliableClient(client)
+        cut_off.away = True
+        async with recording(cut_off, "export", "unrecorded"):
+            pass
+        assert await read_history(client, TaskFilter(subject="unrecorded"), 1) == []
+
+    with_client(vm_store, main)
+
+
+def test_a_busy_project_displaces_only_its_own_oldest_tasks(vm_store, monkeypatch):
+    monkeypatch.setattr(store, "MAX_TASKS", 4)
+    monkeypatch.setattr(store, "_PRUNED_AT_ONCE", 2)
+
+    async def main(client):
+        await client.delete(PREFIX, prefix=True)
+        for at_ns, name in enumerate(("quiet", "a@busy", "b@busy", "c@busy", "d@busy"), 1):
+            entry = OpenTask(new_task("stop", name, "vm", at_ns=at_ns)).with_result(TaskState.SUCCEEDED, "", at_ns)
+            await store.commit(client, store.saving(entry))
+        assert [task.subject for task in await read_history(client, TaskFilter(), 9)] == ["d@busy", "quiet"]
+        assert len(await client.get(LOGS, prefix=True)) == 2
+
+    with_client(vm_store, main)
