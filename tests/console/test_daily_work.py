@@ -113,6 +113,8 @@ def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str) -> 
 def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
     cloud: BrowserCloud, web: str, page: Page
 ) -> None:
+    go(page, "VMs")
+    expect(row(page, "vms", web).locator(".gauge")).to_contain_text("%")
     visit(page, f"{cloud.url}/vms/{web}")
     edit_in_vi(page)
     submit(open_form(page, "Take snapshot", name="edited", description=HOSTILE), "Took the snapshot edited")
@@ -237,6 +239,8 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
         expect(bobs.locator("#answer")).to_contain_text("vm.start needs operator")
 
     go(page, "VMs")
+    expect(open_form(page, "Create VM", project="shop").locator("[name=network]")).to_have_value("back")
+    page.keyboard.press("Escape")
     page.locator("#project").select_option("shop")
     expect(page.locator("#vms tbody th")).to_have_text(["till@shop"])
     page.locator("#project").select_option("")

@@ -46,12 +46,12 @@ def test_the_host_page_shows_its_own_address_roles_and_drives():
     story = Story()
     machine = machines.MachineRecord(name="h1", address="10.0.0.1", key="", roles=("store",))
     story.cluster.put(machines.MACHINES + "h1", machine)
-    drive = DriveStatus(path="/mnt/ssd", free_bytes=1 << 30, total_bytes=4 << 30, problem="I/O error")
+    drive = DriveStatus(path="/mnt/ssd", free_bytes=1 << 40, total_bytes=4 << 40, problem="I/O error")
     server = records.DiskServer(name="s1", pool="default", address="", host="h1", drives=(drive,))
     story.cluster.put(records.SERVERS + "default/s1", server)
     parts = draw("/hosts/h1", seen_by(story, "root")).parts
     assert "10.0.0.1" in parts["facts"]
-    assert re.search("store.*does not report.*/mnt/ssd.*75% of.*I/O error", parts["machine"])
+    assert re.search("store.*does not report.*/mnt/ssd.*75% of 4.TiB.*I/O error", parts["machine"])
     assert "/mnt/ssd" not in draw("/hosts/h2", seen_by(story, "root")).parts["machine"]
 
 

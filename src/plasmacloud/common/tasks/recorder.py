@@ -130,13 +130,22 @@ async def recording(
         failure = error
         raise
     finally:
-        try:  # The lease outlasts this write, so that a finished task never appears to be interrupted.
-            if not recorder.discarded:
-                await commit(client, saving(recorder.finish(failure)))
-        finally:
-            await cancel_all(publisher)
-        if recorder.discarded and time.monotonic() >= published_from_s:
-            await commit(client, Txn().then(ops.delete(OPEN + recorder.entry.task.id)))
+        conclusion: Txn | None = saving(recorder.finish(failure))
+        if recorder.discarded:
+            is_listed = time.monotonic() >= published_from_s
+            conclusion = Txn().then(ops.delete(OPEN + recorder.entry.task.id)) if is_listed else None
+            publisher.cancel()
+        # A web server cancels every further await of a request whose client has disconnected.
+        await asyncio.shield(_conclude(client, conclusion, publisher))
+
+
+async def _conclude(client: "Client", conclusion: Txn | None, publisher: "asyncio.Task[None]") -> None:
+    """Write the result before the lease ends, so that a finished task never appears to be interrupted."""
+    try:
+        if conclusion is not None:
+            await commit(client, conclusion)
+    finally:
+        await cancel_all(publisher)
 
 
 async def _publish(client: "Client", recorder: TaskRecorder, delay_s: float) -> None:

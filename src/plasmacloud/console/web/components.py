@@ -47,12 +47,15 @@ def host_link(scene: PageContext, name: str) -> Child:
 
 def size(mib: int) -> str:
     """Format a size as ``8 GiB`` or ``400 MiB``, with a no-break space."""
-    return f"{mib / 1024:.3g}\N{NO-BREAK SPACE}GiB" if mib >= 1024 else f"{mib}\N{NO-BREAK SPACE}MiB"
+    if mib < 1024:
+        return f"{mib}\N{NO-BREAK SPACE}MiB"
+    number, unit = (mib / 2**20, "TiB") if mib >= 2**20 else (mib / 1024, "GiB")
+    return f"{number:{'.0f' if number >= 100 else '.3g'}}\N{NO-BREAK SPACE}{unit}"
 
 
 def of_size(mib: int, whole_mib: int) -> str:
     """Format usage as ``14 of 30 GiB`` or ``64 MiB of 30 GiB``."""
-    same_unit = (mib >= 1024) == (whole_mib >= 1024)
+    same_unit = size(mib).split()[1] == size(whole_mib).split()[1]
     return f"{size(mib).split()[0] if same_unit else size(mib)} of {size(whole_mib)}"
 
 
@@ -143,7 +146,7 @@ def _host(line: HostLine) -> Markup:
     taken = [
         of_size(status.memory_taken_mib or 0, memory),
         el("br"),
-        el("span", f"{status.cpus_taken or 0} of {cpus} virtual CPUs", class_="soft"),
+        el("span", f"{status.cpus_taken or 0} of {cpus} vCPUs", class_="soft"),
     ]
     side = el(
         "div",
@@ -151,7 +154,9 @@ def _host(line: HostLine) -> Markup:
         el("div", _may_die(line), " ", el("span", line.says, class_="soft")),
         class_="side",
     )
-    role = line.role if not dead else status.state
+    role: Child = line.role if not dead else status.state
+    if status.state == "unhealthy":
+        role = el("b", "! unhealthy", class_="warn")
     name = el("div", el("h3", link("hosts", status.name)), el("span", role, class_="soft"))
     return el("li", name, el("div", blocks, cores, class_="lanes"), side, class_="dead" if dead else None)
 

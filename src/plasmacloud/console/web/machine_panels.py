@@ -3,7 +3,6 @@
 import msgspec
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.base.units import format_size
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import MachineRecord, MachineStatus
 from plasmacloud.console.web import components
@@ -77,7 +76,7 @@ def _used(free_bytes: int, total_bytes: int) -> Child:
     if not total_bytes:
         return "–"
     share = 1 - free_bytes / total_bytes
-    return components.gauge(share, f"{share:.0%} of {format_size(total_bytes)}")
+    return components.gauge(share, f"{share:.0%} of {components.size(total_bytes >> 20)}")
 
 
 def _state(state: str, problem: str, *, good: str) -> Child:

@@ -60,7 +60,7 @@ def vms_page(scene: PageContext) -> Page:
             "vms": paging.paged_table(
                 scene,
                 "VMs",
-                [*(paging.sort_link(scene, each) if each in _SORT_KEYS else each for each in _COLUMNS), "problem"],
+                [*(paging.sort_link(scene, each) if each in _SORT_KEYS else each for each in _COLUMNS), "remark"],
                 vms,
                 words=words,
                 row=lambda vm: _row(scene, vm),

@@ -17,7 +17,7 @@ from plasmacloud.client.errors import after_commit
 from plasmacloud.common.authorization.guard import needs, require
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
-from plasmacloud.operations.backup.creation import take_backup
+from plasmacloud.operations.backup.creation import take_recorded_backup
 from plasmacloud.operations.backup.destinations import BackupDestination, open_destination
 from plasmacloud.operations.backup.encryption import read_key
 from plasmacloud.operations.backup.inventory import project_created_ns, read_names
@@ -129,7 +129,7 @@ class BackupRoutes(Controller):
         place = home.below(source.below)
         return _answer(
             name,
-            await take_backup(
+            await take_recorded_backup(
                 client, place, source, machine=machine, key=key, trial=True, keep=0, series=BY_USER, cluster=cluster
             ),
         )

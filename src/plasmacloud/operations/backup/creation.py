@@ -27,7 +27,7 @@ from plasmacloud.operations.backup.chunks.manifest import Manifest, encode_manif
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import seal
-from plasmacloud.operations.backup.folder import private
+from plasmacloud.operations.backup.folder import Busy, private
 from plasmacloud.operations.backup.integrity import verify_backup
 from plasmacloud.operations.backup.inventory import project_created_ns
 from plasmacloud.operations.backup.pruning import prune
@@ -60,16 +60,11 @@ async def take_backup(
 
     ``key`` encrypts the backup. The outcome of the test restore (``trial``) is recorded in the result. ``progress`` is
     called with the number of bytes read from an incremental source. A backup that leaves less than ``reserve_bytes``
-    free is discarded. The backup of a VM is recorded as a task of that VM.
+    free is discarded.
     """
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
-    history = recording(client, "backup", subject.below.removeprefix("vms/")) if subject.kind == "vm" else None
-    async with (
-        place.taking(client, subject.kind, taken_ns) as (name, draft),
-        history or contextlib.nullcontext() as task,
-    ):
-        progress = task.tee_bytes(progress) if task else progress
+    async with place.taking(client, subject.kind, taken_ns) as (name, draft):
         facts = None
         if isinstance(subject, ChunkedSource):
             facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
@@ -99,10 +94,29 @@ async def take_backup(
             backup = await _protect(place, backup)
         with contextlib.suppress(DeleteRefused):  # An append-only destination is pruned with other credentials.
             await prune(place, series, keep)
-        if task and backup.failed:
-            task.fail(f"{name} failed its test restore: {backup.problem}")
-        elif task:
-            task.result = f"took {name}" + (", verified by a test restore" if backup.proven else "")
+    return backup
+
+
+async def take_recorded_backup(
+    client: Client,
+    place: BackupDestination,
+    subject: Source,
+    *,
+    progress: Callable[[int], None] = lambda _: None,
+    **options: Any,
+) -> Backup:
+    """Call `take_backup`, and record the backup of a VM as a task that the VM's project can see."""
+    if subject.kind != "vm":
+        return await take_backup(client, place, subject, progress=progress, **options)
+    async with recording(client, "backup", subject.below.removeprefix("vms/")) as task:
+        try:
+            backup = await take_backup(client, place, subject, progress=task.tee_bytes(progress), **options)
+        except Busy:  # Another machine is taking this backup.
+            task.discarded = True
+            raise
+        task.result = f"took {backup.name}" + (", verified by a test restore" if backup.proven else "")
+        if backup.failed:
+            task.fail(f"{backup.name} failed its test restore: {backup.problem}")
     return backup
 
 

@@ -17,7 +17,7 @@ from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.control.silence import until_resumed
 from plasmacloud.operations.backup import scope
-from plasmacloud.operations.backup.creation import take_backup
+from plasmacloud.operations.backup.creation import take_recorded_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import SealBroken
 from plasmacloud.operations.backup.folder import Busy
@@ -239,7 +239,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         rules = Retention(**self.keep) if self.job else await self._retention(top)
         if self.series == BY_COMMAND and not all(each.series for each in run.listings[subject.below]):
             rules = rules.at_least(await read_retention(top))  # An earlier release's backups may be scheduled ones.
-        return await take_backup(
+        return await take_recorded_backup(
             client,
             top.below(subject.below),
             subject,

@@ -215,9 +215,12 @@ class SnapshotRoutes(Controller):
         )
 
         async def content() -> AsyncIterator[bytes]:
+            part = b""
             async with stack:
                 for offset, length in split_extents([(0, volumes.sizes[volume])]):
-                    yield await volumes.read(volume, offset, length)
+                    yield part
+                    part = await volumes.read(volume, offset, length)
+            yield part  # The task ends first, because the client disconnects once it has the last byte.
 
         return Stream(content(), headers={"Content-Length": str(volumes.sizes[volume])})
 

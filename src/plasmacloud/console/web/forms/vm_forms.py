@@ -137,7 +137,7 @@ VM_FORMS: Final = (
         route=f"DELETE /v1/vms/{{name}}?{WAIT}",
         fields=(
             subject(),
-            Field("force", "Power it off first if it is running", Kind.CHECKBOX, "--force", query="force"),
+            Field("force", "Power off first if running", Kind.CHECKBOX, "--force", query="force"),
         ),
         done="Deleted {name}",
         then="/vms",
