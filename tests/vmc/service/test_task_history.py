@@ -116,6 +116,15 @@ def test_a_replaced_request_is_cancelled_only_if_the_tracker_saw_that(watched, s
     assert cluster.results() == [f"restart {state}"]
 
 
+@pytest.mark.parametrize(("rollback", "state"), [("", "succeeded"), ("2:b", "cancelled")])
+def test_a_rollback_ends_when_its_request_is_cleared_or_replaced(rollback, state):
+    cluster = TrackedCluster()
+    cluster.request("rollback", running=False, rollback="1:a", last_rollback="1:a")
+    assert cluster.results() == []
+    cluster.order("web", rollback=rollback)
+    assert cluster.results() == [f"rollback {state}"]
+
+
 def test_a_failover_is_recorded_once_although_the_leader_changes():
     cluster = TrackedCluster()
     cluster.lose("h1")

@@ -68,6 +68,8 @@ def _migration_result(spec: VmSpec, owner: Owner, goal: VmGoal) -> Observation |
         return _not_running(owner)
     if owner.migrations < goal.migrations or owner.phase is not Phase.RUNNING:
         return None
+    if owner.stayed and (spec.migrations, spec.migrate_to) == (goal.migrations, owner.host):
+        return Observation(f"already running on {owner.host}", TaskState.SUCCEEDED)
     if owner.stayed:
         state = TaskState.CANCELLED if spec.migrations > goal.migrations else TaskState.FAILED
         return Observation(f"stays on {owner.host}: {owner.stayed}", state)
@@ -81,11 +83,10 @@ def _not_running(owner: Owner) -> Observation:
 
 
 def _rollback(view: View, spec: VmSpec, goal: VmGoal) -> Observation:
-    copies, export = (
-        record_at(view, records.COPIES + spec.disk, Copies),
-        record_at(view, records.EXPORTS + spec.name, Export),
-    )
-    if copies is not None and copies.restored == goal.rollback:
+    copies = record_at(view, records.COPIES + spec.disk, Copies)
+    export = record_at(view, records.EXPORTS + spec.name, Export)
+    is_cleared = not spec.rollback and spec.last_rollback == goal.rollback  # Every pool clears a finished request.
+    if copies.restored == goal.rollback if copies else is_cleared:
         return Observation("rolled back", TaskState.SUCCEEDED)
     if spec.rollback != goal.rollback:
         return _REPLACED
