@@ -14,7 +14,7 @@ from plasmacloud.vmc.service.tasks import DERIVED_KINDS, Task, find_tasks
 _EVENTS = 100
 _DRILLS = 20
 _TASKS = 100
-_TO_CANCEL = {"drain": "host.drain", "rebalance": "cluster.change", "migrate": "vm.migrate"}
+_TO_CANCEL = {"drain": "host.drain", "rebalance": "cluster.change", "migrate": "vm.migrate", "move": "vm.put"}
 _OF_CLUSTER = {"drain": "/hosts", "rebalance": "/storage"}
 """The page of each kind of task whose subject is not a VM."""
 
@@ -38,10 +38,13 @@ def activity_page(scene: PageContext) -> Page:
         ]
         for task in found[:_TASKS]
     ]
+    listed = {(task.kind, task.subject) for task in found}
     recorded = [
         task
         for task in scene.tasks()
-        if task.state is TaskState.RUNNING and task.kind not in DERIVED_KINDS
+        if task.state is TaskState.RUNNING
+        and task.kind not in DERIVED_KINDS
+        and (task.kind, task.subject) not in listed
         if not task.in_project or scene.selects(task.subject)
     ]
     tasks += [[components.link("tasks", each.id, f"{each.kind}/{each.subject}"), each.message, ""] for each in recorded]
