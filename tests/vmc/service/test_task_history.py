@@ -179,13 +179,20 @@ def test_a_scrub_ignores_the_previous_result_and_fails_on_damage():
     assert cluster.results() == ["scrub failed", "scrub succeeded"]
 
 
+def test_running_tasks_are_kept_while_they_fill_at_most_half_of_the_history():
+    running = [new_task("copy", "web", "vm", at_ns=at_ns) for at_ns in (1, 2, 3)]
+    finished = [msgspec.structs.replace(running[0], kind=kind, state=TaskState.FAILED) for kind in "abcd"]
+    assert store.choose_expired(running + finished, 6) == finished[:1]
+    assert store.choose_expired(running + finished, 4) == running[:1] + finished[:2]
+
+
 def test_a_log_is_bounded_and_has_no_credentials():
     entry = OpenTask(new_task("upload", "debian", "image"))
     for number in range(200):
         entry = entry.with_line(str(number), 0)
     assert (len(entry.log), entry.log[0].text, entry.log[-1].text) == (MAX_LOG_LINES, "0", "199")
-    text = sanitize("https://ann:hush@nas/a?sig=hush password=hush\nplasma-api_0a_hush")
-    assert text == "https://nas/a password=*** plasma-api_0a…"
+    text = sanitize("https://ann:hush@nas/hush?sig=hush password=hush\nplasma-api_0a_hush")
+    assert text == "https://nas password=*** plasma-api_0a…"
 
 
 def test_users_see_neither_other_projects_nor_earlier_projects_nor_other_users():

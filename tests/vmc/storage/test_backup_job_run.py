@@ -1,6 +1,7 @@
 """A backup job is created through the API, and one of two machines runs it as a task."""
 
 import asyncio
+import json
 import time
 
 from pool_rig import guest, replicated
@@ -43,6 +44,10 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             assert (backup.proven, backup.keys) == (True, 1)
             assert "leaves out: data" in pool.cli.ok("backup", "status")
             assert "no data of the disk data" in pool.cli("backup", "restore-vm", place, "web", "--as", "copy").stderr
+            task = Cli("task", env={"PLASMA_API": f"http://{address}"})
+            history = json.loads(task.ok("history", "--kind", "backup", "--state", "succeeded", "-o", "json"))
+            assert [each["subject"] for each in history] == ["web", "nightly"]
+            assert f"vms/web: took {backup.name}" in task.ok("show", history[1]["id"])
             job.ok(*put, "--destination", "nas", "--tag", "misspelled")
             job.ok("run", "nightly")
             await runners[0].step()

@@ -34,7 +34,7 @@ MAX_TEXT_CHARS: Final = 400
 _FIRST_LINES: Final = 10
 _OMITTED: Final = "(lines omitted)"
 _URL_USER: Final = re.compile(r"(?<=://)[^/\s]*@")
-_URL_QUERY: Final = re.compile(r"(://[^\s?]*)\?[^\s'\"]*")
+_URL_PATH: Final = re.compile(r"(https?://[^\s/?]*)[/?][^\s'\"]*")
 _ASSIGNMENT: Final = re.compile(r"(?i)((?:password|secret|token)[\w-]*=)\S+")
 
 
@@ -131,7 +131,7 @@ def new_task(
 
 
 def sanitize(text: str) -> str:
-    """Return one printable line of bounded length, without tokens, passwords, or the credentials of URLs."""
-    text = _URL_QUERY.sub(r"\1", _URL_USER.sub("", without_secrets(text[: 10 * MAX_TEXT_CHARS])))
+    """Return one printable line of bounded length, without tokens, passwords, or the credentials and paths of URLs."""
+    text = _URL_PATH.sub(r"\1", _URL_USER.sub("", without_secrets(text[: 10 * MAX_TEXT_CHARS])))
     text = "".join(char if char.isprintable() else " " for char in _ASSIGNMENT.sub(r"\1***", text)).strip()
     return text if len(text) <= MAX_TEXT_CHARS else text[: MAX_TEXT_CHARS - 1] + "…"

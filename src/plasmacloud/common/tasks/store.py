@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
@@ -40,11 +40,11 @@ def saving(entry: OpenTask) -> Txn:
     )
 
 
-async def commit(client: "Client", txn: Txn) -> bool:
+async def commit(client: "Client", txn: Txn, timeout_s: float = _TIMEOUT_S) -> bool:
     """Write to the history, and prune it if it is full. Return whether the write has certainly been applied."""
     counts = [ops.get(prefix, prefix=True, count_only=True) for prefix in (OPEN, DONE)]
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             result = await client.txn(txn.then(*counts))
             if sum(each.count for each in result.responses if isinstance(each, RangeResult)) > MAX_TASKS:
                 await _prune(client)
@@ -86,17 +86,23 @@ def _interrupted(entry: OpenTask) -> OpenTask:
     return msgspec.structs.replace(entry, task=task)
 
 
-def choose_expired(tasks: Iterable[TaskRecord], keep: int) -> list[TaskRecord]:
+def choose_expired(tasks: Sequence[TaskRecord], keep: int) -> list[TaskRecord]:
     """Return the tasks to delete so that ``keep`` remain.
 
     Each is the oldest task of the most frequent kind and project, so that neither a busy project nor an hourly backup
-    displaces the rest of the history. Within such a group, running tasks go last.
+    displaces the rest of the history. Running tasks are deleted only if they fill more than half of it.
     """
+    running = [task for task in tasks if task.state is TaskState.RUNNING]
+    finished = [task for task in tasks if task.state is not TaskState.RUNNING]
+    keep_running = min(len(running), max(keep // 2, keep - len(finished)))
+    return _excess(running, keep_running) + _excess(finished, keep - keep_running)
+
+
+def _excess(tasks: Sequence[TaskRecord], keep: int) -> list[TaskRecord]:
     groups: defaultdict[tuple[str, str], list[TaskRecord]] = defaultdict(list)
-    for task in sorted(tasks, key=lambda task: (task.state is TaskState.RUNNING, task.started_ns), reverse=True):
+    for task in sorted(tasks, key=lambda task: task.started_ns, reverse=True):
         groups[project_of(task.subject) if task.in_project else "", task.kind].append(task)
-    excess = sum(map(len, groups.values())) - keep
-    return [max(groups.values(), key=len).pop() for _ in range(excess)]
+    return [max(groups.values(), key=len).pop() for _ in range(len(tasks) - keep)]
 
 
 async def _prune(client: "Client") -> None:

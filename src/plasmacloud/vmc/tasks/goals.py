@@ -1,6 +1,6 @@
 """The goals of tasks: what the store's records must show for a task to be finished."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -10,6 +10,9 @@ from plasmacloud.vmc.model.records import VmSpec
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+
+_RECORD_S: Final = 2.0
+"""The longest that the history may delay the response to a request, which clients time out after five seconds."""
 
 
 class VmGoal(msgspec.Struct, frozen=True, tag="vm"):
@@ -93,7 +96,7 @@ def goal_of(entry: OpenTask) -> Goal | None:
 
 async def record_request(client: "Client", task: TaskRecord, goal: Goal, description: str) -> None:
     """Add a request that has just been stored to the history. This never fails."""
-    await commit(client, saving(with_goal(task, goal, description)))
+    await commit(client, saving(with_goal(task, goal, description)), _RECORD_S)
 
 
 async def record_vm_request(client: "Client", kind: str, spec: VmSpec, description: str) -> VmSpec:

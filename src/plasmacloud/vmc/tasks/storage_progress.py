@@ -40,14 +40,20 @@ def observe_rebalance(view: View, pool: str, goal: RebalanceGoal) -> Observation
     return Observation(text, TaskState.SUCCEEDED if moved == len(disks) else TaskState.CANCELLED)
 
 
+def _latest_scrub_request(view: View, pool: str) -> str:
+    try:
+        return msgspec.json.decode(view[SCRUB_REQUESTS + pool].value, type=ScrubRequest).id
+    except (KeyError, msgspec.MsgspecError):
+        return ""
+
+
 def observe_scrub(view: View, pool: str, goal: ScrubGoal) -> Observation:
     """Judge a scrub. It fails if damage remains."""
     reports = {name: server.scrub for name in goal.servers if (server := _server(view, pool, name)) and server.scrub}
     text = "; ".join(
         f"{name}: {describe_scrub(reports[name]) if name in reports else 'offline'}" for name in goal.servers
     )
-    stored = view.get(SCRUB_REQUESTS + pool)
-    latest = msgspec.json.decode(stored.value, type=ScrubRequest).id if stored and goal.request else ""
+    latest = _latest_scrub_request(view, pool) if goal.request else ""
     if latest and any(report.request != latest for report in reports.values()):
         return Observation()
     if any(report.running for report in reports.values()):

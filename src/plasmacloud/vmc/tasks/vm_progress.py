@@ -21,6 +21,7 @@ _POWERED_OFF: Final = "the guest did not shut down in time, and was powered off"
 def observe_request(view: View, kind: str, vm: str, goal: VmGoal) -> Observation:
     """Judge a user's request for a VM."""
     spec, owner = record_at(view, records.VMS + vm, VmSpec), record_at(view, records.OWNERS + vm, Owner)
+    owner = owner if owner is not None and owner.uuid == goal.uuid else None
     if kind == "create" and not goal.running:
         return Observation("created, and not started", TaskState.SUCCEEDED)
     if spec is None or spec.uuid != goal.uuid:
