@@ -95,9 +95,9 @@ def test_a_restored_vm_neither_uses_nor_deletes_the_forgotten_disk_of_its_predec
 
 def test_a_guest_that_another_tool_has_blocklisted_is_told_to_reconnect():
     record = replace(RECORD, open_generation=2, guests=("a", "b"))
-    assert fence.replace_guests(record, {"c"}) == record
-    after = fence.replace_guests(record, {"a"})
-    assert (after.guests, after.revoked, after.open_generation) == (("b",), ("a",), 2)
+    assert fence.reconnect_guests(record, {"c"}) == record
+    after = fence.reconnect_guests(record, {"a"})
+    assert (after.guests, after.revoked, after.open_generation) == (("a", "b"), (), 2)
     assert after.opened_ns != record.opened_ns
 
 

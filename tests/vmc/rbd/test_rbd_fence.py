@@ -75,7 +75,10 @@ def test_a_client_without_a_lock_or_a_watch_is_fenced_for_years(admin, disk, has
         register_guest(admin, disk.name, 1, [guest.address])
         if has_brief_entry:
             fence.blocklist(admin, guest.address, 3600)
-        asyncio.run(fail_over(disk, 2))
+            with pytest.raises(CephError, match=f"blocklist rm {guest.address}"):
+                asyncio.run(fail_over(disk, 2))
+            fence.remove_from_blocklist(admin, guest.address)
+        asyncio.run(fail_over(disk, 3))
         assert error_of(guest.compare_and_swap, data, None, b"late") == errno.ESHUTDOWN
     assert disk.record.fenced == (guest.address,)
     assert read_blocklist(admin)[guest.address] > 3000 * 86400

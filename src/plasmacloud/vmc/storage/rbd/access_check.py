@@ -36,7 +36,7 @@ def check_qemu(qemu: Qemu) -> None:
 def check_access(config: CephPool, store_id: int) -> None:
     """Use every permission that a pool's server needs. Raises `PlasmaError`."""
     name = f"check-{secrets.token_hex(8)}"
-    user = guest_users.user_name(config.name, name, 0)
+    user = guest_users.user_name(config.ceph_pool, config.name, name, 0)
     with contextlib.ExitStack() as cleanup:
         ceph = cleanup.enter_context(contextlib.closing(Ceph(config)))
         read_health(ceph)

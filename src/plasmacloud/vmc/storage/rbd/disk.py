@@ -131,7 +131,7 @@ class RbdDisk:
         await self.update(admit)
 
     def user(self, generation: int) -> str:
-        return guest_users.user_name(self._pool.config.name, self.name, generation)
+        return guest_users.user_name(self._pool.config.ceph_pool, self._pool.config.name, self.name, generation)
 
     def needs_grant(self, generation: int) -> bool:
         """Return whether a generation's user may lack access to one of the volumes."""

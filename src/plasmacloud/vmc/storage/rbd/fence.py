@@ -13,13 +13,13 @@ not connected yet. So every client is registered before it may write:
 4. New clients connect after that. Their requests carry the epoch of the new OSD map, and an OSD serves such a request
    only once it has that map. So no old write can follow a new client's read or write of the same object.
 
-A server that was itself frozen in a fence cannot hit a later client, since it acts only on revoked addresses.
+A server that was itself frozen in a fence does no harm when it continues, since it only blocklists revoked addresses.
 """
 
 import asyncio
 import errno
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from datetime import datetime
 from typing import Final
 
@@ -28,7 +28,6 @@ import msgspec
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
 from plasmacloud.vmc.storage.rbd.librados import PERMANENT_S, Ceph, CephError, client_address, ignoring, in_thread
 
-_ATTEMPTS: Final = 3
 _LOCK: Final = "rbd_lock"
 
 
@@ -53,16 +52,14 @@ def replace_primary(record: DiskRecord, primary: str) -> DiskRecord:
     return msgspec.structs.replace(record, primary=primary, writers=(), revoked=(*record.revoked, *record.writers))
 
 
-def replace_guests(record: DiskRecord, blocklisted: Collection[str]) -> DiskRecord:
-    """Revoke the open generation's clients that are blocklisted already, and have its host connect again.
+def reconnect_guests(record: DiskRecord, blocklisted: Set[str]) -> DiskRecord:
+    """Have the open generation's host connect again if one of its clients has been blocklisted.
 
     RBD blocklists a frozen guest when another client, such as a snapshot, needs its lock.
     """
-    lost = tuple(address for address in record.guests if address in blocklisted)
-    if not lost:
-        return record
-    guests = tuple(address for address in record.guests if address not in lost)
-    return msgspec.structs.replace(record, guests=guests, revoked=(*record.revoked, *lost), opened_ns=time.time_ns())
+    return (
+        record if blocklisted.isdisjoint(record.guests) else msgspec.structs.replace(record, opened_ns=time.time_ns())
+    )
 
 
 async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
@@ -70,7 +67,14 @@ async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
 
     The monitors commit about once a second, so the commands are sent together.
     """
-    await asyncio.gather(*(in_thread(_blocklist_permanently, ceph, address) for address in record.revoked))
+    missing = set(record.revoked).difference(await in_thread(read_blocklist, ceph))
+    await asyncio.gather(*(in_thread(blocklist, ceph, address) for address in missing))
+    entries = await in_thread(read_blocklist, ceph)
+    for address in record.revoked:
+        # Ceph cannot extend an entry. A server must not remove it, because a late removal could undo a later fence.
+        if entries.get(address, 0.0) < PERMANENT_S / 10:
+            problem = "its blocklist entry expires too soon; wait for that, or run"
+            raise CephError(errno.EEXIST, "fence an old client", f"{problem} `ceph osd blocklist rm {address}`")
     await in_thread(ceph.wait_for_latest_map)
     await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in record.volumes.values()))
 
@@ -91,16 +95,6 @@ def read_blocklist(ceph: Ceph) -> dict[str, float]:
     listing = ceph.command("osd blocklist ls") or []
     entries = listing["blocklist"] if isinstance(listing, dict) else listing
     return {client_address(it["addr"]): datetime.fromisoformat(it["until"]).timestamp() - time.time() for it in entries}
-
-
-def _blocklist_permanently(ceph: Ceph, address: str) -> None:
-    """Blocklist a client. A brief entry, such as the `rbd` tool adds to break a lock, can only be replaced."""
-    for _ in range(_ATTEMPTS):
-        blocklist(ceph, address)
-        if read_blocklist(ceph).get(address, 0.0) > PERMANENT_S / 10:
-            return
-        remove_from_blocklist(ceph, address)
-    raise CephError(errno.EINVAL, f"blocklist {address}", "Ceph does not keep the entry for long enough")
 
 
 def _break_locks(ceph: Ceph, image: RbdImage, addresses: Collection[str]) -> None:

@@ -46,7 +46,9 @@ async def _answer(ceph: Ceph, directory: Path, reader: asyncio.StreamReader, wri
                 request = msgspec.json.decode(await reader.readline(), type=Admission)
                 deadline_s = boottime_s() + _ADMIT_WITHIN_S
                 before = await in_thread(_unregistered_watchers, ceph, request)
-                key = await in_thread(read_key, ceph, user_name(ceph.config.name, request.disk, request.generation))
+                key = await in_thread(
+                    read_key, ceph, user_name(ceph.config.ceph_pool, ceph.config.name, request.disk, request.generation)
+                )
                 send(Reply(key=key, options={**ceph.config.options, **CLIENT_OPTIONS, **_GUEST_OPTIONS}))
                 await reader.readexactly(1)
                 clients = await in_thread(_unregistered_watchers, ceph, request) - before

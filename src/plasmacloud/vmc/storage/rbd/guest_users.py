@@ -1,6 +1,7 @@
 """The Ceph users of guests. Each generation has its own, which can reach only the objects of its VM's images."""
 
 import errno
+import zlib
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -11,9 +12,9 @@ _MONITOR_CAPS: Final = "allow service mon r, allow service osd r"
 """Ceph's ``profile rbd`` would also let a guest's QEMU blocklist other clients."""
 
 
-def user_name(pool: str, disk: str, generation: int) -> str:
-    """Return the name of a generation's user, without the prefix ``client.``."""
-    return f"plasma.{pool}.{disk.replace('@', '_')}.g{generation}"
+def user_name(ceph_pool: str, pool: str, disk: str, generation: int) -> str:
+    """Return the name of a generation's user, without the prefix ``client.``. All Ceph pools share these names."""
+    return f"plasma.{pool}-{zlib.crc32(ceph_pool.encode()):08x}.{disk.replace('@', '_')}.g{generation}"
 
 
 def osd_caps(ceph_pool: str, images: Iterable[RbdImage]) -> str:

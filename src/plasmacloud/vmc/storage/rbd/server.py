@@ -157,7 +157,7 @@ class RbdServer:
                 listed = set(await in_thread(fence.read_blocklist, pool.ceph))
                 for disk in tuple(pool.disks.values()) if listed - known else ():
                     if disk.record.open_generation:
-                        await disk.update(functools.partial(fence.replace_guests, blocklisted=listed))
+                        await disk.update(functools.partial(fence.reconnect_guests, blocklisted=listed - known))
                 known = listed
                 await in_thread(forget_dead_clients, pool.ceph, pool.directory, listed, time.time())
                 errors.succeeded()

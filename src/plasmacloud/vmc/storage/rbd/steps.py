@@ -197,7 +197,7 @@ def _publish(vm: Vm, disk: DiskState, server: ServerView) -> Write | None:
             pool=server.pool,
             ceph_pool=server.ceph_pool,
             disk=vm.disk,
-            user=user_name(server.pool, vm.disk, record.generation),
+            user=user_name(server.ceph_pool, server.pool, vm.disk, record.generation),
             images={volume: (image.namespace, image.name) for volume, image in record.volumes.items()},
         )
         export = replace(export, name=vm.export_name(record.generation), address=server.address, rbd=access)
