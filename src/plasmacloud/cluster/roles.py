@@ -103,6 +103,7 @@ def _pool(machine: MachineConfig, _given: Flags) -> Flags:
         "listen": str(Address(machine.storage_address or machine.address, DISK_PORT)),
         "host": machine.name,
         "host-data-dir": machine.directory / "host",
+        "workers": "auto",
         "image-port": IMAGE_PORT,
         "insecure": machine.insecure,
         **_as_client(machine),

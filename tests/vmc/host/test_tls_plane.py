@@ -60,7 +60,16 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
 
     def pool(name: str, port: int, *flags: str) -> ManagedProcess:
         return program(
-            name, "pool", "serve", "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}", *flags
+            name,
+            "pool",
+            "serve",
+            "--workers",
+            "2",
+            "--data-dir",
+            str(tmp_path / name),
+            "--listen",
+            f"127.0.0.1:{port}",
+            *flags,
         )
 
     def plasma(*arguments: str, exit_code: int | None = 0) -> str:

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Self
 
+import psutil
 from nbd_client import NbdClient
 
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -68,9 +69,14 @@ class Pool:
         return await wait_until_async(look, explain=lambda: f"{self.log()}\nlast seen: {seen}")
 
     def server(self, *more: str) -> ManagedProcess:
-        argv = [*PLASMA, "pool", "serve", "--endpoints", self.client.endpoints[0]]
+        argv = [*PLASMA, "pool", "serve", "--endpoints", self.client.endpoints[0], "--workers", "2"]
         argv += ["--data-dir", str(self.directory / "pool"), "--listen", self.address, *more]
         return ManagedProcess("pool", argv, log_path=self.directory / "pool.log")
+
+    def workers(self) -> list[int]:
+        """Return the PIDs of the server's workers, oldest first."""
+        (template,) = (each for each in psutil.Process(self.process.pid).children() if each.name() == "plasma-template")
+        return [each.pid for each in sorted(template.children(), key=psutil.Process.create_time)]
 
     def log(self) -> str:
         return (self.directory / "pool.log").read_text()

@@ -134,7 +134,7 @@ def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
             two_servers(store, tmp_path) as (first, second),
             Guest(first.address, "web-01234567.g1") as guest,
         ):
-            processes = (second.process.pid,)
+            processes = (second.process.pid, *second.workers())
             for pid in processes:
                 os.kill(pid, signal.SIGSTOP)
             try:

@@ -47,6 +47,20 @@ class _Drive(ParamType["DriveSetting"]):
             self.fail(f"{error}: {error.hint}", param, ctx)
 
 
+class _Workers(ParamType[int]):
+    """A number, or ``auto``."""
+
+    name = "count"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        from plasmacloud.vmc.storage.settings import parse_workers
+
+        try:
+            return parse_workers(str(value))
+        except ConfigError as error:
+            self.fail(f"{error}: {error.hint}", param, ctx)
+
+
 @click.group(
     cls=LazyGroup,
     epilog=examples("plasma pool serve --name default --data-dir /var/lib/plasma/pool", "plasma pool list"),
@@ -155,6 +169,15 @@ pool.add_command(scrub)
     metavar="TIME",
     help="Time between this server's scheduled scrubs. 0 turns them off.",
 )
+@click.option(
+    "--workers",
+    type=_Workers(),
+    default="0",
+    show_default=True,
+    metavar="N|auto",
+    help="Processes that serve the disks. auto, as in clusters, is one for every two cores, up to 8. With 0, the main "
+    "process serves them.",
+)
 @cluster_command
 def serve(
     settings: Settings,
@@ -174,6 +197,7 @@ def serve(
     scrub_rate: int,
     scrub_interval: float,
     host_data_dir: Path | None = None,
+    workers: int = 0,
 ) -> None:
     """Run a storage server, which creates disks from images and exports them over NBD.
 
@@ -187,10 +211,9 @@ def serve(
     compiled.use_compiled(os.environ.get(compiled.VARIABLE))  # before anything that may be compiled is imported
 
     from plasmacloud.base.logging import configure_logging
-    from plasmacloud.vmc.storage.main import make_config, run
+    from plasmacloud.vmc.storage.main import make_config, run, worker_spawner
     from plasmacloud.vmc.storage.settings import PoolSettings
 
-    configure_logging(survive_stalls=True)
     config = make_config(
         name=name,
         data_dir=data_dir,
@@ -212,7 +235,9 @@ def serve(
             host_data_dir=host_data_dir,
         ),
     )
-    settings.run(lambda client: run(config, client), service=True)
+    with worker_spawner(workers) as spawner:
+        configure_logging(survive_stalls=True)
+        settings.run(lambda client: run(config, client, spawner), service=True)
 
 
 @pool.command("list", epilog=examples("plasma pool list", "plasma pool list -o json"))

@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import COPIES, VmSpec
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.disk_files import DiskFiles
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.placement import Placement
 
@@ -36,7 +36,7 @@ class Definitions:
         self,
         client: Client,
         server: str,
-        disks: Mapping[str, Disk],
+        disks: Mapping[str, DiskHandle],
         view: Callable[[], tuple[Mapping[str, KeyValue], Placement]],
     ) -> None:
         self._client, self._server, self._disks, self._view = client, server, disks, view
@@ -55,19 +55,19 @@ class Definitions:
             if placement is not indexed:
                 indexed = placement
                 specs = {vm.spec.disk: vm.spec for vm in placement.inventory.vms.values() if vm.spec is not None}
-            replicas = {name: disk.copy.files for name, disk in self._disks.items() if disk.copy.files.history}
+            replicas = {name: disk for name, disk in self._disks.items() if disk.file_status().has_history}
             with contextlib.suppress(ClientError):
-                await self._report({name: files for name, files in replicas.items() if COPIES + name not in view})
-            for name, files in replicas.items():
+                await self._report({name: disk for name, disk in replicas.items() if COPIES + name not in view})
+            for name, disk in replicas.items():
                 with contextlib.suppress(PlasmaError, ClientError, OSError):
-                    await self._save(files, specs.get(name))
+                    await self._save(disk, specs.get(name))
 
-    async def _save(self, files: DiskFiles, spec: VmSpec | None) -> None:
-        if files.has_unsaved_record:
-            await in_thread(files.save_record)
+    async def _save(self, disk: DiskHandle, spec: VmSpec | None) -> None:
+        if disk.file_status().has_unsaved_record:
+            await disk.run(_save_record)
         if spec is None or spec.deleted:
             return
-        saved = files.definition
+        saved = disk.file_status().definition
         if is_on_ovn(spec.segment) and (saved is None or time.monotonic() >= self._topology_due):
             self._topology = (await read_state(self._client, TOPOLOGY)).confirmed
             self._topology_due = time.monotonic() + _REREAD_S
@@ -76,9 +76,9 @@ class Definitions:
             seed = await stored_seed(self._client, spec)
         definition = VmDefinition(spec, seed, self._topology.groups_of(spec.name) if is_on_ovn(spec.segment) else {})
         if definition != saved:
-            await in_thread(files.save_definition, definition)
+            await disk.run(_save_definition, definition)
 
-    async def _report(self, orphans: Mapping[str, DiskFiles]) -> None:
+    async def _report(self, orphans: Mapping[str, DiskHandle]) -> None:
         prefix = f"{ORPHANS}{self._server}/"
         if self._reported is None:
             await self._client.delete(prefix, prefix=True)
@@ -90,12 +90,21 @@ class Definitions:
         for name in self._reported - orphans.keys():
             await self._client.delete(prefix + name)
             self._reported.remove(name)
-        for name, files in orphans.items():
-            if name in self._reported or files.definition is None or files.record is None or files.notes.partial:
+        for name, disk in orphans.items():
+            files, record = disk.file_status(), disk.replica_state().record
+            if name in self._reported or files.definition is None or record is None or files.notes.partial:
                 continue
             orphan = Orphan(
-                server=self._server, definition=files.definition, copies=files.record, generation=files.notes.generation
+                server=self._server, definition=files.definition, copies=record, generation=files.notes.generation
             )
             await self._client.put(prefix + name, msgspec.json.encode(orphan))
             self._reported.add(name)
             log.warning("the store does not know a replica's disk; see `plasma pool adopt`", disk=name)
+
+
+async def _save_record(disk: Disk) -> None:
+    await in_thread(disk.copy.files.save_record)
+
+
+async def _save_definition(disk: Disk, definition: VmDefinition) -> None:
+    await in_thread(disk.copy.files.save_definition, definition)

@@ -43,6 +43,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
 _FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|sums|staged?|(?:json|history|vm)(?:\.new)?|aside-\d+)")
+_UNTRUSTED = "cannot read the metadata of a replica, so it is not trusted"
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""
@@ -104,9 +105,10 @@ class PoolDirectory:
     """The files of a pool, locked until `close`. Raises `ConfigError` if another server holds the lock.
 
     For a directory that other machines also mount, ``shared_lock`` is the lock that the caller already holds.
+    A worker passes the ``inherited_lock`` of its server, and so opens a directory that is in use.
     """
 
-    def __init__(self, directory: Path, shared_lock: int | None = None) -> None:
+    def __init__(self, directory: Path, shared_lock: int | None = None, *, inherited_lock: int | None = None) -> None:
         self.directory = directory.absolute()
         self.images = self.directory / "images"
         self._disks = self.directory / "disks"
@@ -116,6 +118,9 @@ class PoolDirectory:
         self.linked: dict[str, dict[str, Path]] = {}
         """The volume files that `volumes` last found on further drives, indexed by disk and volume name."""
         self.shared = shared_lock is not None
+        if inherited_lock is not None:
+            self.lock = inherited_lock
+            return
         self.lock = open_lock(self.directory) if shared_lock is None else shared_lock
         if not self.shared:
             self._lock()
@@ -179,12 +184,14 @@ class PoolDirectory:
             raise ConfigError(f"{volume!r} is not a valid volume name")
         return self._disks / (f"{disk}@{volume}.raw" if volume else f"{disk}.raw")
 
-    def volumes(self) -> dict[str, dict[str, int]]:
-        """Return the sizes of all volumes, by disk and name. Raises ``OSError``."""
+    def volumes(self, only: str = "") -> dict[str, dict[str, int]]:
+        """Return the sizes of the volumes of all disks or ``only`` one, by disk and name. Raises ``OSError``."""
         sizes: dict[str, dict[str, int]] = {}
-        for path in self._disks.glob("*.raw"):
+        for path in self._disks.glob(f"{only}*.raw"):
             with contextlib.suppress(OSError):  # Its disk then lacks a volume, which is reported.
                 disk, volume = self._disk_and_volume(path.stem)
+                if only not in ("", disk):
+                    continue
                 if (target := data_path(path)) != path:
                     self.linked.setdefault(disk, {})[volume] = target
                     if self.drives.has_failed(target):
@@ -235,10 +242,29 @@ class PoolDirectory:
         """Like `notes`, but replace unreadable metadata from the replica's history, or else leave its disk out."""
         notes = self.notes(skip_unreadable=True)
         for disk, problem in self.unreadable.items():
-            log.error("cannot read the metadata of a replica, so it is not trusted", disk=disk, error=problem)
+            log.error(_UNTRUSTED, disk=disk, error=problem)
             if _NAME.fullmatch(disk) and (record := self.read_beside(disk, ".history", Copies)):
                 notes[disk] = DiskMetadata.replacement(record.original_name or record.vm, record.uuid, record.history)
         return notes
+
+    def recover_disk(self, disk: str, vm: str, uuid: str) -> tuple[DiskMetadata, dict[str, int]]:
+        """Delete one disk's unfinished files, and return its metadata and its volumes' sizes. Raises ``OSError``."""
+        for file in self._files_of(disk):
+            if file.suffix == ".new":
+                file.unlink()
+        try:
+            notes = msgspec.json.decode(self.path(disk).with_suffix(".json").read_bytes(), type=DiskMetadata)
+        except FileNotFoundError:
+            notes = DiskMetadata(vm=vm, uuid=uuid)
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            log.error(_UNTRUSTED, disk=disk, error=str(error))
+            self.unreadable[disk], record = str(error), self.read_beside(disk, ".history", Copies)
+            notes = DiskMetadata.replacement(vm, uuid, record.history if record else ())
+        return notes, self.volumes(disk).get(disk, {})
+
+    def _files_of(self, disk: str) -> list[Path]:
+        names = {file: _FILE.fullmatch(file.name) for file in self._disks.glob(f"{disk}[@.]*")}
+        return [file for file, name in names.items() if name and self._disk_and_volume(name[1])[0] == disk]
 
     def write_notes(self, disk: str, notes: DiskMetadata) -> None:
         """Write a disk's metadata durably. Raises ``OSError``.
@@ -280,9 +306,8 @@ class PoolDirectory:
         self.check_lock()
         path = self.path(disk)
         last = (path, path.with_suffix(".json"))  # These identify the other files if the removal is interrupted.
-        for file in list(self._disks.glob(f"{disk}[@.]*")):
-            name = _FILE.fullmatch(file.name)
-            if name and file not in last and self._disk_and_volume(name[1])[0] == disk:
+        for file in self._files_of(disk):
+            if file not in last:
                 self.drives.links.discard(file)
         for file in last:
             self.drives.links.discard(file)

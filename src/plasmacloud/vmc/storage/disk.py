@@ -3,18 +3,22 @@
 import asyncio
 import contextlib
 import functools
+import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
+from typing import Concatenate, ParamSpec, TypeVar
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
-from plasmacloud.vmc.model.records import export_name
+from plasmacloud.vmc.model.records import Copies, export_name
+from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage import steps
 from plasmacloud.vmc.storage.directory import DiskMetadata
+from plasmacloud.vmc.storage.disk_handle import FileStatus, MirrorStatus
 from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.moment import Moment, parse_checkpoint
 from plasmacloud.vmc.storage.engine.workers import in_thread
@@ -42,23 +46,28 @@ RETRY_S = 2.0
 _QUICK_S = 0.5
 """A disk that is created within this time is published without a progress report."""
 
+P = ParamSpec("P")
+T = TypeVar("T")
 log = get_logger("pool")
 
 
 class Disk:
     """The disk of one VM, whose existing volumes have these ``sizes``.
 
-    Its ``lock`` is held from the choice of a step until that step is done.
+    In a server without workers, it is its own `DiskHandle`.
     """
+
+    is_ready = True
 
     def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int] | None = None) -> None:
         self.lock = asyncio.Lock()
+        self.incarnation = secrets.token_hex(8)
         self.copy = Replica(pool, notes, sizes or {})
         self._files = self.copy.files
         self.name = self._files.name
         self._vm = notes.vm
         self._uuid = notes.uuid
-        self._pool = pool
+        self.pool = pool
         self._tasks = VolumeTasks(pool, self.copy, functools.partial(pool.changed, notes.vm))
         self._exports: dict[int, DiskExport] = {}  # by generation
         self._opened_ns = 0
@@ -99,6 +108,56 @@ class Disk:
     def volumes(self) -> dict[str, Path]:
         """Return the files of the volumes by name."""
         return {name: volume.path for name, volume in self._files.group.volumes.items()}
+
+    def file_status(self) -> FileStatus:
+        files = self._files
+        return FileStatus(
+            notes=files.notes,
+            linked=files.linked,
+            definition=files.definition,
+            has_history=bool(files.history),
+            has_unsaved_record=files.has_unsaved_record,
+        )
+
+    def mirrors(self) -> dict[str, MirrorStatus]:
+        return {name: mirror.status() for name, mirror in self.copy.mirrors.items()}
+
+    def exports(self) -> list[DiskExport]:
+        """Return the exports to guests and to the primary."""
+        return [*self._exports.values(), *self.copy.receivers()]
+
+    def damage(self) -> list[DataDamage]:
+        """Return the unrepaired damage. A secondary reports none, because its primary may have a good copy."""
+        volumes = {} if self._files.notes.copied else self._files.group.volumes
+        summaries = (volume.damage.summary(ScrubSubject("disk", self.name, name)) for name, volume in volumes.items())
+        return [summary for summary in summaries if summary is not None]
+
+    async def confirm(self) -> bool:
+        return True
+
+    async def run(
+        self, function: Callable[Concatenate["Disk", P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
+    ) -> T:
+        return await function(self, *arguments, **keywords)
+
+    def post(self, function: Callable[Concatenate["Disk", P], None], *arguments: P.args, **keywords: P.kwargs) -> None:
+        function(self, *arguments, **keywords)
+
+    def stream(
+        self,
+        function: Callable[Concatenate["Disk", P], AsyncGenerator[T, None]],
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> AsyncGenerator[T, None]:
+        return function(self, *arguments, **keywords)
+
+    async def committed(self, incarnation: str, before: Copies | None, copies: Copies) -> None:
+        """Note a commit of this primary, unless it was chosen for an earlier incarnation, whose term has ended."""
+        if incarnation == self.incarnation:
+            self.copy.committed(before, copies)
+
+    async def distrust(self, serial: int) -> None:
+        await self.copy.distrust(serial)
 
     def _lost_generation(self) -> int:
         boot, generation = self._files.notes.unflushed or (boot_id(), 0)
@@ -163,7 +222,7 @@ class Disk:
         the primary, or is changing the volumes. The caller must close the moment.
         """
         refusal = PlasmaError(f"the disk {self.name} is not served by this server now", hint="try again")
-        term, state = await self._pool.term_of(self.name), self.replica_state()
+        term, state = await self.pool.term_of(self.name), self.replica_state()
         if term is None or state.copied or state.suspect or state.task or ROOT not in state.sizes:
             raise refusal
         try:
@@ -173,7 +232,7 @@ class Disk:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
         with contextlib.ExitStack() as unless_confirmed:
             unless_confirmed.callback(moment.close)
-            if await self._pool.term_of(self.name) != term:  # A replaced primary has outdated data.
+            if await self.pool.term_of(self.name) != term:  # A replaced primary has outdated data.
                 raise refusal
             unless_confirmed.pop_all()
         return moment
@@ -216,14 +275,14 @@ class Disk:
         assert not self._exports, "only one generation may be open"
         await self.copy.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
-        shared = self._pool.files.shared
+        shared = self.pool.files.shared
         await in_thread(self._prepare, None if shared else (boot_id(), generation))
         if ROOT not in self._files.group.volumes:
             return
         export = DiskExport(
             export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared, guest=self._uuid
         )
-        self._exports[generation] = self._pool.exports[export.name] = export
+        self._exports[generation] = self.pool.exports[export.name] = export
         self._opened_ns = time.time_ns()
         self._problem = ""
 
@@ -239,7 +298,7 @@ class Disk:
             self._exports[generation].cut()
         await in_thread(self._files.group.barrier)
         for generation in generations:
-            del self._pool.exports[self._exports.pop(generation).name]
+            del self.pool.exports[self._exports.pop(generation).name]
         self._closed, self._closed_ns = max(generations, default=self._closed), time.time_ns()
 
     async def _rest(self) -> None:
@@ -259,7 +318,7 @@ class Disk:
 
     async def _make(self, image: str, size_bytes: int, generation: int) -> None:
         self._set_progress(f"creating the disk from the image {image}" if image else "creating a blank disk")
-        files, qemu = self._pool.files, self._pool.qemu
+        files, qemu = self.pool.files, self.pool.qemu
         try:
             async with self._files.making(ROOT) as target:
                 await make_disk(
@@ -270,7 +329,7 @@ class Disk:
                     target,
                     progress=self._set_progress,
                     lock=files.lock,
-                    verifier=self._pool.stored,
+                    verifier=self.pool.stored,
                 )
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)
@@ -281,7 +340,7 @@ class Disk:
     def _set_progress(self, progress: str) -> None:
         if progress != self._progress:
             self._progress = progress
-            self._pool.changed(self._vm)
+            self.pool.changed(self._vm)
 
     async def _remove(self) -> None:
         await self._leave()

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -26,6 +27,7 @@ from plasmacloud.vmc.storage.engine.listener import NbdListener
 from plasmacloud.vmc.storage.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.images.server import receiving_images
 from plasmacloud.vmc.storage.placement_rebalance import end_finished_rebalances
+from plasmacloud.vmc.storage.processes.spawner import Spawner
 from plasmacloud.vmc.storage.server import PoolServer, log
 from plasmacloud.vmc.storage.settings import PoolSettings
 from plasmacloud.vmc.storage.shared_directory import take_directory
@@ -107,9 +109,23 @@ def make_config(
     )
 
 
-async def run(config: PoolConfig, client: Client) -> None:
+@contextlib.contextmanager
+def worker_spawner(count: int) -> Iterator[Spawner | None]:
+    """Yield the spawner for ``count`` workers, if any. Enter this before the process has a thread or an event loop."""
+    _configure_process()
+    with contextlib.closing(Spawner(count)) if count else contextlib.nullcontext() as spawner:
+        yield spawner
+
+
+def _configure_process() -> None:
+    os.umask(0o077)  # Guests' disks are private.
+    sys.setswitchinterval(_SWITCH_S)
+    raise_descriptor_limit()
+
+
+async def run(config: PoolConfig, client: Client, spawner: Spawner | None = None) -> None:
     """Serve until a stop signal arrives. Raises `PlasmaError` if the server cannot start."""
-    serving = asyncio.ensure_future(_verify_and_serve(config, client))
+    serving = asyncio.ensure_future(_verify_and_serve(config, client, spawner))
     stop_on_signals(serving.cancel, log=log)
     try:
         await serving
@@ -122,12 +138,10 @@ async def run(config: PoolConfig, client: Client) -> None:
         raise first from group
 
 
-async def _verify_and_serve(config: PoolConfig, client: Client) -> None:
+async def _verify_and_serve(config: PoolConfig, client: Client, spawner: Spawner | None) -> None:
     """Serve once the store has confirmed the directory. One that is in use is served during a store outage too."""
     qemu = find_qemu()
-    os.umask(0o077)  # Guests' disks are private.
-    sys.setswitchinterval(_SWITCH_S)
-    raise_descriptor_limit()
+    _configure_process()
     machine = config.host or config.advertise.host
     is_in_use = await asyncio.to_thread((config.data_dir / "server").exists)
     async with asyncio.TaskGroup() as tasks:
@@ -135,10 +149,10 @@ async def _verify_and_serve(config: PoolConfig, client: Client) -> None:
         await asyncio.wait({claim}, timeout=_CLAIM_S if is_in_use else None)
         if claim.done():
             claim.result()
-        await _serve(config, client, qemu)
+        await _serve(config, client, qemu, spawner)
 
 
-async def _serve(config: PoolConfig, client: Client, qemu: Qemu) -> None:
+async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawner | None) -> None:
     own = DiskServer(name="", pool=config.name, address=str(config.advertise), host=config.host)
     files = await take_directory(client, config.data_dir, own) if config.shared else PoolDirectory(config.data_dir)
     with contextlib.closing(files), contextlib.ExitStack() as stack:
@@ -151,7 +165,16 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu) -> None:
         if config.settings.host_data_dir is not None:
             listener.serve_local_guests(config.settings.host_data_dir, str(config.advertise))
         server = PoolServer(
-            client, config.name, str(config.advertise), files, qemu, listener, tls, config.host, config.settings
+            client,
+            config.name,
+            str(config.advertise),
+            files,
+            qemu,
+            listener,
+            tls,
+            config.host,
+            config.settings,
+            spawner,
         )
         async with receiving_images(
             client,

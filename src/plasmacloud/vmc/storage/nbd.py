@@ -95,7 +95,10 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
             _, _, flags = wire.GREETING.unpack(await reader.readexactly(wire.GREETING.size))
             writer.write(struct.pack(">I", wire.FIXED_NEWSTYLE | (flags & wire.NO_ZEROES)))
             if context is not None:
-                writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_STARTTLS, 0))
+                # Routing to no export keeps the session in the server's main process, which answers probes and keepers.
+                options = (wire.OPT_ROUTE, wire.OPT_STARTTLS)
+                writer.write(b"".join(wire.OPTION.pack(wire.OPTION_MAGIC, option, 0) for option in options))
+                await option_reply(reader)
                 kind, _ = await option_reply(reader)
                 if kind != wire.REP_ACK:
                     raise ConnectionError("the NBD server does not support TLS")

@@ -8,9 +8,9 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.moment import Moment
 from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.replication.resync import RateLimit
+from plasmacloud.vmc.storage.snapshots.moments import Moment
 from plasmacloud.vmc.storage.tls import PoolTls
 
 
@@ -36,6 +36,7 @@ class Pool:
     stored: StoredFiles | None = None
     """Verifies and repairs the snapshots and images that are read."""
     limit: RateLimit = field(default_factory=lambda: RateLimit(0))
+    checksum_limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     captured: Callable[[str, str, Moment], None] = lambda _disk, _label, moment: moment.close()
     """Called on a secondary with a disk, the label of its primary's capture, and the moment, which it must close."""
     snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots

@@ -17,6 +17,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.engine.workers import in_thread
 
 SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
@@ -29,13 +30,13 @@ log = get_logger("pool")
 class Serials:
     """The serial numbers of the ``disks`` of one server."""
 
-    def __init__(self, client: Client, server: str, disks: Mapping[str, Disk]) -> None:
+    def __init__(self, client: Client, server: str, disks: Mapping[str, DiskHandle]) -> None:
         self._client, self._key, self._disks = client, SERIALS + server, disks
         self._reported: dict[str, int] | None = None
         self._modified_ns: dict[str, int] = {}
 
     async def check(self) -> None:
-        """Distrust the replicas that have gone back. Only the first call does anything. Raises `ClientError`."""
+        """Distrust the replicas that have gone back. This acts only once. Raises `ClientError` and ``OSError``."""
         if self._reported is not None:
             return
         stored, reported = (await self._client.get(self._key)).first, dict[str, int]()
@@ -46,7 +47,7 @@ class Serials:
         for name in behind:
             log.error("the files of a replica are older than they were before this server stopped", disk=name)
             if name in records and len(records[name].holders) > 1:  # Otherwise there is nothing newer to protect.
-                await self._disks[name].copy.distrust(reported[name])
+                await self._disks[name].run(Disk.distrust, reported[name])
         self._reported = reported
 
     async def run(self) -> None:
@@ -61,19 +62,22 @@ class Serials:
             return
         # The time keeps the numbers rising after all replicas were deleted, whose numbers a store backup may have.
         serial = max([int(time.time()), *self._reported.values(), *self._local().values()]) + 1
-        await in_thread(self._stamp, tuple(self._disks.values()), serial)
+        for name, disk in tuple(self._disks.items()):
+            with contextlib.suppress(OSError):  # The data path and the drive's test report a failing drive.
+                self._modified_ns[name] = await disk.run(_stamp, serial, self._modified_ns.get(name, 0))
         if (serials := self._local()) != self._reported:
             with contextlib.suppress(ClientError):  # The next call reports them.
                 await self._client.put(self._key, msgspec.json.encode(serials))
                 self._reported = serials
 
-    def _stamp(self, disks: tuple[Disk, ...], serial: int) -> None:
-        for disk in disks:
-            with contextlib.suppress(OSError):  # The data path and the drive's test report a failing drive.
-                modified_ns = max((path.stat().st_mtime_ns for path in disk.volumes().values()), default=0)
-                if modified_ns != self._modified_ns.get(disk.name, 0):
-                    disk.copy.files.write_serial(serial)
-                    self._modified_ns[disk.name] = modified_ns
-
     def _local(self) -> dict[str, int]:
-        return {name: serial for name, disk in self._disks.items() if (serial := disk.copy.files.notes.serial)}
+        return {name: serial for name, disk in self._disks.items() if (serial := disk.file_status().notes.serial)}
+
+
+async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:
+    """Record a serial number unless the replica was last modified at ``stamped_ns``, and return when it was."""
+    paths = disk.volumes().values()
+    modified_ns = await in_thread(lambda: max((path.stat().st_mtime_ns for path in paths), default=0))
+    if modified_ns != stamped_ns:
+        await in_thread(disk.copy.files.write_serial, serial)
+    return modified_ns

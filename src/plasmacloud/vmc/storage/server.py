@@ -1,13 +1,12 @@
 """The storage server: watches the records, and executes for each VM the steps that `replication.steps` chooses.
 
 Each VM has its own task, so that a failover never waits for another VM's disk. The event loop touches no disk.
+The disks live in worker processes (see `processes`), or else in threads of this process.
 """
 
 import asyncio
 import contextlib
 import functools
-import itertools
-import secrets
 import time
 from collections.abc import Coroutine, Mapping
 from typing import Final
@@ -46,6 +45,7 @@ from plasmacloud.vmc.storage import placement
 from plasmacloud.vmc.storage.definitions import Definitions
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.drives.manager import DriveManager
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.listener import NbdListener
@@ -53,16 +53,20 @@ from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.grant_server import GrantServer
 from plasmacloud.vmc.storage.health import DiskHealth
 from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.local_disks import LocalDisks
 from plasmacloud.vmc.storage.pool import Pool
+from plasmacloud.vmc.storage.processes.messages import DriveView, ServerView
+from plasmacloud.vmc.storage.processes.spawner import Spawner
+from plasmacloud.vmc.storage.processes.worker_pool import WorkerPool
 from plasmacloud.vmc.storage.record_view import RETRY_S, RecordView, vm_of
 from plasmacloud.vmc.storage.registration import Registration
-from plasmacloud.vmc.storage.replication import hangs
 from plasmacloud.vmc.storage.replication.membership import members
 from plasmacloud.vmc.storage.replication.peer_monitor import PeerMonitor
 from plasmacloud.vmc.storage.replication.peers import SETTLE_S
 from plasmacloud.vmc.storage.replication.resync import RateLimit
-from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit, MirrorState, PoolView, Step, StepDown
+from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit, PoolView, Step, StepDown
 from plasmacloud.vmc.storage.replication.steps import is_surplus, next_step
+from plasmacloud.vmc.storage.scrub.checksummer import Checksummer
 from plasmacloud.vmc.storage.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.serials import Serials
 from plasmacloud.vmc.storage.settings import PoolSettings
@@ -76,8 +80,6 @@ _VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _LOOK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
 _RESYNCS_AT_ONCE: Final = 8
-_FLUSH_S = 5.0
-_CHECKPOINT_S: Final = 300.0
 _STOP_S: Final = 20.0
 _AWAIT_PEERS_S: Final = 600.0
 """How long a disk waits for its other replicas after a restore of the store."""
@@ -101,6 +103,7 @@ class PoolServer:
         tls: PoolTls,
         host: str = "",
         settings: PoolSettings | None = None,
+        spawner: Spawner | None = None,
     ) -> None:
         settings = settings or PoolSettings()
         self._client = client
@@ -108,9 +111,14 @@ class PoolServer:
         self._address = address
         self._listener = listener
         self._wake = asyncio.Event()
-        limit = RateLimit(settings.resync_rate)
         self._pool = Pool(
-            files=files, qemu=qemu, changed=self._mark_due, exports=listener.exports, tls=tls, limit=limit
+            files=files,
+            qemu=qemu,
+            changed=self._mark_due,
+            exports=listener.exports,
+            tls=tls,
+            limit=RateLimit(settings.resync_rate),
+            checksum_limit=RateLimit(settings.scrub_rate),
         )
         self._server = files.server_name()
         self._health = DiskHealth(files)
@@ -124,7 +132,10 @@ class PoolServer:
             renames=True,
             histories=True,
         )
-        self.disks: dict[str, Disk] = {}
+        self._guest_authorities = frozenset[str]()
+        self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
+        self._disk_set = self._workers or LocalDisks(self._pool, self._silent_servers)
+        self.disks: Mapping[str, DiskHandle] = self._disk_set.disks
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
@@ -160,9 +171,7 @@ class PoolServer:
         self._changed_keys: set[str] = set()
         self._own: set[str] = set()  # the VMs for which `_concerns` holds
         self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
-        self._pool_view = PoolView(
-            name=self._server, pool=name, address=address, tls=tls.required, incarnation=secrets.token_hex(8)
-        )
+        self._pool_view = PoolView(name=self._server, pool=name, address=address, tls=tls.required)
         self._discard_at: dict[str, float] = {}  # by disk: when its replica here may be deleted if it is surplus
         self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._moving = ""  # the disk that may move now
@@ -171,23 +180,33 @@ class PoolServer:
 
     async def run(self) -> None:
         """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
+        upkeep, serving = asyncio.create_task(self._disk_set.run()), asyncio.create_task(self._serve())
+        try:
+            done, _ = await asyncio.wait({upkeep, serving}, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            await cancel_all(serving)  # This syncs the disks, for which their workers must still run.
+            await cancel_all(upkeep)
+
+    async def _serve(self) -> None:
         self._listener.options[GRANT_OPTION] = self._grants.option_handler()
         self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
         files = self._pool.files
         await self._drives.check()
         volumes = files.volumes()
         for name, notes in files.usable_notes().items():
-            self.disks[name] = Disk(self._pool, notes, volumes.pop(name, {}))
+            self._disk_set.add(name, notes, volumes.pop(name, {}))
         self._unclaimed = volumes
         try:
-            await asyncio.gather(*(disk.reopen() for disk in self.disks.values()))
+            await self._disk_set.reopen()
             log.info("serving disks", pool=self._name, address=self._address, disks=len(self.disks))
             async with asyncio.TaskGroup() as tasks:
-                for job in (self._registration.run(), self._health.run(), self._follow(), self._watch(), self._mark()):
+                for job in (self._registration.run(), self._health.run(), self._follow()):
                     tasks.create_task(job)
                 tasks.create_task(self._monitor.probes.run())
                 tasks.create_task(self.snapshots.run())
                 tasks.create_task(self._scrubber.run())
+                tasks.create_task(Checksummer({}, self.stored, self._pool.checksum_limit).run())
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
                 tasks.create_task(self._definitions.run())
@@ -198,7 +217,7 @@ class PoolServer:
         finally:
             self._listener.close()
             await cancel_all(*self._working.values(), *self._overtaking.values())
-            stops = (asyncio.wait_for(disk.stop(), _STOP_S) for disk in self.disks.values())
+            stops = (asyncio.wait_for(disk.run(Disk.stop), _STOP_S) for disk in self.disks.values())
             for problem in await asyncio.gather(*stops, return_exceptions=True):
                 if problem is not None:
                     log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
@@ -216,33 +235,25 @@ class PoolServer:
             return None
         return copies.term if copies.server == self._server else None
 
-    # -- upkeep -----------------------------------------------------------------------------------------------------
+    def _silent_servers(self) -> frozenset[str]:
+        return self._monitor.silent()
 
-    async def _watch(self) -> None:
-        """Look for hung replicas, and sync the local ones periodically."""
-        for tick in itertools.count(1):
-            await asyncio.sleep(hangs.TICK_S)
-            silent = self._monitor.silent()
-            for disk in self.disks.values():
-                disk.copy.watch_for_hangs(silent)
-                if tick % round(_FLUSH_S / hangs.TICK_S) == 0:
-                    disk.copy.sync_in_background()
-
-    async def _mark(self) -> None:
-        """Record checkpoints periodically, one disk after the other."""
-        while True:
-            await asyncio.sleep(_CHECKPOINT_S)
-            for disk in tuple(self.disks.values()):
-                await disk.checkpoint()
+    def _view_for_workers(self) -> ServerView:
+        drives = self._pool.files.drives.all
+        return ServerView(
+            silent_servers=self._silent_servers(),
+            peer_addresses=frozenset(self._linked_addresses()),
+            guest_authorities=self._guest_authorities,
+            drives=tuple(DriveView(each.path, each.drive_class, each.folder, each.health.problem) for each in drives),
+        )
 
     def _resyncs(self) -> dict[str, ResyncProgress]:
         """Return the progress of the resyncs that have been running for long enough to be worth a record."""
         return {
-            disk.name: mirror.progress.report(name)
+            disk.name: mirror.progress
             for disk in self.disks.values()
-            for name, mirror in disk.copy.mirrors.items()
-            if mirror.state is MirrorState.COPYING and not mirror.to.in_sync
-            if time.monotonic() > mirror.progress.began + _LOOK_S
+            for mirror in disk.mirrors().values()
+            if mirror.progress is not None
         }
 
     # -- watching the store -----------------------------------------------------------------------------------------
@@ -264,6 +275,8 @@ class PoolServer:
                         await self._change(mirror, revision)
             except ClientError as error:
                 self._errors.failed(error)
+                await asyncio.sleep(RETRY_S)
+            except ConnectionError:  # A worker has ended during the check of the serial numbers.
                 await asyncio.sleep(RETRY_S)
 
     async def _change(self, mirror: Mirror, revision: int) -> None:
@@ -290,11 +303,12 @@ class PoolServer:
             self._forget_foreign_disks()
         due, self._due = self._records.with_new_names(self._due | self._monitor.waiting), set()
         self._monitor.waiting.clear()
+        has_unready_disks = not all(disk.is_ready for disk in self.disks.values())
         for name in due:
-            if name in self._working:
-                self._overtake(name)
-            elif any(self._next(vm) is not None for vm in self._claim(name)):
+            if name not in self._working and any(self._next(vm) is not None for vm in self._claim(name)):
                 self._start(self._working, name, self._work(name))
+            elif name in self._working or has_unready_disks:
+                self._overtake(name)
 
     def _claim(self, name: str) -> list[Vm]:
         """Return the VMs of this name that concern this server, and note whether to check the name periodically."""
@@ -304,8 +318,8 @@ class PoolServer:
 
     def _forget_foreign_disks(self) -> None:
         for name, disk in list(self.disks.items()):
-            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.copy.files.notes.vm})):
-                del self.disks[name]
+            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.file_status().notes.vm})):
+                self._disk_set.remove(name)
                 self._discard_at.pop(name, None)
                 self._monitor.forget(name)
 
@@ -350,7 +364,8 @@ class PoolServer:
         self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
         self._drives.follow(view, self._placement, self._name)
         hosts = (host.record for host in self._placement.inventory.hosts.values())
-        self._listener.trust_guests_of(host.guest_ca for host in hosts if host is not None and host.guest_ca)
+        self._guest_authorities = frozenset(host.guest_ca for host in hosts if host is not None and host.guest_ca)
+        self._listener.trust_guests_of(self._guest_authorities)
         if (turn := self._placement.turn(self._name)) != self._moving:
             self._due.update(vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
             self._moving, self._moves_at = turn, time.monotonic() + _PAUSE_WITHIN_S
@@ -383,6 +398,8 @@ class PoolServer:
         view = self._monitor.survey(view, has_store=self._registration.held.is_set())
         if view != self._pool_view:
             self._pool_view, self._all_at = view, 0.0
+        if self._workers is not None:
+            self._workers.share_view()
 
     def _start(self, tasks: dict[str, asyncio.Task[None]], name: str, job: Coroutine[object, object, None]) -> None:
         tasks[name] = asyncio.create_task(job)
@@ -401,7 +418,7 @@ class PoolServer:
 
     # -- executing steps --------------------------------------------------------------------------------------------
 
-    def _disk(self, vm: Vm) -> Disk | None:
+    def _disk(self, vm: Vm) -> DiskHandle | None:
         """Return the VM's disk, or None if the VM has no owner or an invalid disk name."""
         if vm.disk is None:
             return None
@@ -410,16 +427,18 @@ class PoolServer:
                 notes = DiskMetadata(vm=vm.original_name or vm.name, uuid=vm.uuid)
                 if vm.disk in self._pool.files.unreadable:
                     notes = DiskMetadata.replacement(notes.vm, notes.uuid)
-                self.disks[vm.disk] = Disk(self._pool, notes, self._unclaimed.pop(vm.disk, {}))
+                self._disk_set.add(vm.disk, notes, self._unclaimed.pop(vm.disk, {}))
             except ConfigError:
                 return None
         return self.disks[vm.disk]
 
     def _next(self, vm: Vm) -> Step | None:
         disk = self._disk(vm)
-        if disk is None:
-            return None
-        copies, copy, view = vm.copies, disk.replica_state(), self._pool_view
+        return self._choose_step(vm, disk) if disk is not None and disk.is_ready else None
+
+    def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
+        copies, copy = vm.copies, disk.replica_state()
+        view = msgspec.structs.replace(self._pool_view, incarnation=disk.incarnation)
         is_member = copies is not None and self._server in members(copies)
         if copies is not None and not is_member and self._server not in copies.holders and not copy.epoch:
             return next_step(vm, disk.state(), copy, view)
@@ -458,8 +477,7 @@ class PoolServer:
         return time.monotonic() < self._await_until.setdefault(disk, time.monotonic() + _AWAIT_PEERS_S)
 
     def _count_resyncs(self) -> int:
-        mirrors = (mirror for disk in self.disks.values() for mirror in disk.copy.mirrors.values())
-        return sum(mirror.state is not MirrorState.READY and not mirror.to.in_sync for mirror in mirrors)
+        return sum(mirror.is_joining for disk in self.disks.values() for mirror in disk.mirrors().values())
 
     async def _work(self, name: str) -> None:
         """Execute steps until nothing is left to do for this VM."""
@@ -473,54 +491,68 @@ class PoolServer:
             async with disk.lock:
                 vm = next((vm for vm in self._records.vms(name) if vm.disk == disk.name), None)
                 step = None if vm is None else self._next(vm)
-                if vm is None or step is None:
-                    continue
-                if isinstance(step, Write):
-                    await self._write(vm, step.export, began)
-                elif isinstance(step, Commit):
-                    await self._commit(vm, disk, step, self._seen(vm, step))
-                elif isinstance(step, AmendSpec):
-                    await self._records.put(VMS + vm.name, step.spec, self._records.as_seen(VMS + vm.name))
-                else:
-                    await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
+                if vm is not None and step is not None:
+                    await self._execute(vm, disk, step, began)
             await asyncio.sleep(0)
 
-    def _overtake(self, name: str) -> None:
-        """Give up a replica whose current step waits for a hung disk.
+    async def _execute(self, vm: Vm, disk: DiskHandle, step: Step, began: float) -> None:
+        """Execute a step that has just been chosen. A record is written only if the disk confirms its state."""
+        if not isinstance(step, Write | Commit | AmendSpec):
+            await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
+            return
+        seen, incarnation = self._seen(vm, step), disk.incarnation
+        if not await disk.confirm():
+            return
+        if isinstance(step, Write):
+            await self._write(vm, step.export, seen, began)
+        elif isinstance(step, Commit):
+            await self._commit(vm, disk, step, seen, incarnation)
+        else:
+            await self._records.put(VMS + vm.name, step.spec, *seen)
 
-        This needs no lock, because another server may take over at any time anyway.
+    def _overtake(self, name: str) -> None:
+        """Give up a replica whose current step waits for a hung disk, or whose worker cannot be replaced.
+
+        This needs no lock and no confirmation, because another server may take over at any time anyway.
         """
         for vm in self._records.vms(name):
             disk = self.disks.get(vm.disk or "")
-            if disk is None or vm.copies is None or name in self._overtaking or not disk.lock.locked():
+            if disk is None or vm.copies is None or name in self._overtaking or not disk.incarnation:
+                continue
+            if disk.is_ready and not disk.lock.locked():
                 continue
             if not (disk.replica_state().ailing or self._health.problem or self._drives.failing_servers(disk)):
                 continue
-            step = self._next(vm)
+            step = self._choose_step(vm, disk)
             if isinstance(step, StepDown):
-                disk.disconnect_hosts()
+                disk.post(Disk.disconnect_hosts)
             elif isinstance(step, Commit) and self._server not in step.copies.complete and not vm.copies.deleted:
-                self._start(self._overtaking, name, self._commit(vm, disk, step, self._seen(vm, step)))
+                self._start(
+                    self._overtaking, name, self._commit(vm, disk, step, self._seen(vm, step), disk.incarnation)
+                )
 
-    async def _write(self, vm: Vm, export: Export, began: float) -> None:
-        """Publish an export, but only while this server is the primary. A replaced server's record proves no fence."""
-        primary = self._records.as_seen(f"{COPIES}{vm.disk}")
-        if await self._records.put(EXPORTS + vm.name, export, primary) and export.name:
+    async def _write(self, vm: Vm, export: Export, seen: list[Compare], began: float) -> None:
+        if await self._records.put(EXPORTS + vm.name, export, *seen) and export.name:
             took_ms = round((time.perf_counter() - began) * 1000, 1)
             log.info("opened the NBD export of a disk", export=export.name, closed=",".join(export.closed), ms=took_ms)
 
-    def _seen(self, vm: Vm, step: Commit) -> list[Compare]:
-        """Return the conditions of a commit. They must be taken together with the decision."""
+    def _seen(self, vm: Vm, step: Write | Commit | AmendSpec) -> list[Compare]:
+        """Return the conditions of a write to the store. They must be taken together with the decision."""
+        if isinstance(step, AmendSpec):
+            return [self._records.as_seen(VMS + vm.name)]
+        if isinstance(step, Write):  # The export record of a replaced primary would prove no fence.
+            return [self._records.as_seen(f"{COPIES}{vm.disk}")]
         needs_owner = step.takes_over or vm.copies is None  # A first record must not follow a rename of its VM.
         return [self._records.as_seen(key) for key in (f"{COPIES}{vm.disk}", *[OWNERS + vm.name] * needs_owner)]
 
-    async def _commit(self, vm: Vm, disk: Disk, step: Commit, seen: list[Compare]) -> None:
+    async def _commit(self, vm: Vm, disk: DiskHandle, step: Commit, seen: list[Compare], incarnation: str) -> None:
         copies, before = step.copies, vm.copies
         if not await self._records.put(COPIES + disk.name, copies if copies.holders else None, *seen):
             return
         facts = {"disk": disk.name, "epoch": copies.epoch}
         if copies.server == self._server:
-            disk.copy.committed(before, copies)
+            with contextlib.suppress(ConnectionError):  # The next worker begins a new term.
+                await disk.run(Disk.committed, incarnation, before, copies)
         if self._server in copies.diverged and before is not None and self._server not in before.diverged:
             log.error("the local replica has writes that the primary lacks; it is kept, see `plasma vm show`", **facts)
         elif step.takes_over and copies.server == self._server:

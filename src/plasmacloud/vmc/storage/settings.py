@@ -14,6 +14,17 @@ DEFAULT_RESYNC_RATE: Final = 100 << 20
 """Bytes per second. This is most of a 1 Gbit/s link, and less than a hard disk's sequential rate."""
 DEFAULT_SCRUB_RATE: Final = 50 << 20
 DEFAULT_SCRUB_INTERVAL_S: Final = 30 * 86_400.0
+_MAX_WORKERS: Final = 64
+_MAX_AUTOMATIC_WORKERS: Final = 8
+
+
+def parse_workers(text: str) -> int:
+    """Parse a number of worker processes. ``auto`` leaves half of the cores to the guests. Raises `ConfigError`."""
+    if text == "auto":
+        return min(_MAX_AUTOMATIC_WORKERS, max(1, len(os.sched_getaffinity(0)) // 2))
+    if not text.isdecimal() or int(text) > _MAX_WORKERS:
+        raise ConfigError(f"{text!r} is not a number of workers", hint=f"use auto, or 0 to {_MAX_WORKERS}")
+    return int(text)
 
 
 class DriveSetting(msgspec.Struct, frozen=True):

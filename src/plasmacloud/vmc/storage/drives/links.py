@@ -18,7 +18,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -66,20 +66,32 @@ class Links:
                 files[path] = data_path(path)
         return files
 
-    def recover(self) -> None:
-        """Take the files that are still in use out of the trash. Call this once, before any link changes."""
-        if entries := list(self._trash.glob("*")):
+    def recover(self, abandoned: Collection[Path] | None = None) -> None:
+        """Take the files that are still in use out of the trash.
+
+        Call this before any link changes, and again with the entries that a worker has ``abandoned`` by ending.
+        """
+        if entries := [entry for entry in self._trash.glob("*") if abandoned is None or entry in abandoned]:
             in_use = self.scan()
             for directory in {path.parent for path in in_use}:
                 sync_directory(directory)  # The previous process may have ended right after a rename.
             for entry in entries:
                 if not entry.is_symlink() or data_path(entry) in in_use.values():
                     entry.unlink()
+        self._held.difference_update(abandoned or ())
+
+    def hold(self, entry: Path) -> None:
+        """Protect an entry of the trash, which is about to be created, from `empty_trash`."""
+        self._held.add(entry)
+
+    def drop_hold(self, entry: Path) -> None:
+        """End that protection. This does not block."""
+        self._held.discard(entry)
 
     def begin(self, parent: Path | None, name: str) -> Draft:
         """Reserve a path below a drive's folder ``parent``, or in the data directory. `release` must follow."""
         entry = self._new_entry()
-        self._held.add(entry)
+        self.hold(entry)
         if parent is None:
             return Draft(entry, entry)
         draft = Draft(entry, parent / entry.name / name)
@@ -95,7 +107,7 @@ class Links:
 
     def release(self, draft: Draft) -> None:
         """Leave a draft to be deleted, unless it was published. This does not block."""
-        self._held.discard(draft.entry)
+        self.drop_hold(draft.entry)
 
     @contextlib.contextmanager
     def drafting(self, parent: Path | None, name: str) -> Iterator[Draft]:
@@ -109,13 +121,13 @@ class Links:
         """Make a draft the file at ``path``, atomically and durably. The file that it replaces goes to the trash."""
         sync_directory(draft.file.parent)
         old_file, old_entry = data_path(path), self._new_entry()
-        self._held.add(old_entry)  # After an error it stays held, until `recover` has seen which file is in use.
+        self.hold(old_entry)  # After an error it stays held, until `recover` has seen which file is in use.
         if old_file != path:
             old_entry.symlink_to(old_file)
             sync_directory(self._trash)
         draft.entry.rename(path)
         sync_directory(path.parent)
-        self._held.discard(old_entry)
+        self.drop_hold(old_entry)
 
     def discard(self, path: Path) -> None:
         """Delete a file if it exists. One on another drive is deleted later, when that drive is available."""

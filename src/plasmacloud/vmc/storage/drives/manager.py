@@ -13,6 +13,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.drives import DriveStatus, drain_key
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.drives.classes import offered_classes
 from plasmacloud.vmc.storage.drives.drive import Drive, further_drive
 from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
@@ -37,7 +38,12 @@ class DriveManager:
     """The drives of a server, whose data directory has this ``health``. With no other drive, it does nothing."""
 
     def __init__(
-        self, pool: Pool, server: str, settings: Sequence[DriveSetting], health: DriveHealth, disks: Mapping[str, Disk]
+        self,
+        pool: Pool,
+        server: str,
+        settings: Sequence[DriveSetting],
+        health: DriveHealth,
+        disks: Mapping[str, DiskHandle],
     ) -> None:
         self._server, self._disks = server, disks
         self._drives = drives = pool.files.drives
@@ -82,16 +88,16 @@ class DriveManager:
             self._offered.add(drive.drive_class)
             drive.draining = not drive.is_configured or drain_key(self._server, str(drive.path)) in keys
 
-    def failing_servers(self, disk: Disk) -> set[str]:
+    def failing_servers(self, disk: DiskHandle) -> set[str]:
         """Return the servers, including this one, whose in-sync replica of a disk has a volume on a failed drive."""
-        failing = {self._server} if any(map(self._drives.has_failed, disk.copy.files.linked.values())) else set()
+        failing = {self._server} if any(map(self._drives.has_failed, disk.file_status().linked.values())) else set()
         if self._placement is not None and (copies := self._placement.places.copies.get(disk.name)):
             peers = (self._placement.places.servers.get(name) for name in copies.complete if name != self._server)
             failing.update(peer.name for peer in peers if peer and peer.drives and peer.is_failing_for(disk.name))
         return failing
 
-    def is_on_full_drive(self, disk: Disk) -> bool:
-        return any(self._drives.holding(target).health.is_full for target in disk.copy.files.linked.values())
+    def is_on_full_drive(self, disk: DiskHandle) -> bool:
+        return any(self._drives.holding(target).health.is_full for target in disk.file_status().linked.values())
 
     def describe(self, server: DiskServer) -> DiskServer:
         """Return the server's record with its drives, and with their combined capacity."""
@@ -99,8 +105,8 @@ class DriveManager:
             return server
         volumes: dict[Drive, dict[str, tuple[str, ...]]] = {drive: {} for drive in drives}
         for disk in self._disks.values():
-            files = disk.copy.files
-            for name in sorted({*files.group.volumes, *files.linked}):
+            files = disk.file_status()
+            for name in sorted({*disk.volumes(), *files.linked}):
                 held = volumes[self._drives.holding(files.linked.get(name))]
                 held[disk.name] = (*held.get(disk.name, ()), name)
         working = [drive for drive in drives if not drive.health.problem]
@@ -157,24 +163,32 @@ class DriveManager:
                 promised_bytes += status.st_size if path.parent.name == "disks" else 0
         drive.files, drive.promised_bytes = files, promised_bytes
 
-    async def _follow_availability(self, drive: Drive, disk: Disk) -> None:
+    async def _follow_availability(self, drive: Drive, disk: DiskHandle) -> None:
         """Close a dropped replica's files on a failed drive, so that it can be unmounted. Reuse those that return."""
-        files = disk.copy.files
+        files = disk.file_status()
         names = {name for name, target in files.linked.items() if self._drives.holding(target) is drive}
-        if not names or disk.lock.locked() or disk.replica_state().incoming:
+        if not (names and disk.is_ready) or disk.lock.locked() or disk.replica_state().incoming:
             return
         async with disk.lock:
             if not drive.health.problem:
-                for name in names & files.unavailable:
-                    if await in_thread(files.reattach, name):
+                for name in names - disk.volumes().keys():
+                    if await disk.run(_reattach, name):
                         log.info("a volume is available again", disk=disk.name, volume=name, drive=str(drive.path))
-            elif names - files.unavailable and self._is_dropped(disk):
-                await in_thread(files.leave_failed_drives)
+            elif names & disk.volumes().keys() and self._is_dropped(disk):
+                await disk.run(_leave_failed_drives)
 
-    def _is_dropped(self, disk: Disk) -> bool:
+    def _is_dropped(self, disk: DiskHandle) -> bool:
         copies = self._placement.places.copies.get(disk.name) if self._placement else None
-        is_serving = disk.state().open or disk.copy.mirrors
+        is_serving = disk.state().open or disk.mirrors()
         return copies is not None and self._server not in (*members(copies), copies.before) and not is_serving
+
+
+async def _reattach(disk: Disk, volume: str) -> bool:
+    return await in_thread(disk.copy.files.reattach, volume)
+
+
+async def _leave_failed_drives(disk: Disk) -> None:
+    await in_thread(disk.copy.files.leave_failed_drives)
 
 
 def _status(drive: Drive, volumes: dict[str, tuple[str, ...]]) -> DriveStatus:

@@ -3,13 +3,14 @@
 import asyncio
 import errno
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.drives import VolumeMove
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.drives.drive import Drive
 from plasmacloud.vmc.storage.drives.drive_set import DriveSet
 from plasmacloud.vmc.storage.drives.move import Move
@@ -44,7 +45,7 @@ class _Failure(NamedTuple):
 class Mover:
     """``moving`` and ``stranded`` are the fields of `DiskServer`."""
 
-    def __init__(self, drives: DriveSet, disks: Mapping[str, Disk], limit: RateLimit) -> None:
+    def __init__(self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit) -> None:
         self.moving: VolumeMove | None = None
         self.stranded: dict[str, str] = {}
         self._drives, self._disks, self._limit = drives, disks, limit
@@ -61,7 +62,7 @@ class Mover:
         in_use = set()
         for disk in self._disks.values():
             for name, path in disk.volumes().items():
-                source = self._drives.holding(disk.copy.files.linked.get(name))
+                source = self._drives.holding(disk.file_status().linked.get(name))
                 drive_class = self._drives.request_of(disk.name, name).drive_class
                 in_use.add(source)
                 if (source.draining or not source.has_class(drive_class)) and not source.health.problem:
@@ -90,39 +91,58 @@ class Mover:
         return chosen
 
     async def _move(self, file: _Misplaced, target: Drive) -> None:
-        move, data_bytes = Move(self._drives.links, target.folder, self._limit), file.source.files[file.path]
+        data_bytes = file.source.files[file.path]
         facts = {"file": str(file.path), "source": str(file.source.path), "target": str(target.path)}
         log.info("moving a volume to another drive", **facts)
-        running = asyncio.ensure_future(in_thread(self._execute, move, file))
+        progress = self._begin(file, target)
         try:
-            while not (await asyncio.wait({running}, timeout=_LOOK_S))[0]:
+            async for copied_bytes in progress:
                 if not target.is_usable or file not in self._misplaced():
                     return  # The thread is not awaited, because a hung drive must not hold up the other moves.
-                percent = min(99, 100 * move.copied_bytes // max(1, data_bytes)) // _PERCENT_STEP * _PERCENT_STEP
+                percent = min(99, 100 * copied_bytes // max(1, data_bytes)) // _PERCENT_STEP * _PERCENT_STEP
                 if file.disk:
                     self.moving = VolumeMove(
                         disk=file.disk, volume=file.volume, target=str(target.path), percent=percent
                     )
-            running.result()
             log.info("moved a volume to another drive", **facts)
         except OSError as error:
             log.warning("cannot move a volume to another drive; retrying", **facts, error=str(error))
-            if error.errno != errno.ECANCELED:
+            if error.errno not in (errno.ECANCELED, errno.ECONNRESET):  # The end of a worker is no fault of a drive.
                 attempts = self._failures[file].attempts + (error.errno != errno.EBUSY)
                 problem = f"the copy to {target.path} failed: {error.strerror}"
                 self._failures[file] = _Failure(attempts, time.monotonic() + _RETRY_S, problem)
         finally:
-            move.cancelled, self.moving = True, None
-            running.cancel()
+            self.moving = None
+            await progress.aclose()
         await asyncio.sleep(_LOOK_S)  # The drives are measured again meanwhile.
 
-    def _execute(self, move: Move, file: _Misplaced) -> None:
-        if not file.disk:
-            move.stored_file(file.path)
-            return
-        disk = self._disks.get(file.disk)
-        if disk is not None and (volume := disk.copy.files.group.volumes.get(file.volume)) is not None:
-            move.volume(disk.copy.files, file.volume, volume)
+    def _begin(self, file: _Misplaced, target: Drive) -> AsyncGenerator[int, None]:
+        if file.disk:
+            return self._disks[file.disk].stream(_move_volume, file.volume, target.folder)
+        move = Move(self._drives.links, target.folder, self._limit)
+        return _execute(move, lambda: move.stored_file(file.path))
+
+
+def _move_volume(disk: Disk, name: str, folder: Path | None) -> AsyncGenerator[int, None]:
+    move, files = Move(disk.pool.files.drives.links, folder, disk.pool.limit), disk.copy.files
+
+    def work() -> None:
+        if (volume := files.group.volumes.get(name)) is not None:
+            move.volume(files, name, volume)
+
+    return _execute(move, work)
+
+
+async def _execute(move: Move, work: Callable[[], None]) -> AsyncGenerator[int, None]:
+    """Do the work of a move in a thread, and yield the copied bytes periodically. Closing this cancels the move."""
+    running = asyncio.ensure_future(in_thread(work))
+    try:
+        while not (await asyncio.wait({running}, timeout=_LOOK_S))[0]:
+            yield move.copied_bytes
+        running.result()
+    finally:
+        move.cancelled = True
+        running.cancel()
 
 
 def _is_immutable(path: Path) -> bool:

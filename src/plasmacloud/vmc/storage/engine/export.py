@@ -1,8 +1,9 @@
 """An NBD export of a disk."""
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
+from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.engine.connection import Connection
 from plasmacloud.vmc.storage.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.engine.volume import Volume
@@ -76,3 +77,13 @@ class DiskExport:
             connection.cut()
         if self.guest is not None:
             self.group.on_fence()
+
+
+def guest_volumes(exports: Iterable[DiskExport]) -> dict[str, str]:
+    """Return the NBD names of the volumes that are open to guests, each with the UUID of its VM."""
+    return {
+        volume_export_name(export.name, volume): export.guest
+        for export in exports
+        if export.guest is not None and not export.closed
+        for volume in export.group.volumes
+    }

@@ -202,7 +202,7 @@ class Link:
 
 
 @contextlib.contextmanager
-def _greeted(address: Address, tls: ssl.SSLContext | None, timeout_s: float) -> Iterator[Channel]:
+def _greeted(address: Address, tls: ssl.SSLContext | None, timeout_s: float, export: str = "") -> Iterator[Channel]:
     """Yield a connection in the option phase, and close it if the block fails."""
     channel = Channel(socket.create_connection((address.host, address.port), _HANDSHAKE_S), timeout_s)
     channel.peer = str(address)
@@ -210,6 +210,7 @@ def _greeted(address: Address, tls: ssl.SSLContext | None, timeout_s: float) -> 
         channel.read(wire.GREETING.size)
         channel.send(struct.pack(">I", wire.FIXED_NEWSTYLE))
         if tls is not None:
+            _negotiate(channel, wire.OPT_ROUTE, export.encode())
             if not _negotiate(channel, wire.OPT_STARTTLS, b""):
                 raise ConnectionError("the NBD server does not support TLS")
             channel.start_tls(tls, address.host)
@@ -221,7 +222,7 @@ def _greeted(address: Address, tls: ssl.SSLContext | None, timeout_s: float) -> 
 
 def dial(address: Address, export: str, tls: ssl.SSLContext | None) -> Channel:
     """Connect to an export. Raises `NoSuchExport` and ``OSError``."""
-    with _greeted(address, tls, _HANDSHAKE_S) as channel:
+    with _greeted(address, tls, _HANDSHAKE_S, export) as channel:
         channel.has_queries = _negotiate(channel, wire.OPT_QUERIES, b"")
         name = export.encode()
         if not _negotiate(channel, wire.OPT_GO, struct.pack(">I", len(name)) + name + bytes(2)):

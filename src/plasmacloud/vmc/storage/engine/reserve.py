@@ -9,6 +9,7 @@ import errno
 import os
 import threading
 import weakref
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -35,6 +36,8 @@ class TemporaryData(Protocol):
 
 _devices: Final = weakref.WeakKeyDictionary[TemporaryData, int]()
 _registering: Final = threading.Lock()
+reclaim_elsewhere: Callable[[Path], None] | None = None
+"""In a server with workers, this calls `reclaim_here` in the other workers."""
 
 
 def space(file: int | Path) -> tuple[int, int]:
@@ -73,6 +76,14 @@ def register(data: TemporaryData, descriptor: int) -> None:
 
 def reclaim(path: Path) -> None:
     """Make all temporary files on a file system give way. Raises ``OSError``."""
+    reclaim_here(path)
+    if reclaim_elsewhere is not None:
+        with contextlib.suppress(OSError):
+            reclaim_elsewhere(path)
+
+
+def reclaim_here(path: Path) -> None:
+    """Make the temporary files of this process give way. Raises ``OSError``."""
     device, freed_bytes = path.stat().st_dev, 0
     with _registering:
         candidates = [data for data, its_device in _devices.items() if its_device == device]

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.vmc.model.scrubs import Problem
+from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubSubject
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
 
 _MAX_LOGGED: Final = 100
@@ -34,6 +34,13 @@ class DamageLog:
             if chunk not in self.unrepaired and len(self.unrepaired) < _MAX_LOGGED:
                 log.error("found damaged data that no available copy can repair", **self._facts(chunk, problem))
             self.unrepaired[chunk] = problem
+
+    def summary(self, subject: ScrubSubject) -> DataDamage | None:
+        """Return the unrepaired damage, if there is any."""
+        if not (chunks := self.unrepaired.copy()):
+            return None
+        first = min(chunks)
+        return DataDamage(subject=subject, problem=chunks[first], offset=first * CHUNK_BYTES, chunks=len(chunks))
 
     def _facts(self, chunk: int, problem: Problem) -> dict[str, object]:
         return {"file": str(self._path), "offset": chunk * CHUNK_BYTES, "problem": problem.value}

@@ -11,6 +11,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
+from plasmacloud.vmc.storage.disk_handle import MirrorStatus
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.engine.link import Answer, Link, NoSuchExport, dial
@@ -23,6 +24,7 @@ from plasmacloud.vmc.storage.tls import PoolTls, parse_server
 _OPEN_S: Final = 3.0
 """How long the secondary may take to open its export, which it does as soon as it sees the record."""
 _RETRY_S: Final = 0.02
+_REPORT_AFTER_S: Final = 1.0
 
 log = get_logger("pool")
 
@@ -73,6 +75,19 @@ class Mirror:
     def is_strict(self) -> bool:
         """Whether the secondary may be recorded as in sync."""
         return self._strict
+
+    def status(self) -> MirrorStatus:
+        state = self.state
+        is_joining = state is not MirrorState.READY and not self.to.in_sync
+        is_lengthy = state is MirrorState.COPYING and time.monotonic() > self.progress.began + _REPORT_AFTER_S
+        return MirrorStatus(
+            state=state,
+            is_strict=self.is_strict,
+            created_at=self.created_at,
+            broken_at=self.broken_at,
+            is_joining=is_joining,
+            progress=self.progress.report(self.to.replica) if is_joining and is_lengthy else None,
+        )
 
     def volumes_changed(self) -> None:
         """Replicate new volumes, and delete removed ones on the secondary."""

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.placement import Placement
 from plasmacloud.vmc.storage.replication.disk_peers import DiskPeers
 from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes, Response
@@ -25,7 +26,7 @@ class PeerMonitor:
     """Watches the peers of the server ``name``. ``changed`` is called when `survey` may have a new result."""
 
     def __init__(
-        self, client: Client, name: str, tls: PoolTls, disks: Mapping[str, Disk], changed: Callable[[], None]
+        self, client: Client, name: str, tls: PoolTls, disks: Mapping[str, DiskHandle], changed: Callable[[], None]
     ) -> None:
         self.peers = Peers(name)
         self.probes = PeerProbes(client, changed, tls)
@@ -50,18 +51,18 @@ class PeerMonitor:
         Without the store, no mirror is broken, because it could be neither dropped nor replaced.
         """
         peers, now = self.peers, time.monotonic()
-        mirrors = [(name, disk.copy, it) for disk in self._disks.values() for name, it in disk.copy.mirrors.items()]
+        mirrors = [(name, disk, it) for disk in self._disks.values() for name, it in disk.mirrors().items()]
         mirrored = {name for name, _, _ in mirrors}
         self._needed_at = {name: at for name, at in self._needed_at.items() if now < at + _LINGER_S}
         self.probes.follow(peers.to_probe(mirrored.union(self._needed_at)))
         peers.observations, peers.is_settled = self.probes.observations, view.settled
         overdue, down = {name for name in mirrored if peers.is_overdue(name, now)}, self.silent()
-        for name, replica, mirror in mirrors if has_store else ():
+        for name, disk, mirror in mirrors if has_store else ():
             if name in overdue or (name in down and not mirror.is_strict):
-                replica.break_off(name)
+                disk.post(_break_off, name, mirror.created_at)
         for name in self._down - down:
             for disk in self._disks.values():
-                disk.copy.forgive(name)
+                disk.post(_forgive, name)
         self._down = down
         poorly_connected, well_connected = peers.connectivity()
         return replace(
@@ -76,7 +77,7 @@ class PeerMonitor:
             without_history=frozenset(name for name, peer in peers.alive.items() if not peer.histories),
         )
 
-    def for_disk(self, vm: Vm, disk: Disk, copy: ReplicaState, view: PoolView, placement: Placement) -> PoolView:
+    def for_disk(self, vm: Vm, disk: DiskHandle, copy: ReplicaState, view: PoolView, placement: Placement) -> PoolView:
         """Add what concerns one disk to the view, and request the probes that the disk needs."""
         copies, peers, now = vm.copies, self.peers, time.monotonic()
         if copies is None or copies.deleted:
@@ -91,7 +92,7 @@ class PeerMonitor:
             return view
         remedies = {
             name: peers.remedy(name, mirror.created_at, mirror.broken_at, now)
-            for name, mirror in disk.copy.mirrors.items()
+            for name, mirror in disk.mirrors().items()
             if mirror.state is MirrorState.BROKEN and name in copies.synced
         }
         interrupted = frozenset(name for name, remedy in remedies.items() if remedy is Remedy.WAIT)
@@ -108,3 +109,13 @@ class PeerMonitor:
             expected=memory.expected(peers, candidates, now),
             host_reaches=host_reaches,
         )
+
+
+def _break_off(disk: Disk, server: str, created_at: float) -> None:
+    """Break the mirror that was judged, unless another one has replaced it."""
+    if (mirror := disk.copy.mirrors.get(server)) is not None and mirror.created_at == created_at:
+        disk.copy.break_off(server)
+
+
+def _forgive(disk: Disk, server: str) -> None:
+    disk.copy.forgive(server)

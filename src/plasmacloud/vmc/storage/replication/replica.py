@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import backoff_s
 from plasmacloud.vmc.model.records import Copies, copy_name
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.directory import DiskMetadata
@@ -91,6 +92,9 @@ class Replica:
             record=self.files.record,
             suspect=notes.suspect,
         )
+
+    def receivers(self) -> list[Receiver]:
+        return list(self._incoming.values())
 
     def committed(self, before: Copies | None, copies: Copies) -> None:
         """Record that this server has committed ``copies``, in which it is the primary."""
@@ -254,7 +258,7 @@ class Replica:
         await mirror.close()
         count, last_at = self._failures.get(server, (0, 0.0))
         count = count + 1 if mirror.is_peers_fault and time.monotonic() < last_at + _FORGIVE_S else 0
-        self._failures[server] = count, self._remind(min(_PAUSE_S * 2**count, _LONGEST_PAUSE_S))
+        self._failures[server] = count, self._remind(backoff_s(count, _PAUSE_S, _LONGEST_PAUSE_S))
         log.info("removed a secondary replica", disk=self.files.name, server=server, secondaries=len(self.mirrors))
 
     async def _close_incoming(self, epochs: frozenset[int]) -> None:

@@ -36,17 +36,29 @@ class RateLimit:
     """Limits the bytes per second of all threads together. 0 means no limit."""
 
     def __init__(self, rate: int) -> None:
-        self._rate = rate
+        self.rate = rate
         self._lock = threading.Lock()
-        self._free_at = 0.0
+        self._free_at = memoryview(bytearray(8)).cast("d")
+
+    def share(self, memory: memoryview) -> None:
+        """Share the limit with other processes. They take no common lock, which a frozen one would keep.
+
+        A race lets only a few requests go uncounted.
+        """
+        self._free_at = memory.cast("d")
+
+    def charge(self, count: int) -> float:
+        """Count some bytes, and return for how many seconds the caller must rest."""
+        if not (self.rate and count):
+            return 0.0
+        with self._lock:
+            now = time.monotonic()
+            self._free_at[0] = free_at = max(self._free_at[0], now - _BURST_S) + count / self.rate
+        return max(0.0, free_at - now)
 
     def spend(self, count: int) -> None:
-        if self._rate and count:
-            with self._lock:
-                now = time.monotonic()
-                self._free_at = max(self._free_at, now - _BURST_S) + count / self._rate
-                wait_s = self._free_at - now
-            time.sleep(max(0.0, wait_s))
+        if wait_s := self.charge(count):
+            time.sleep(wait_s)
 
 
 class Progress:

@@ -108,7 +108,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     guest_is_idle: bool = True
     """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
     incarnation: str = ""
-    """A random ID of this process. Without one, the server keeps no histories, like release 0.3.0."""
+    """The `DiskHandle.incarnation`. Without one, the server keeps no histories, like release 0.3.0."""
     store_id: int = 0
     without_history: frozenset[str] = frozenset()
     """The live servers of releases up to 0.3.0."""

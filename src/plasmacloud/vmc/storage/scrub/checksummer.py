@@ -19,6 +19,7 @@ from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.replication.resync import RateLimit
 from plasmacloud.vmc.storage.replication.state import MirrorState
 
 _REGIONS_PER_TURN: Final = 256
@@ -48,12 +49,12 @@ class _Schedule:
 
 
 class Checksummer:
-    """Reads at most ``rate`` bytes per second, unless that is 0. Files take turns, so a large one delays no other."""
+    """Reads the ``disks`` and ``stored`` files within ``limit``. Files take turns, so a large one delays no other."""
 
-    def __init__(self, disks: Mapping[str, Disk], stored: StoredFiles, rate: int) -> None:
+    def __init__(self, disks: Mapping[str, Disk], stored: StoredFiles | None, limit: RateLimit) -> None:
         self._disks = disks
         self._stored = stored
-        self._rate = rate
+        self._limit = limit
         self._schedules: dict[Volume, _Schedule] = {}
         self._files: set[tuple[ScrubSubject, int, int]] = set()  # with their inodes and modification times
         self._scanned_at = 0.0
@@ -65,8 +66,8 @@ class Checksummer:
         while True:
             self._wake.clear()
             self._find_volumes()
-            if time.monotonic() >= self._scanned_at + _LOOK_S:
-                await self._find_files()
+            if self._stored is not None and time.monotonic() >= self._scanned_at + _LOOK_S:
+                await self._find_files(self._stored)
             for key in list(self._jobs):
                 await self._advance(key)
             if not self._jobs:
@@ -96,16 +97,16 @@ class Checksummer:
             self._schedules.setdefault(volume, _Schedule()).is_urgent = True
         self._wake.set()
 
-    async def _find_files(self) -> None:
+    async def _find_files(self, stored: StoredFiles) -> None:
         self._scanned_at = time.monotonic()
         with contextlib.suppress(OSError):  # `DiskHealth` reports a failing drive.
-            scanned = await in_thread(self._stored.scan)
+            scanned = await in_thread(stored.scan)
             files = {(subject, status.st_ino, status.st_mtime_ns) for subject, status in scanned.items()}
-            self._jobs.update((subject, self._checksum_file(subject)) for subject, _, _ in files - self._files)
+            self._jobs.update((subject, self._checksum_file(stored, subject)) for subject, _, _ in files - self._files)
             self._files = files
 
-    def _checksum_file(self, subject: ScrubSubject) -> Iterator[int]:
-        with self._stored.open(self._stored.path(subject)) as file:
+    def _checksum_file(self, stored: StoredFiles, subject: ScrubSubject) -> Iterator[int]:
+        with stored.open(stored.path(subject)) as file:
             for count, region in enumerate(file.regions(), 1):
                 if (read_bytes := file.update(region)) or count % _REGIONS_PER_TURN == 0:
                     yield read_bytes
@@ -123,7 +124,7 @@ class Checksummer:
         if read_bytes is None:
             del self._jobs[key]
         else:
-            await asyncio.sleep(pause_s(began, read_bytes, self._rate))
+            await asyncio.sleep(max(pause_s(began), self._limit.charge(read_bytes)))
 
 
 def _is_being_compared(disk: Disk) -> bool:

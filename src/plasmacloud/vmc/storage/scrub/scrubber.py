@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import copy
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -31,16 +31,15 @@ from plasmacloud.vmc.model.scrubs import (
 )
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.disk import Disk
+from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.engine.pacing import pause_s
-from plasmacloud.vmc.storage.engine.volume import Volume
 from plasmacloud.vmc.storage.engine.workers import in_thread
-from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
 from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.scrub.checksummer import Checksummer
+from plasmacloud.vmc.storage.scrub import disk_scrub
+from plasmacloud.vmc.storage.scrub.disk_scrub import WalkProgress, follow_walk
 from plasmacloud.vmc.storage.scrub.state import load_state
-from plasmacloud.vmc.storage.scrub.walks import Walk, walk_file, walk_volume
+from plasmacloud.vmc.storage.scrub.walks import walk_file
 from plasmacloud.vmc.storage.settings import PoolSettings
 
 _LOOK_S: Final = 2.0
@@ -61,7 +60,7 @@ class Scrubber:
         client: Client,
         server: DiskServer,
         directory: Path,
-        disks: Mapping[str, Disk],
+        disks: Mapping[str, DiskHandle],
         stored: StoredFiles,
         settings: PoolSettings,
     ) -> None:
@@ -83,13 +82,9 @@ class Scrubber:
         state = self._state
         if state.running is None or self._progress is None or time.monotonic() >= self._progress_at + _PROGRESS_S:
             self._progress, self._progress_at = copy.copy(state.running), time.monotonic()
-        logs = self._stored.damage.copy()
-        for name, disk in self._disks.items():
-            if not disk.copy.files.notes.copied:  # A secondary cannot know whether its primary has a good copy.
-                volumes = disk.copy.files.group.volumes
-                logs |= {ScrubSubject("disk", name, key): volume.damage for key, volume in volumes.items()}
-        damage = {each.subject: each for each in state.damage}
-        damage |= {subject: summary for subject, each in logs.items() if (summary := _summarise(subject, each))}
+        current = [each.summary(subject) for subject, each in self._stored.damage.copy().items()]
+        current += [each for disk in self._disks.values() for each in disk.damage()]
+        damage = {each.subject: each for each in (*state.damage, *current) if each is not None}
         return ScrubStatus(
             request=state.request,
             running=self._progress,
@@ -102,12 +97,10 @@ class Scrubber:
         )
 
     async def run(self) -> None:
-        """Compute checksums and scrub until cancelled."""
+        """Scrub until cancelled."""
         try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(Checksummer(self._disks, self._stored, self._settings.scrub_rate).run())
-                await self._save()
-                await self._follow_requests()
+            await self._save()
+            await self._follow_requests()
         finally:
             await self._interrupt()
 
@@ -191,53 +184,46 @@ class Scrubber:
         ]
         files = await in_thread(self._stored.scan)
         run.total_bytes = sum(status.st_blocks * 512 for status in files.values())
-        for volume in filter(None, map(self._volume, volumes)):
+        for path in filter(None, map(self._volume_path, volumes)):
             with contextlib.suppress(OSError):
-                run.total_bytes += (await in_thread(volume.path.stat)).st_blocks * 512
+                run.total_bytes += (await in_thread(path.stat)).st_blocks * 512
         subjects = [*volumes, *sorted(files)]
         self._state.damage = [each for each in self._state.damage if each.subject in subjects]
         return subjects
 
-    def _volume(self, subject: ScrubSubject) -> Volume | None:
+    def _volume_path(self, subject: ScrubSubject) -> Path | None:
         disk = self._disks.get(subject.name)
-        return None if disk is None else disk.copy.files.group.volumes.get(subject.volume)
+        return None if disk is None else disk.volumes().get(subject.volume)
 
     async def _scrub_volume(self, subject: ScrubSubject, run: ScrubRun) -> None:
         deadline = time.monotonic() + _SETTLE_S
         while True:
-            copies, volume = await self._find_primary(subject)
-            disk = self._disks[subject.name]
-            group = disk.copy.files.group
-            links = [link for link in group.links(volume) if link.identical]
-            if len(links) >= len(copies.synced) or time.monotonic() > deadline:
+            wanted, disk = len((await self._find_primary(subject)).synced), self._disks[subject.name]
+            is_settled = disk.is_ready and await disk.run(disk_scrub.count_secondaries, subject.volume) >= wanted
+            if is_settled or time.monotonic() > deadline:
                 break
             await asyncio.sleep(_LOOK_S)
-        links = [link for link in links if link.has_queries]
-        if len(links) < len(copies.synced):
-            _skip(run, subject, "a secondary replica is not connected, or runs an earlier release")
         async with disk.lock:
-            if self._volume(subject) is not volume:
-                raise FileNotFoundError
-            await disk.copy.files.note()  # This discards the checksums that release 0.2.0 has made invalid.
+            await disk.run(disk_scrub.discard_invalid_checksums, subject.volume)
         try:
-            await self._walk(subject, walk_volume(group, volume, links, self._state.region), volume.damage, run)
+            result = await self._walk(subject, disk.stream(disk_scrub.scrub_volume, subject, self._state.region), run)
         except OSError:
             await self._find_primary(subject)  # This raises a clearer error if the disk was deleted or has moved.
             raise
-        if not (disk.state().open or disk.copy.mirrors or disk.replica_state().incoming):
-            await in_thread(group.close)
+        if result.secondaries < wanted:
+            _skip(run, subject, "a secondary replica is not connected, or runs an earlier release")
 
-    async def _find_primary(self, subject: ScrubSubject) -> tuple[Copies, Volume]:
-        """Return a disk's record and the local volume. Raises ``OSError`` unless this server is the primary."""
-        stored, volume = (await self._client.get(COPIES + subject.name)).first, self._volume(subject)
+    async def _find_primary(self, subject: ScrubSubject) -> Copies:
+        """Return a disk's record. Raises ``OSError`` unless this server is the primary and has the volume."""
+        stored = (await self._client.get(COPIES + subject.name)).first
         copies = None if stored is None else decode_record(stored.value, Copies)
         if copies is None or copies.deleted or subject.volume not in (ROOT, *copies.volumes):
             raise FileNotFoundError
         if copies.server != self._server.name:
             raise OSError(f"its primary has moved to {copies.server}")
-        if volume is None:
+        if self._volume_path(subject) is None:
             raise OSError("its file is missing") if copies.size_bytes else FileNotFoundError()
-        return copies, volume
+        return copies
 
     async def _scrub_file(self, subject: ScrubSubject, run: ScrubRun) -> None:
         if subject.kind == "snapshot":
@@ -251,23 +237,25 @@ class Scrubber:
                     )
                     return
         walk = walk_file(self._stored, subject, self._state.region)
-        await self._walk(subject, walk, self._stored.damage_of(subject), run)
+        await self._walk(subject, follow_walk(subject, walk, self._stored.damage_of(subject), self._state.region), run)
 
-    async def _walk(self, subject: ScrubSubject, walk: Walk, damage: DamageLog, run: ScrubRun) -> None:
-        earlier_repairs, rate = run.repaired_chunks - damage.repaired_chunks, self._settings.scrub_rate
-        while True:
-            began = time.monotonic()
-            if (step := await in_thread(lambda: next(walk, None))) is None:
-                break
-            region, read_bytes = step
-            run.done_bytes += read_bytes
-            run.repaired_chunks = earlier_repairs + damage.repaired_chunks
-            if not damage.unrepaired:
-                self._state.region = region
-            if began > self._saved_at + _SAVE_S:
-                await self._save()
-            await asyncio.sleep(pause_s(began, read_bytes, rate))
-        self._set_damage(subject, _summarise(subject, damage))
+    async def _walk(
+        self, subject: ScrubSubject, steps: AsyncGenerator[WalkProgress, None], run: ScrubRun
+    ) -> WalkProgress:
+        """Pace and record the steps of a walk, and return the last one."""
+        earlier_repairs, began = run.repaired_chunks, time.monotonic()
+        async with contextlib.aclosing(steps):
+            async for step in steps:
+                run.done_bytes += step.read_bytes
+                run.repaired_chunks = earlier_repairs + step.repaired_chunks
+                if step.damage is None:
+                    self._state.region = step.region
+                if began > self._saved_at + _SAVE_S:
+                    await self._save()
+                await asyncio.sleep(pause_s(began, step.read_bytes, self._settings.scrub_rate))
+                began = time.monotonic()
+        self._set_damage(subject, step.damage)
+        return step
 
     def _set_damage(self, subject: ScrubSubject, damage: DataDamage | None) -> None:
         others = [each for each in self._state.damage if each.subject != subject]
@@ -282,13 +270,6 @@ class Scrubber:
 def _skip(run: ScrubRun, subject: ScrubSubject | str, reason: str) -> None:
     log.warning("a scrub could not check a file completely", file=str(subject), reason=reason)
     run.skipped = (*run.skipped, f"{subject}: {reason}")[:_MAX_REPORTED]
-
-
-def _summarise(subject: ScrubSubject, damage: DamageLog) -> DataDamage | None:
-    if not (chunks := damage.unrepaired.copy()):
-        return None
-    first = min(chunks)
-    return DataDamage(subject=subject, problem=chunks[first], offset=first * CHUNK_BYTES, chunks=len(chunks))
 
 
 def _decode_request(stored: KeyValue | None) -> ScrubRequest | None:

@@ -1,0 +1,175 @@
+"""Function calls between a storage server and one of its workers, in both directions.
+
+Messages are pickled. That is safe because the socket has no name, and both processes are forks of one program.
+"""
+
+import asyncio
+import contextlib
+import errno
+import functools
+import inspect
+import itertools
+import pickle
+import socket
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+
+_LENGTH_BYTES: Final = 4
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Remote = TypeVar("Remote")
+log = get_logger("pool")
+
+
+def unavailable() -> OSError:
+    """Return the error of a call whose outcome is unknown, because the other process has ended."""
+    return ConnectionResetError(errno.ECONNRESET, "the storage worker of the disk is restarting")
+
+
+class _Call(NamedTuple):
+    number: int
+    """The number of the reply, or 0 if none is wanted."""
+    function: Callable[..., object]
+    arguments: tuple[object, ...]
+    keywords: dict[str, object]
+
+
+class _Reply(NamedTuple):
+    number: int
+    result: object = None
+    error: Exception | None = None
+
+
+class _Cancel(NamedTuple):
+    number: int
+
+
+class Endpoint(asyncio.Protocol, Generic[Remote]):
+    """Calls the methods of the other process's ``Remote`` object. Calls begin in the order in which they were made.
+
+    A call has no deadline of its own, because it may wait for a drive. It fails when the other process ends.
+    """
+
+    def __init__(self) -> None:
+        self.closed = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._local: object = None
+        self._transport: asyncio.Transport | None = None
+        self._received = bytearray()
+        self._numbers = itertools.count(1)
+        self._replies: dict[int, asyncio.Future[_Reply]] = {}
+        self._running: dict[asyncio.Task[None], int] = {}
+
+    async def connect(self, connection: socket.socket, local: object) -> None:
+        """Begin to execute the other process's calls on ``local``."""
+        self._local = local
+        await self._loop.create_unix_connection(lambda: self, sock=connection)
+
+    def close(self) -> None:
+        """Fail the calls in both directions, and accept no further message."""
+        self.closed.set()
+        if self._transport is not None:
+            self._transport.abort()
+        for number in self._replies:
+            self._dispatch(_Reply(number, error=unavailable()))
+        for task in self._running:
+            task.cancel()
+
+    async def call(
+        self, method: Callable[Concatenate[Remote, P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
+    ) -> T:
+        """Return the result of a method, or raise its error or ``OSError``. Cancelling this also cancels the method."""
+        if self.closed.is_set():
+            raise unavailable()
+        number = next(self._numbers)
+        self._replies[number] = self._loop.create_future()
+        try:
+            self._send(_Call(number, method, arguments, keywords))
+            reply = await self._replies[number]
+        except asyncio.CancelledError:
+            self._send(_Cancel(number))
+            raise
+        finally:
+            del self._replies[number]
+        if reply.error is not None:
+            raise reply.error
+        return reply.result  # type: ignore[return-value]
+
+    def post(self, method: Callable[Concatenate[Remote, P], object], *arguments: P.args, **keywords: P.kwargs) -> None:
+        """Call a method without waiting for it. Nothing happens if the other process has ended."""
+        self._send(_Call(0, method, arguments, keywords))
+
+    def wait(self, call: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
+        """Return the result of a `call` to a thread other than that of the event loop."""
+        return asyncio.run_coroutine_threadsafe(asyncio.wait_for(call, timeout_s), self._loop).result()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._transport = None
+        self.close()
+
+    def data_received(self, data: bytes) -> None:
+        received = self._received
+        received += data
+        while len(received) >= (end := _LENGTH_BYTES + int.from_bytes(received[:_LENGTH_BYTES])):
+            message = pickle.loads(received[_LENGTH_BYTES:end])
+            del received[:end]
+            self._dispatch(message)
+
+    def _dispatch(self, message: _Call | _Reply | _Cancel) -> None:
+        if isinstance(message, _Call):
+            task = asyncio.create_task(self._execute(message))
+            self._running[task] = message.number
+            task.add_done_callback(self._running.pop)
+        elif isinstance(message, _Cancel):
+            for task, number in self._running.items():
+                if number == message.number:
+                    task.cancel()
+        elif (reply := self._replies.get(message.number)) is not None and not reply.done():
+            reply.set_result(message)
+
+    async def _execute(self, call: _Call) -> None:
+        try:
+            result = call.function(self._local, *call.arguments, **call.keywords)
+            reply = _Reply(call.number, await result if inspect.isawaitable(result) else result)
+        except Exception as error:
+            if not isinstance(error, OSError | PlasmaError):
+                log.error("internal error in a call between storage processes", exc_info=error)
+            reply = _Reply(call.number, error=_portable(error))
+        if call.number:
+            self._send(reply)
+
+    def _send(self, message: _Call | _Reply | _Cancel) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+            self._transport.write(len(data).to_bytes(_LENGTH_BYTES) + data)
+
+
+def _portable(error: Exception) -> Exception:
+    """Return an error that survives pickling, which a class with its own constructor may not."""
+    with contextlib.suppress(TypeError, AttributeError, pickle.PickleError):
+        if str(pickle.loads(pickle.dumps(error))) == str(error):
+            return error
+    if isinstance(error, OSError):
+        return OSError(*error.args)
+    return PlasmaError(str(error), hint=error.hint) if isinstance(error, PlasmaError) else RuntimeError(repr(error))
+
+
+def bind(
+    function: Callable[Concatenate[Remote, P], T], *arguments: P.args, **keywords: P.kwargs
+) -> Callable[[Remote], T]:
+    """Return a picklable function that lacks only its first argument."""
+    return functools.partial(_call_bound, function, arguments, keywords)
+
+
+def _call_bound(
+    function: Callable[..., T], arguments: tuple[object, ...], keywords: dict[str, object], first: object
+) -> T:
+    return function(first, *arguments, **keywords)
