@@ -2,10 +2,10 @@
 
 import contextlib
 import errno
+import fcntl
 import os
-import threading
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.engine.chunks import (
@@ -26,8 +26,6 @@ from plasmacloud.vmc.storage.integrity.checksum_file import UNKNOWN, ChecksumFil
 from plasmacloud.vmc.storage.integrity.damage_log import DamageLog
 from plasmacloud.vmc.storage.integrity.drive_reads import hash_from_drive, read_blocks
 from plasmacloud.vmc.storage.integrity.verdict import ChunkCopy, correct_content
-
-_rewriting: Final = threading.Lock()
 
 
 class OtherCopies(Protocol):
@@ -147,7 +145,8 @@ class StoredFile:
         return correct
 
     def _rewrite(self, chunk: int, data: bytes) -> None:
-        with _rewriting, open(f"/proc/self/fd/{self._descriptor}", "r+b", buffering=0) as file:
+        with open(f"/proc/self/fd/{self._descriptor}", "r+b", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_EX)  # Other threads and workers may repair the same file.
             self._check_unchanged()
             # The image catalog takes another modification time for a new version. Only the owner may set the time.
             times_ns = self._status.st_atime_ns, self._status.st_mtime_ns

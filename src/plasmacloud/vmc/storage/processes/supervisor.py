@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.hang_clock import HangClock, read_activity
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
@@ -174,7 +175,7 @@ class Supervisor:
         while not worker.closed.is_set():
             try:
                 await worker.call(Worker.load, disk.name, disk.file_status().notes)
-            except OSError as error:
+            except (OSError, PlasmaError) as error:
                 errors.failed(str(error))
                 await asyncio.sleep(_RETRY_S)
             else:

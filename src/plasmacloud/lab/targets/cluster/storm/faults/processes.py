@@ -4,6 +4,7 @@ import contextlib
 import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Final
 
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
@@ -68,6 +69,27 @@ async def freeze(commands: Sequence[str], storm: Storm, step: Step, machine: str
     with storm.consoles.following_replicas() if KEEPER in commands else contextlib.nullcontext():
         yield f"SIGSTOP was sent to {len(pids)} processes of `{name}`"
     send(signal.SIGCONT, [pid for pid in storm.deployment.processes(machine, name) if pid in pids])
+
+
+def _storage_workers(storm: Storm, machine: str) -> list[int]:
+    """Return a machine's storage workers. They have the command line of their server, but a name of their own."""
+    workers = []
+    for pid in storm.deployment.processes(machine, POOL):
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/comm").read_text().strip() == "plasma-worker":
+                workers.append(pid)
+    return sorted(workers)
+
+
+@asynccontextmanager
+async def signal_worker(number: signal.Signals, storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
+    """Kill or freeze one worker of a storage server, while the server keeps its lease."""
+    if not (workers := _storage_workers(storm, machine)):
+        raise NotApplicable("no storage worker is running")
+    victim = step.pick(*workers)
+    send(number, [victim])
+    yield f"{number.name} was sent to one of {len(workers)} storage workers"
+    send(signal.SIGCONT, {victim}.intersection(_storage_workers(storm, machine)))
 
 
 def kill_all(storm: Storm, machine: str, command: str) -> int:
