@@ -1,6 +1,7 @@
 """Servers of a pool, and their store as the controller and the hosts use it."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -69,9 +70,10 @@ class Pool:
         return await wait_until_async(look, explain=lambda: f"{self.log()}\nlast seen: {seen}")
 
     def server(self, *more: str) -> ManagedProcess:
-        argv = [*PLASMA, "pool", "serve", "--endpoints", self.client.endpoints[0], "--workers", "2"]
+        argv = [*PLASMA, "pool", "serve", "--endpoints", self.client.endpoints[0]]
         argv += ["--data-dir", str(self.directory / "pool"), "--listen", self.address, *more]
-        return ManagedProcess("pool", argv, log_path=self.directory / "pool.log")
+        env = {"PLASMA_POOL_SERVE_WORKERS": "2", **os.environ}  # Earlier releases would refuse the flag.
+        return ManagedProcess("pool", argv, log_path=self.directory / "pool.log", env=env)
 
     def workers(self) -> list[int]:
         """Return the PIDs of the server's workers, oldest first."""

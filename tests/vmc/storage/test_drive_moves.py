@@ -64,7 +64,7 @@ class Server:
     @property
     def is_failing(self):
         """Whether the server would give up its replica."""
-        return "s" in self.manager.failing_servers(SimpleNamespace(copy=self))
+        return "s" in self.manager.failing_servers(SimpleNamespace(file_status=lambda: self.files))
 
     def mover(self, target, between_parts=lambda _: None):
         return Move(self.drives.links, self.drive[target].folder, SimpleNamespace(spend=between_parts))
