@@ -207,7 +207,7 @@ def test_writes_under_release_0_3_replicate_in_both_directions_and_leave_no_stal
                 pool.process.kill()
                 await first.copies("web", lambda now: not now.in_sync)
                 argv = [*prefix, *pool.server().argv[1:]] if is_old else pool.server().argv
-                pool.process = ManagedProcess("pool", argv, log_path=pool.directory / "pool.log")
+                pool.process = ManagedProcess("pool", argv, log_path=pool.directory / "pool.log", env=pool.server().env)
                 pool.process.start()
                 copies = await first.copies("web", lambda now, then=copies: now.in_sync and now.epoch > then.epoch)
                 async with NbdClient((first if pool is second else second).address, EXPORT) as guest:
@@ -232,7 +232,10 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
         pool.process.stop()
         argv = pool.server().argv
         pool.process = ManagedProcess(
-            "pool", [*release_0_2, *argv[1:]] if old else argv, log_path=pool.directory / "pool.log"
+            "pool",
+            [*release_0_2, *argv[1:]] if old else argv,
+            log_path=pool.directory / "pool.log",
+            env=pool.server().env,
         )
         pool.process.start()
 

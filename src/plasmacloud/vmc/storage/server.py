@@ -194,7 +194,8 @@ class PoolServer:
         files = self._pool.files
         await self._drives.check()
         volumes = files.volumes()
-        for name, notes in files.usable_notes().items():
+        # Primaries cost more than secondaries, so each worker should get its share of both.
+        for name, notes in sorted(files.usable_notes().items(), key=lambda item: item[1].copied):
             self._disk_set.add(name, notes, volumes.pop(name, {}))
         self._unclaimed = volumes
         try:

@@ -162,6 +162,8 @@ class NbdListener:
             if not is_routed and (pipe := self._route(handshake, option, data)) is not None:
                 handshake.unread = header + data + channel.read(len(channel.peek(0)))
                 target = transfer(channel, handshake, pipe)
+                if target is not None and handshake.guest is not None:
+                    log.info("relaying a guest's TLS connection to another process", vm_uuid=handshake.guest)
                 return None if target is None else functools.partial(relay, channel, target)
             handshake.options_left, is_routed = handshake.options_left - 1, False
             if (transmission := self._serve_option(channel, handshake, option, data)) is not None:
