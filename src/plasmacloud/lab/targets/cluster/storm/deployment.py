@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 from enum import Flag, auto
@@ -119,6 +120,8 @@ class Deployment:
         plans = []
         for name in self.names:
             tables = roles(*self._roles[name])
+            if python == sys.executable:  # Earlier releases lack the key. Two workers also exercise the relay.
+                tables["pool"] = {"workers": 2}
             if "backup" in tables:
                 tables["backup"] = {"to": self.backups}
             drives = {"PLASMA_POOL_SERVE_DRIVE": f"ssd:{self.pool(name)},hdd:{self.hdd(name)}"}

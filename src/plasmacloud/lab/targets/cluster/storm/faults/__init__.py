@@ -4,6 +4,7 @@ A fault is a context manager that yields its proof, or raises `NotApplicable`. I
 because the machines are then discarded.
 """
 
+import signal
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial, reduce
@@ -64,6 +65,8 @@ FAULTS: Final[dict[str, Fault]] = {
     "kill-all-pools": Fault(partial(processes.kill_everywhere, POOL), Harm.SILENCES_STORAGE, (1, 4), everywhere=True),
     "kill-all-stores": Fault(partial(processes.kill_everywhere, STORE), Harm.SILENCES, (1, 10), everywhere=True),
     "kill-supervisor": Fault(processes.kill_supervisor, Harm.NONE, (2, 6)),
+    "kill-storage-worker": Fault(partial(processes.signal_worker, signal.SIGKILL), Harm.SILENCES_STORAGE, (1, 4)),
+    "freeze-storage-worker": Fault(partial(processes.signal_worker, signal.SIGSTOP), Harm.SILENCES_STORAGE),
     **{
         f"kill-{name}": Fault(partial(processes.kill, words), harm, (1, 4, 10))
         for name, (words, harm, _) in _PROCESSES.items()
