@@ -87,7 +87,8 @@ class StoredFile:
             return 0
         missing = [chunk for chunk in allocated_chunks(self._descriptor, chunks) if chunk not in known]
         digests = hash_chunks(self._descriptor, missing, self.size_bytes)
-        with _rewriting:
+        with open(f"/proc/self/fd/{self._descriptor}", "rb", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_SH)  # This excludes `_rewrite`.
             self._check_unchanged()
             self._checksums.create()
             self._checksums.write(region, self.size_bytes, digests | self.checksums(chunks))

@@ -138,12 +138,17 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
     async def _execute(self, call: _Call) -> None:
         try:
             result = call.function(self._local, *call.arguments, **call.keywords)
-            reply = _Reply(call.number, await result if inspect.isawaitable(result) else result)
+            self._reply(_Reply(call.number, await result if inspect.isawaitable(result) else result))
+        except asyncio.CancelledError:
+            self._reply(_Reply(call.number, error=OSError(errno.ECANCELED, "the call was cancelled")))
+            raise
         except Exception as error:
             if not isinstance(error, OSError | PlasmaError):
                 log.error("internal error in a call between storage processes", exc_info=error)
-            reply = _Reply(call.number, error=_portable(error))
-        if call.number:
+            self._reply(_Reply(call.number, error=_portable(error)))
+
+    def _reply(self, reply: _Reply) -> None:
+        if reply.number:
             self._send(reply)
 
     def _send(self, message: _Call | _Reply | _Cancel) -> None:

@@ -5,16 +5,17 @@ import contextlib
 import errno
 import itertools
 import secrets
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator
+from operator import methodcaller
 from pathlib import Path
 from typing import Final, TypeVar
 
 from plasmacloud.vmc.storage.engine.chunks import Range
-from plasmacloud.vmc.storage.engine.moment import Moment
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.processes.calls import Endpoint, bind
 from plasmacloud.vmc.storage.processes.messages import MomentReference
 from plasmacloud.vmc.storage.processes.worker import Worker
+from plasmacloud.vmc.storage.snapshots.moments import Moment
 
 _PAGE_RANGES: Final = 4096
 """The extents of a large volume are sent in pages, because one long message would block the main process."""
@@ -31,15 +32,15 @@ class RemoteMoment:
         self._key, self.checkpoint, self.sizes = reference
 
     def read(self, volume: str, offset: int, length: int) -> bytes:
-        return self._use(bind(Moment.read, volume, offset, length))
+        return self._use(methodcaller("read", volume, offset, length))
 
     def extents(self, volume: str) -> Iterator[Range]:
-        return itertools.chain.from_iterable(self._stream(bind(_pages, Moment.extents, volume)))
+        return itertools.chain.from_iterable(self._stream(bind(_pages, methodcaller("extents", volume))))
 
     def changed(self, volume: str) -> Iterator[Range] | None:
         if not self._use(bind(_knows_changes, volume)):
             return None
-        return itertools.chain.from_iterable(self._stream(bind(_pages, Moment.changed, volume)))
+        return itertools.chain.from_iterable(self._stream(bind(_pages, methodcaller("changed", volume))))
 
     def save(self, volume: str, path: Path, progress: Callable[[int, int], None] | None = None) -> None:
         with contextlib.closing(self._stream(bind(_save, volume, path))) as reports:
@@ -69,9 +70,9 @@ def _knows_changes(moment: Moment, volume: str) -> bool:
 
 
 async def _pages(
-    moment: Moment, listing: Callable[[Moment, str], Iterator[Range] | None], volume: str
+    moment: Moment, listing: Callable[[Moment], Iterable[Range] | None]
 ) -> AsyncGenerator[list[Range], None]:
-    ranges = listing(moment, volume) or ()
+    ranges = iter(listing(moment) or ())
     while page := await in_thread(lambda: list(itertools.islice(ranges, _PAGE_RANGES))):
         yield page
 

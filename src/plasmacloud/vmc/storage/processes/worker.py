@@ -14,7 +14,6 @@ from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
 from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.engine.moment import Moment
 from plasmacloud.vmc.storage.engine.routing import ConnectionPipe, disk_of
 from plasmacloud.vmc.storage.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.engine.workers import in_thread
@@ -32,6 +31,7 @@ from plasmacloud.vmc.storage.processes.messages import (
 from plasmacloud.vmc.storage.processes.server_calls import ServerCalls
 from plasmacloud.vmc.storage.processes.worker_drives import WorkerDrives
 from plasmacloud.vmc.storage.replication.resync import RateLimit
+from plasmacloud.vmc.storage.snapshots.moments import Moment
 from plasmacloud.vmc.storage.tls import PoolTls
 
 RECLAIM_S: Final = 2.0
@@ -44,7 +44,7 @@ log = get_logger("pool")
 def run_worker(config: WorkerConfig, memory: memoryview, descriptors: list[int]) -> None:
     """Serve until the main process has gone. The caller must then exit at once.
 
-    Nothing is cleaned up, because closing a mirror would acknowledge the writes that still wait for its secondary.
+    The disks are not stopped, because closing a mirror would acknowledge the writes that still wait for its secondary.
     """
     calls, connections, lock = descriptors
     configure_logging(survive_stalls=True)
