@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from plasmacloud.base.logging import configure_logging, get_logger
+from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
@@ -36,6 +37,7 @@ from plasmacloud.vmc.storage.tls import PoolTls
 
 RECLAIM_S: Final = 2.0
 """How long a write on a full drive waits for other workers to free space. This is too short to count as a hang."""
+_SPARE_BYTES: Final = 10 << 20
 
 T = TypeVar("T")
 log = get_logger("pool")
@@ -47,6 +49,7 @@ def run_worker(config: WorkerConfig, memory: memoryview, descriptors: list[int])
     The disks are not stopped, because closing a mirror would acknowledge the writes that still wait for its secondary.
     """
     calls, connections, lock = descriptors
+    keep_large_buffers(_SPARE_BYTES, arenas=1)  # Otherwise each thread keeps the largest buffers that it has used.
     configure_logging(survive_stalls=True)
 
     async def serve() -> None:
