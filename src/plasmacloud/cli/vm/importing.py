@@ -19,6 +19,7 @@ from plasmacloud.cli.common.settings import Duration, Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.device_options import BUS, NicOption
 from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
+from plasmacloud.vmc.model.adopted_images import ADOPTED
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -26,6 +27,13 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.importing.description import GuestFamily
     from plasmacloud.vmc.service.importing.disk_data import DiskData
     from plasmacloud.vmc.service.importing.plan import NicTarget, Plan
+
+
+class _SourcePath(click.Path):
+    """A path, or the name of an RBD image."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return Path(value) if str(value).startswith(ADOPTED) else super().convert(value, param, ctx)
 
 
 def _network_mapping(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> "dict[str, NicTarget]":
@@ -58,9 +66,10 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
         "plasma vm import /mnt/datastore1/db1/db1.vmx --network bridge:br0 --start",
         "plasma vm import /etc/pve/qemu-server/100.conf --as web1 --network vmbr0=bridge:br0",
         "plasma vm import 100.conf --disk scsi0=root.qcow2 --disk scsi1=none",
+        "plasma vm import 100.conf --pool ceph --disk scsi0=rbd:vm-100-disk-0",
     ),
 )
-@click.argument("path", metavar="SOURCE", type=click.Path(exists=True, path_type=Path))
+@click.argument("path", metavar="SOURCE", type=_SourcePath(exists=True, path_type=Path))
 @click.option("--as", "name", metavar="NAME", help="Name of the VM. Default: derived from its name in the source.")
 @click.option(
     "--network",
@@ -77,7 +86,8 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     multiple=True,
     metavar="DISK=PATH",
     callback=_disk_mapping,
-    help="Read a disk, such as scsi0, from this file or block device; none leaves it out. Repeatable.",
+    help="Read a disk, such as scsi0, from this file or block device; none leaves it out, and rbd:NAME adopts "
+    "an RBD image. Repeatable.",
 )
 @click.option("--disk-bus", type=BUS, help="Bus of all disks. Default: the source's if it exists here, or else sata.")
 @click.option("--nic-names", metavar="NAMES", help="The names of the NICs in a Linux guest, such as ens192,ens224.")
@@ -120,6 +130,9 @@ def import_vm(
 
     The VM gets the disks, NICs, MAC addresses, UUID, firmware and guest type of the original. The command lists what
     it cannot carry over. SOURCE is only read. If the copy fails or you press Ctrl-C, no VM and no data remain.
+
+    A pool in Ceph can adopt RBD images without a copy: write rbd:[NAMESPACE/]NAME for each disk, or as SOURCE. An
+    adopted image is renamed, belongs to the new VM, and is deleted with it.
     """
     from msgspec.structs import replace
 
@@ -181,10 +194,14 @@ async def _copy(cloud: "Cloud", plan: "Plan", contents: "Mapping[str, DiskData]"
     from plasmacloud.vmc.service.importing.preparation import import_stream
 
     name = plan.vm.name
-    errors.say(f"copying {format_size(sum(it.data_bytes for it in contents.values()))} to the pool {plan.vm.pool}")
+    if not plan.adopted:
+        errors.say(f"copying {format_size(sum(it.data_bytes for it in contents.values()))} to the pool {plan.vm.pool}")
     async with contextlib.aclosing(import_stream(plan, contents, TransferProgress().tell)) as stream:
         await cloud.import_vm(name, stream, dry_run=False)
-    errors.say(f"{name} is imported; keep the source until `plasma vm show {name}` lists all its replicas")
+    if plan.adopted:
+        errors.say(f"{name} has adopted and renamed {', '.join(plan.adopted.values())}")
+    else:
+        errors.say(f"{name} is imported; keep the source until `plasma vm show {name}` lists all its replicas")
 
 
 async def _start(cloud: "Cloud", name: str, within_s: float) -> str | None:
@@ -201,7 +218,9 @@ def _print_plan(plan: "Plan") -> None:
     details += ["TPM"] * bool(vm.tpm) + [f"{vm.guest_type} guest"] + [f"UUID {vm.smbios_uuid}"] * bool(vm.smbios_uuid)
     click.echo(f"{vm.name}: {', '.join(details)}")
     rows = [
-        [it.name, f"{it.source.key} ({it.source.reference or 'blank'})", f"{format_size(it.size_bytes)}, {it.bus}"]
+        [it.name, f"{it.source.key} ({ADOPTED}{it.source.rbd_image})", f"adopted in place, {it.bus}"]
+        if it.source.rbd_image
+        else [it.name, f"{it.source.key} ({it.source.reference or 'blank'})", f"{format_size(it.size_bytes)}, {it.bus}"]
         for it in plan.disks
     ]
     for slot, (source, nic, linux_name) in enumerate(plan.nics):

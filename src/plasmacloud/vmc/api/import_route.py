@@ -32,6 +32,14 @@ async def import_vm(
     """Create a stopped VM from the stream that `plasma vm import` sends. A broken upload leaves nothing behind.
 
     The caller also needs the permission ``image.put``, because the request brings a disk image into the cluster.
+    To adopt RBD images, which belong to no project, the caller needs ``cluster.change``.
     """
     require(request.scope, "image.put", name)
-    return await transfer.import_vm(client, name, streamed_body(request), pools.tls, dry_run=dry_run)
+    return await transfer.import_vm(
+        client,
+        name,
+        streamed_body(request),
+        pools.tls,
+        dry_run=dry_run,
+        authorize_adoption=lambda: require(request.scope, "cluster.change", name),
+    )

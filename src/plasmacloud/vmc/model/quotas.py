@@ -12,6 +12,7 @@ from plasmacloud.common.authorization.projects import project_of, relative_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import Refusal
+from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
@@ -180,6 +181,11 @@ def image_refusals(before: VmSpec | None, spec: VmSpec, snapshots: Mapping[str, 
         if (snapshot := parse_snapshot_image(image)) is not None:
             if snapshots is not None and snapshots.get(snapshot[0]) != project:
                 yield Refusal(f"the project {project} has no snapshot with the ID {snapshot[0]}")
+        elif image.startswith(ADOPTED):
+            if snapshots is not None:
+                yield Refusal(
+                    f"there is no image {image!r}", "an administrator adopts RBD images with `plasma vm import`"
+                )
         elif project_of(image) not in (project, DEFAULT_PROJECT):
             problem = f"a VM of the project {project} cannot use the image {image!r}"
             yield Refusal(problem, f"use an image of its own project, or a shared one of the project {DEFAULT_PROJECT}")

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.records import VmSpec
 
 SNAPSHOTS: Final = "/plasmacloud/vmc/snapshots/v1/"
@@ -109,7 +110,9 @@ def is_rollback_pending(requested: str, restored: str) -> bool:
 
 
 def is_copy(spec: VmSpec) -> bool:
-    """Return whether a VM has data before its first start, because a volume is created from a snapshot."""
+    """Return whether a VM has data before its first start, because a volume is from a snapshot or is adopted."""
+    if spec.image.startswith(ADOPTED):
+        return True
     return any(map(parse_snapshot_image, (spec.image, *(it.image for it in spec.volumes if not it.deleted))))
 
 

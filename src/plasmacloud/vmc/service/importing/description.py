@@ -26,6 +26,7 @@ class SourceDisk:
     reference: str = ""  # a file name or a Proxmox volume
     size_bytes: int = 0  # 0: not stated
     compressed: bool = False
+    rbd_image: str = ""  # the image to adopt, if the user has chosen that instead of a copy
     format: str = ""  # QEMU's name for it, if the source states it
 
 

@@ -63,6 +63,11 @@ class Plan(NamedTuple):
     nics: list[PlannedNic]
     losses: list[str]
 
+    @property
+    def adopted(self) -> dict[str, str]:
+        """The RBD image of each disk that is adopted instead of copied."""
+        return {disk.name: disk.source.rbd_image for disk in self.disks if disk.source.rbd_image}
+
 
 def default_name(vm: SourceVm, file_stem: str) -> str:
     """Return a valid VM name that resembles the source's, or "" if there is none."""

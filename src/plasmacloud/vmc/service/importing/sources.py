@@ -14,7 +14,8 @@ from pathlib import Path, PureWindowsPath
 from typing import Final
 
 from plasmacloud.base.files.text_file import decode_text
-from plasmacloud.vmc.service.importing.description import SourceDisk, SourceError, SourceVm
+from plasmacloud.vmc.model.adopted_images import ADOPTED
+from plasmacloud.vmc.service.importing.description import SourceDisk, SourceError, SourceNic, SourceVm
 from plasmacloud.vmc.service.importing.disk_files import BY_SUFFIX, DiskFiles, FileRange, file_within, inspect_disk
 from plasmacloud.vmc.service.importing.ovf import parse_ovf
 from plasmacloud.vmc.service.importing.proxmox import is_proxmox, parse_proxmox
@@ -90,6 +91,7 @@ def _volume_path(disk: SourceDisk) -> Path:
         raise _not_found(disk) from error
     if not path.is_file() and not path.is_block_device():
         hint = f"activate it with `lvchange -ay` or map it with `rbd map`, and pass --disk {disk.key}=DEVICE"
+        hint += f"; a pool in the same Ceph can adopt it with --disk {disk.key}=rbd:NAME"
         raise SourceError(f"the volume {disk.reference} is not available as a file or a block device", hint=hint)
     return path
 
@@ -165,7 +167,12 @@ class _RangeReader:
 
 @contextlib.contextmanager
 def open_source(path: Path, say: Say) -> Iterator[Source]:
-    """Open a file, or a directory with one configuration. Raises `PlasmaError` and `OSError`."""
+    """Open a file, a directory with one configuration, or ``rbd:NAME``. Raises `PlasmaError` and `OSError`."""
+    if (image := str(path).removeprefix(ADOPTED)) not in ("", str(path)):
+        disk = SourceDisk(key="root", controller="virtio", rbd_image=image)
+        nic = SourceNic(key="nic0", network="network", model="virtio")
+        yield Source(SourceVm(name=Path(image).name, disks=[disk], nics=[nic]), path)
+        return
     path = _configuration_in(path) if path.is_dir() else path
     if not path.is_file():
         raise SourceError(f"{path} is not a regular file", hint=f"save {_KINDS} as a file first")

@@ -5,13 +5,14 @@ number of `DiskWrite`, each followed by its data, and a length of zero. The VM i
 one transaction, so an interrupted import leaves nothing behind.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_size
+from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count
 from plasmacloud.vmc.model.devices import ROOT_DISK
@@ -19,6 +20,7 @@ from plasmacloud.vmc.model.network_warnings import missing_bridge_warnings
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.service.importing.in_place import ALL_OR_NONE, await_adoption, with_adopted_images
 from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmChange, launch_vm
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
 from plasmacloud.vmc.storage.images.protocol import READ_BYTES, ImageRefused, WriteExtents
@@ -38,6 +40,8 @@ class ImportHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     vm: NewVm
     data_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
+    adopt: dict[str, str] = {}
+    """By disk: the RBD image that takes its place. The stream then has no data."""
 
 
 class DiskWrite(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -58,7 +62,13 @@ def frame(message: ImportHeader | DiskWrite) -> bytes:
 
 
 async def import_vm(
-    client: "Client", name: str, data: AsyncIterator[bytes], tls: "TlsFiles | None", *, dry_run: bool = False
+    client: "Client",
+    name: str,
+    data: AsyncIterator[bytes],
+    tls: "TlsFiles | None",
+    *,
+    dry_run: bool = False,
+    authorize_adoption: Callable[[], object] = lambda: None,
 ) -> VmChange:
     """Create the VM ``name``. With ``dry_run``, only check the header. Raises `PlasmaError`."""
     stream = ByteStream(data)
@@ -68,13 +78,26 @@ async def import_vm(
     new, disks = header.vm, header.vm.disks or {}
     if new.running or new.image != BLANK or not new.disk_bytes or any(disk.image for disk in disks.values()):
         raise ConfigError("an import must describe a stopped VM with blank disks and their sizes")
+    if header.adopt:
+        authorize_adoption()
     warnings: list[str] = []
     spec = await launch_vm(client, new, warnings.append, dry_run=True)
     warnings += missing_bridge_warnings(spec, hosts_that_count(await vms.read_inventory(client)))
     servers = (await image_servers(client, spec.pool, tls))[spec.pool]
     if not all(server.imports_snapshots for server in servers):
         raise ImageRefused("an import needs a newer release on the storage servers", hint="finish the upgrade first")
-    if not dry_run:
+    if header.adopt:
+        if await _read_message(stream, DiskWrite) is not None:
+            raise ConfigError(ALL_OR_NONE)
+        spec = await with_adopted_images(spec, header.adopt, servers[0])
+        await vms.create(client, spec, new.cloud_init, dry_run=True)
+        if not dry_run:
+            async with recording(client, "import", name) as task:
+                await vms.create(client, spec, new.cloud_init)
+                with after_commit():
+                    await await_adoption(client, spec)
+                task.result = f"adopted {', '.join(header.adopt.values())} in the pool {spec.pool}"
+    elif not dry_run:
         sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in disks}
         async with recording(client, "import", name) as task:
             content = SnapshotData(

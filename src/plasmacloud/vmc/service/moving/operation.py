@@ -142,7 +142,7 @@ class _Move:
         client, staging = self._client, plan.staging_spec(source, self._pool, secrets.token_hex(3))
         await vms.create(client, staging, dry_run=True, exempt=True, warn=self.warnings.append)
         servers = (await image_servers(client, self._pool, self._tls))[self._pool]
-        async with open_disk(client, source.spec, self._tls) as disk:
+        async with open_disk(client, source.spec, self._tls, keep_checkpoint=False) as disk:
             if any(disk.sizes.get(volume) != size_bytes for volume, size_bytes in source.sizes.items()):
                 raise vms.Busy(
                     f"the disks of {source.spec.name} are changing, so they were not moved", hint="try again"

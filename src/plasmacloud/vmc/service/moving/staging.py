@@ -55,7 +55,7 @@ async def _has_its_disk(client: "Client", vm: Vm, tls: "TlsFiles | None") -> boo
     if vm.export is not None and vm.export.data_missing:
         return False
     try:
-        async with open_disk(client, vm.spec, tls) as disk:
+        async with open_disk(client, vm.spec, tls, keep_checkpoint=False) as disk:
             return ROOT in disk.sizes
     except ImageRefused:
         return False

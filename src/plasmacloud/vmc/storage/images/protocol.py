@@ -62,6 +62,12 @@ class ListImages(msgspec.Struct, frozen=True, tag="list"):
     """A request for all images of the server."""
 
 
+class InspectImage(msgspec.Struct, frozen=True, kw_only=True, tag="inspect-image"):
+    """Ask whether a foreign image can be adopted. The response has its size, and the name to store in a spec."""
+
+    name: str
+
+
 class SendDisk(msgspec.Struct, frozen=True, kw_only=True, tag="send"):
     """A request for a point-in-time copy of a disk.
 
@@ -163,7 +169,7 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | CheckRollback
-Request = ImportImage | DeleteImage | ListImages | SendDisk | ReadImage | SaveImage | SnapshotRequest
+Request = ImportImage | DeleteImage | ListImages | SendDisk | ReadImage | SaveImage | InspectImage | SnapshotRequest
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):

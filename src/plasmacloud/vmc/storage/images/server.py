@@ -27,6 +27,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     ImageInfo,
     ImageRefused,
     ImportImage,
+    InspectImage,
     ListImages,
     ReadImage,
     Request,
@@ -111,6 +112,8 @@ class _RequestHandler:
                     raise ImageRefused(f"the image {name} is built in and cannot be deleted")
                 await self._catalog.delete(check_image_name(name))
                 log.info("deleted an image", image=name)
+            case InspectImage():
+                raise ImageRefused("only a pool in Ceph can adopt an RBD image", hint="choose one with --pool")
             case SendDisk(disk=disk):
                 await self._send(disk, session)
             case ReadImage(name=name):

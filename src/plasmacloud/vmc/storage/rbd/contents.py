@@ -23,6 +23,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     DeleteImage,
     ImageRefused,
     ImportImage,
+    InspectImage,
     ListImages,
     ReadImage,
     Request,
@@ -30,6 +31,8 @@ from plasmacloud.vmc.storage.images.protocol import (
     SendDisk,
 )
 from plasmacloud.vmc.storage.images.session import Session
+from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
+from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.catalog import catalog_prefix, list_images, reconcile_catalog, with_images
 from plasmacloud.vmc.storage.rbd.data.disk_cleanup import DiskCleanup
 from plasmacloud.vmc.storage.rbd.data.image_requests import ImageRequests
@@ -131,6 +134,8 @@ class PoolContents:
                 await self._images.send(request, session)
             case DeleteImage():
                 await self._images.delete(request.name)
+            case InspectImage():
+                return await call(inspect_image, self._pool.ceph, request.name)
             case SendDisk():
                 raise ImageRefused(
                     "a Ceph pool does not support the backups of release 0.2.0", hint="upgrade the client"

@@ -215,9 +215,9 @@ class Ceph:
             library.rados_release_write_op(operation)
         return True
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, namespace: str | None = None) -> None:
         with ignoring(errno.ENOENT):
-            self.call("delete an object in Ceph", self._library.rados_remove, self.context(), name.encode())
+            self.call("delete an object in Ceph", self._library.rados_remove, self.context(namespace), name.encode())
 
     def lockers(self, namespace: str, name: str, lock: str) -> list[Locker]:
         """Return the holders of a lock on an object."""

@@ -41,6 +41,10 @@ class _ParentSnapshot(ctypes.Structure):
     _fields_ = (("id", c_uint64), ("kind", c_int), ("name", c_char_p))
 
 
+class _GroupInfo(ctypes.Structure):
+    _fields_ = (("name", c_char_p), ("pool_id", c_int64))
+
+
 def library() -> ctypes.CDLL:
     return load_library("librbd.so.1")
 
@@ -75,6 +79,25 @@ def clone_image(ceph: Ceph, parent: RbdImage, snapshot: str, name: str, namespac
 def remove_image(ceph: Ceph, name: str, namespace: str | None = None) -> None:
     with ignoring(errno.ENOENT):
         ceph.call(f"delete the RBD image {name}", library().rbd_remove, ceph.context(namespace), name.encode())
+
+
+def rename_image(ceph: Ceph, name: str, new_name: str, namespace: str) -> None:
+    arguments = ceph.context(namespace), name.encode(), new_name.encode()
+    ceph.call(f"rename the RBD image {name}", library().rbd_rename, *arguments)
+
+
+def name_of_image(ceph: Ceph, image_id: str, namespace: str) -> str | None:
+    """Return the name under which the namespace lists the image with this ID, or None if there is no such image."""
+    handle, name, action = c_void_p(), create_string_buffer(4096), f"look up the RBD image with the ID {image_id}"
+    with ceph.in_use(), ignoring(errno.ENOENT):
+        arguments = ceph.context(namespace), image_id.encode(), byref(handle), None
+        ceph.call(action, library().rbd_open_by_id_read_only, *arguments)
+        try:
+            ceph.call(action, library().rbd_get_name, handle, name, byref(c_size_t(len(name))))
+            return name.value.decode(errors="replace")
+        finally:
+            library().rbd_close(handle)
+    return None
 
 
 @contextlib.contextmanager
@@ -169,12 +192,25 @@ class Image:
         """Make all further calls refer to a snapshot."""
         self._call("open a snapshot of", "rbd_snap_set_by_id", c_uint64(snap_id))
 
+    def group(self) -> str:
+        """Return the name of the image's group, or an empty string."""
+        group, size = _GroupInfo(), c_size_t(ctypes.sizeof(_GroupInfo))
+        self._call("inspect", "rbd_get_group", byref(group), size)
+        try:
+            return str(group.name.decode(errors="replace"))
+        finally:
+            library().rbd_group_info_cleanup(byref(group), size)
+
+    def features(self) -> int:
+        features = c_uint64()
+        self._call("inspect", "rbd_get_features", byref(features))
+        return features.value
+
     def has_fast_diff(self) -> bool:
         """Return whether the image has an object map that tracks changes, and Ceph has not flagged it as invalid."""
-        features, flags = c_uint64(), c_uint64()
-        self._call("inspect", "rbd_get_features", byref(features))
+        flags = c_uint64()
         self._call("inspect", "rbd_get_flags", byref(flags))
-        return bool(features.value & _FAST_DIFF) and not flags.value
+        return bool(self.features() & _FAST_DIFF) and not flags.value
 
     def written_objects(self, since: str = "") -> list[tuple[int, int]]:
         """Return the extents of the image's own objects, or of those written or discarded after a snapshot."""

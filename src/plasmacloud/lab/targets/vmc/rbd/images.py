@@ -12,7 +12,7 @@ from plasmacloud.sandbox.ceph import LocalCeph
 _BANNER: Final = b"rbd diff v1\n"
 
 
-class ImageSeen(msgspec.Struct, frozen=True):
+class ImageSeen(msgspec.Struct, frozen=True, array_like=True):
     namespace: str
     name: str
 

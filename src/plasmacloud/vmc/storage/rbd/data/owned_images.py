@@ -10,9 +10,13 @@ from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring
 from plasmacloud.vmc.storage.rbd.librbd import Image, open_image, remove_image
 
 
+def image_name(label: str, token: str) -> str:
+    return f"{label.replace('@', '_')[:70]}.{token}"
+
+
 def planned_image(namespace: str, label: str) -> RbdImage:
     """Return the entry that is recorded before an image is created. No other image has or will have its name."""
-    name = f"{label.replace('@', '_')[:70]}.{secrets.token_hex(8)}"
+    name = image_name(label, secrets.token_hex(8))
     return RbdImage(namespace=namespace, name=name, id="", size_bytes=0, data_prefix="", data_pool="")
 
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.guests import linux
+from plasmacloud.vmc.model.adopted_images import ADOPTED, AdoptedImage
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image, rollback_number, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -14,6 +15,7 @@ from plasmacloud.vmc.storage.images.formats import VOLUME_ENDING, ImageError
 from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
 from plasmacloud.vmc.storage.images.provisioning import BLANK, BUILT_IN, Progress, volume_size
 from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, VolumeSource
+from plasmacloud.vmc.storage.rbd.data.adoption import adopt_image
 from plasmacloud.vmc.storage.rbd.data.calls import call, entered
 from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, read_library, uploaded_volumes
 from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned, planned_image
@@ -73,6 +75,10 @@ class VolumeWriter:
 
     async def _fill(self, planned: RbdImage, step: MakeVolume) -> RbdImage:
         ceph, name = self._ceph, step.image
+        if name.startswith(ADOPTED):
+            return await call(
+                adopt_image, ceph, AdoptedImage.parse(name), f"{self._disk.name}.{step.name or ROOT_DISK}"
+            )
         if name in BUILT_IN:
             data, least_bytes = BUILT_IN[name]
             return await call(_create_small, ceph, planned, volume_size(name, least_bytes, step.size_bytes), data)

@@ -49,7 +49,7 @@ _PROCESSES: Final = {
     # name: the command lines, the harm of a kill, and the harm of a freeze
     "store": ((STORE,), Harm.SILENCES_STORAGE, Harm.SILENCES),
     "pool": ((POOL,), Harm.SILENCES_STORAGE, Harm.SILENCES_STORAGE),
-    "rbd-server": (("storage.rbd.main",), Harm.SILENCES_STORAGE, Harm.SILENCES_STORAGE),
+    "rbd-server": (("ceph.pool_process",), Harm.SILENCES_STORAGE, Harm.SILENCES_STORAGE),
     "keeper": ((KEEPER,), Harm.KILLS_GUESTS, Harm.SILENCES_HOST),
     "agent": ((AGENT, AGENT, " host switch"), Harm.NONE, Harm.NONE),
     "guest": ((GUEST,), Harm.KILLS_GUESTS, Harm.SILENCES_HOST),
