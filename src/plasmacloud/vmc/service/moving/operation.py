@@ -37,8 +37,9 @@ if TYPE_CHECKING:
 
 _SOURCE_S: Final = 30.0
 """How long the old pool may take to fence the last guest and to finish its work on the volumes."""
-_TARGET_S: Final = 1800.0
-"""How long the new pool may report no progress."""
+_TARGET_S, _TARGET_S_PER_GIB = 120.0, 30.0
+"""How long the new pool may report no progress. It reports none while it creates a further volume."""
+_KEEPALIVE_S: Final = 30.0
 _MIN_POLL_S, _MAX_POLL_S = 0.05, 2.0
 
 
@@ -132,7 +133,7 @@ class _Move:
         if missing := sorted(images.difference(record.images if record else ())):
             problem = f"{spec.name} has no disk yet, and the pool {self._pool!r} has no image {missing[0]!r}"
             raise vms.NoSuchImage(problem, hint="import the image there, or start and stop the VM first")
-        moved = replace(spec, pool=self._pool)
+        moved = replace(spec, pool=self._pool, local_disk=False)
         await vms.create(self._client, plan.disks_only(moved, secrets.token_hex(3)), dry_run=True, exempt=True)
         compares = unchanged(view, VMS + spec.name, OWNERS + spec.name, EXPORTS + spec.name)
         return await self._commit(Txn().when(*compares).then(put(VMS + spec.name, encode_record(moved))))
@@ -163,7 +164,8 @@ class _Move:
 
     async def _finish(self, view: View, placement: Placement, source: IdleDisk, staging: Vm) -> bool:
         if (copy := plan.finished_copy(placement, staging)) is None:
-            self._wait(f"the copy in {self._pool!r} is not ready: {plan.describe_disk(placement, staging)}", _TARGET_S)
+            within_s = _TARGET_S + _TARGET_S_PER_GIB * (source.copies.total_bytes >> 30)
+            self._wait(f"the copy in {self._pool!r} is not ready: {plan.describe_disk(placement, staging)}", within_s)
             return False
         if not await self._commit(plan.exchange(view, source, copy)):
             return False
@@ -194,8 +196,13 @@ class _Move:
 async def _writes(
     disk: VolumeSource, extents: dict[str, list[Extent]], advanced: Callable[[], None]
 ) -> AsyncIterator[Write]:
+    sent_s = time.monotonic()
     for volume, allocated in extents.items():
         for offset, length in split_extents(allocated):
-            if (data := await disk.read(volume, offset, length)) != bytes(length):
-                yield WriteExtents(volume=volume, extents=((offset, length),)), data
+            if (data := await disk.read(volume, offset, length)) == bytes(length):
+                # The receiver must not time out during the zeros of a thick volume.
+                data = data[:1] if time.monotonic() > sent_s + _KEEPALIVE_S else b""
+            if data:
+                yield WriteExtents(volume=volume, extents=((offset, len(data)),)), data
+                sent_s = time.monotonic()
             advanced()

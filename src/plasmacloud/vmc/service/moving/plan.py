@@ -105,6 +105,13 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
         raise vms.VmError(f"{name} has snapshots, which cannot move to another pool: {kept}", hint=hint)
     if (copies := placement.copies_of(name)) is not None and copies.diverged:
         raise vms.VmError(f"{name} has a diverged replica, which a move would delete", hint=f"plasma vm show {name}")
+    unsupported = inventory.pools[pool].unsupported if pool in inventory.pools else ()
+    for feature, is_used, remedy in (
+        ("replicas", vm.spec.replicas, f"plasma vm set {name} --replicas 0"),
+        ("disk-class", vm.spec.drive_classes, f"plasma vm disk move {name} DISK --class any"),
+    ):
+        if is_used and feature in unsupported:
+            raise vms.VmError(f"the pool {pool!r} does not support `{feature}`", hint=f"first run `{remedy}`")
     servers = (each for each in placement.places.servers.values() if each.pool in (pool, vm.spec.pool))
     if outdated := [*hosts_before_version_4(inventory), *(each.name for each in servers if not each.histories)]:
         raise vms.VmError(f"a move needs a newer release on {', '.join(outdated)}", hint="finish the upgrade first")
@@ -170,7 +177,7 @@ def exchange(view: View, source: IdleDisk, copy: IdleDisk) -> Txn:
     for vm, disk in ((source, copy), (copy, source)):
         name, original = vm.spec.name, disk.spec.original_name or disk.spec.name
         spec = replace(vm.spec, pool=disk.spec.pool, original_name=original, rollback="", deleted=vm is copy)
-        writes[VMS + name] = spec
+        writes[VMS + name] = replace(spec, local_disk=False)  # Like a migration, a move ends that request.
         writes[OWNERS + name] = replace(vm.owner, generation=generation)
         writes[EXPORTS + name] = disk.export
         writes[COPIES + spec.disk] = replace(disk.copies, vm=name, original_name=original)
