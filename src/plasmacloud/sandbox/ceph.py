@@ -137,7 +137,8 @@ class LocalCeph:
 
     def pool_add_command(self, name: str) -> tuple[str | Path, ...]:
         """Create a user with the capabilities that the manual lists, and return the `plasma` command that uses it."""
-        keyring = self.add_user("plasma", mon=_POOL_MONITOR_CAPS, osd=f"profile rbd pool={POOL}")
+        if not (keyring := self.directory / "ceph.client.plasma.keyring").exists():
+            self.add_user("plasma", mon=_POOL_MONITOR_CAPS, osd=f"profile rbd pool={POOL}")
         return "pool", "add", name, "--ceph-conf", self.config, "--keyring", keyring, "--ceph-pool", POOL
 
     def freeze(self) -> None:

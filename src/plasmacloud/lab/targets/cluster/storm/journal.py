@@ -69,7 +69,8 @@ class Journal:
             self.observations.findings.append(Finding(rule, problem, self.round, self.steps))
 
     def save_records(self, records: dict[str, bytes]) -> None:
-        """Keep the store's records as they were when a round failed."""
+        """Keep the store's records as they were when a round failed, except for those with a Ceph key."""
+        records = {key: value for key, value in records.items() if "ceph-pools/" not in key}
         with (self._directory / f"records-{self.round}.txt").open("ab") as file:
             file.writelines(b"%s %s\n" % (key.encode(), value) for key, value in records.items())
 

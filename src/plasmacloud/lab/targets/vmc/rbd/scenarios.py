@@ -26,6 +26,9 @@ from plasmacloud.verify.checks import Check
 if TYPE_CHECKING:
     from plasmacloud.lab.engine.result import ScenarioResult
 
+_MONITOR_COMMIT_MS: Final = 1000
+"""Ceph's default ``paxos_propose_interval``. A migrating guest is paused until its source is on the blocklist."""
+
 
 class _OnCeph(VmPowerCut):
     """Base class of the suites whose only pool is in a Ceph cluster on a fourth machine."""
@@ -95,6 +98,9 @@ class RbdMigration(_OnCeph, VmMigrationUnderLoad):
 
     name = "vm-rbd-migration"
     must_hold = "a VM on Ceph migrates while it writes: it is not restarted, and keeps every acknowledged write"
+    thresholds: ClassVar[dict[str, float]] = {
+        name: limit_ms + _MONITOR_COMMIT_MS for name, limit_ms in VmMigrationUnderLoad.thresholds.items()
+    }
 
     def fault(self) -> HostFault:
         return Migrate()

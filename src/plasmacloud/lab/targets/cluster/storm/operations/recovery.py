@@ -5,6 +5,7 @@ import shutil
 from functools import partial
 
 from plasmacloud.guests.scribe import LOG_BYTES
+from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     read_facts,
@@ -122,6 +123,8 @@ async def restore_store(storm: Storm, step: Step) -> None:
         if machine != first:
             await _join(storm, machine, first)
     await machines_return(storm)
+    if deployment.ceph is not None:
+        await follow_manual(storm, *deployment.ceph.pool_add_command(DEFAULT_POOL), "--take-over")
     if deployment.with_role("objects"):
         await follow_manual(storm, "s3", "rebuild")
     await storm.plasma("backup", "resume", "--yes")
