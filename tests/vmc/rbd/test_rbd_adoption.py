@@ -138,7 +138,7 @@ def test_an_adopted_vm_moves_to_a_built_in_pool_and_back(admin, ceph, vm_store, 
                 await cancel_all(controller)
 
     options = ("--name", "local", "--data-dir", tmp_path / "pool", "--listen", f"127.0.0.1:{free_ports(1)[0]}")
-    server = start_process(*cli.args, "pool", "serve", *options, log_path=tmp_path / "pool.log")
+    server = start_process(*cli.args, "pool", "serve", "--replicas", 1, *options, log_path=tmp_path / "pool.log")
     try:
         asyncio.run(run())
     finally:

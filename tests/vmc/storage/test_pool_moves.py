@@ -11,13 +11,14 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, OutcomeUnknown, Txn, put
 from plasmacloud.vmc.controller.task import run_controller
-from plasmacloud.vmc.model.configuration import WantedDisk
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, IMAGE_SERVERS, OWNERS, POOLS, VMS, encode_record
 from plasmacloud.vmc.service import tasks, vms
 from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
 from plasmacloud.vmc.service.importing.transfer import END, DiskWrite, ImportHeader, frame, import_vm
 from plasmacloud.vmc.service.moving import plan
 from plasmacloud.vmc.service.moving.operation import move_vm
+from plasmacloud.vmc.service.requests.rename import rename
 from plasmacloud.vmc.service.requests.vm_requests import NewVm
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot
 from plasmacloud.vmc.service.vms.reads import read_keys
@@ -69,6 +70,7 @@ def pools(store, tmp_path_factory):
         for name, port in zip(("default", "other", "other"), free_ports(3), strict=True):
             data = directory / f"{name}-{port}"
             serve = ("pool", "serve", "--name", name, "--data-dir", data, "--listen", f"127.0.0.1:{port}")
+            serve += ("--replicas", 1) if name == "default" else ()
             stack.callback(start_process("--endpoints", store, *serve, log_path=data.with_suffix(".log")).kill)
         yield directory
 
@@ -166,6 +168,10 @@ def test_a_vm_moves_there_and_back_with_its_identity_and_data(with_web, store):
         assert "web is in the pool other" in await asyncio.to_thread(cli.ok, "vm", "move", "web", "--pool", "other")
         assert len((await find_copies(web.client, (await web.vm()).spec))[1].complete) == 2
         await web.run_guest()
+        await vms.change(web.client, "web", configuration=Configuration(replicas=2))
+        with pytest.raises(vms.VmError, match="on 1 of the 2 machines"):
+            await web.move("default")
+        await vms.change(web.client, "web", configuration=Configuration(replicas=0))
         await web.move("default", EXCHANGE, after=lose_response)
         await web.assert_only_in("default", NEW)
         assert replace((await web.vm()).spec, original_name="") == before
@@ -223,6 +229,8 @@ def test_a_new_snapshot_stops_a_move_which_can_then_be_cancelled(with_web):
 def test_a_store_that_forgot_the_end_of_a_move_keeps_the_newer_copy(with_web):
     async def test(web):
         await web.leave_unfinished_move()
+        source = await web.until(lambda now: plan.idle_disk(now, now.inventory.vms["web"]))
+        assert source.fingerprint(store_id=1) != source.fingerprint(store_id=2)
         backup = await read_keys(web.client, VMS, OWNERS, EXPORTS, COPIES)
         await web.move()
         await web.run_guest()
@@ -231,7 +239,9 @@ def test_a_store_that_forgot_the_end_of_a_move_keeps_the_newer_copy(with_web):
         await web.until(lambda now: now.inventory.vms["web"].export.data_missing)
         with pytest.raises(vms.VmError, match="may have the only current data"):
             await web.move("default")
-        await web.move()
+        await vms.delete(web.client, "web")
+        (staging,) = await web.until(lambda now: "web" not in now.inventory.vms and now.inventory.vms)
+        assert not (await rename(web.client, staging, "web")).staging
         await web.assert_only_in("other", NEW)
 
     with_web(test)

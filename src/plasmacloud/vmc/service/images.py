@@ -102,14 +102,14 @@ async def _first_to_respond(places: list[ImageEndpoint]) -> tuple[ImageEndpoint,
         await cancel_all(*requests)
 
 
-async def _recipients(places: list[ImageEndpoint]) -> list[ImageEndpoint]:
+async def recipients(places: list[ImageEndpoint]) -> list[ImageEndpoint]:
     """Return the servers that must carry out a change of the pool's images."""
     return [(await _first_to_respond(places))[0]] if _is_shared(places) else places
 
 
 async def delete_everywhere(places: list[ImageEndpoint], name: str) -> None:
     """Delete an image from all servers that have it. Raises `ImageRefused` if none does."""
-    places = await _recipients(places)
+    places = await recipients(places)
     there = await list_everywhere(places)
     having = [place for place in places if name in {image.name for image in there[place.address]}]
     answers = await asyncio.gather(
@@ -129,7 +129,7 @@ async def import_everywhere(
 ) -> ImageInfo:
     """Upload an image to all servers, calling ``progress`` with the bytes sent so far. Raises `ImageRefused`."""
     async with contextlib.AsyncExitStack() as stack:
-        servers = [await stack.enter_async_context(Connection(place)) for place in await _recipients(places)]
+        servers = [await stack.enter_async_context(Connection(place)) for place in await recipients(places)]
 
         async def say(message: bytes) -> Answer:
             return (await asyncio.gather(*(server.say(message) for server in servers)))[0]

@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.network_warnings import missing_bridge_warnings
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.service.images import image_servers, recipients
 from plasmacloud.vmc.service.importing.in_place import ALL_OR_NONE, await_adoption, with_adopted_images
 from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmChange, launch_vm
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
@@ -89,7 +89,7 @@ async def import_vm(
     if header.adopt:
         if await _read_message(stream, DiskWrite) is not None:
             raise ConfigError(ALL_OR_NONE)
-        spec = await with_adopted_images(spec, header.adopt, servers[0])
+        spec = await with_adopted_images(spec, header.adopt, (await recipients(servers))[0])
         await vms.create(client, spec, new.cloud_init, dry_run=True)
         if not dry_run:
             async with recording(client, "import", name) as task:

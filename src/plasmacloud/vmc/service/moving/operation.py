@@ -113,17 +113,19 @@ class _Move:
             raise
         if not vm.highest_generation and not is_copy(vm.spec):
             return await self._reassign(view, placement, vm.spec)
-        if (source := plan.idle_disk(placement, vm) or plan.lost_disk(placement, vm)) is None:
+        if (source := plan.idle_disk(placement, vm)) is None:
             self._wait(f"the disk of {name} is not ready: {plan.describe_disk(placement, vm)}", _SOURCE_S)
             return False
-        current = [each for each in stagings if (each.pool, each.staging) == (self._pool, source.fingerprint)][:1]
+        fingerprint = source.fingerprint((await self._client.get(VMS + name)).header.cluster_id)
+        current = [each for each in stagings if (each.pool, each.staging) == (self._pool, fingerprint)][:1]
         await discard(self._client, self._tls, view, inventory, [each for each in stagings if each not in current])
         if self._has_had_copy and not current:
             raise vms.Busy(f"the move of {name} was cancelled, or its disks have changed; it stays in {vm.spec.pool!r}")
         self._has_had_copy = True
         if current:
             return await self._finish(view, placement, source, inventory.vms[current[0].name])
-        await self._upload(source)
+        plan.check_servers(placement, source, self._pool)
+        await self._upload(source, fingerprint)
         return False
 
     async def _reassign(self, view: View, placement: Placement, spec: VmSpec) -> bool:
@@ -138,9 +140,9 @@ class _Move:
         compares = unchanged(view, VMS + spec.name, OWNERS + spec.name, EXPORTS + spec.name)
         return await self._commit(Txn().when(*compares).then(put(VMS + spec.name, encode_record(moved))))
 
-    async def _upload(self, source: IdleDisk) -> None:
+    async def _upload(self, source: IdleDisk, fingerprint: str) -> None:
         """Copy the data, and then create the staging VM. An interruption before that leaves nothing behind."""
-        client, staging = self._client, plan.staging_spec(source, self._pool, secrets.token_hex(3))
+        client, staging = self._client, plan.staging_spec(source, self._pool, secrets.token_hex(3), fingerprint)
         await vms.create(client, staging, dry_run=True, exempt=True, warn=self.warnings.append)
         servers = (await image_servers(client, self._pool, self._tls))[self._pool]
         async with open_disk(client, source.spec, self._tls, keep_checkpoint=False) as disk:
@@ -163,17 +165,12 @@ class _Move:
         self._say(f"waiting for the pool to store the copy, which is listed as {staging.name} until the move ends")
 
     async def _finish(self, view: View, placement: Placement, source: IdleDisk, staging: Vm) -> bool:
-        if (copy := plan.finished_copy(placement, staging)) is None:
+        copy = plan.finished_copy(placement, staging)
+        if copy is None or len(copy.copies.complete) < plan.needed_replicas(placement, source, self._pool):
             within_s = _TARGET_S + _TARGET_S_PER_GIB * (source.copies.total_bytes >> 30)
             self._wait(f"the copy in {self._pool!r} is not ready: {plan.describe_disk(placement, staging)}", within_s)
             return False
-        if not await self._commit(plan.exchange(view, source, copy)):
-            return False
-        machines, before = len(placement.places.sources(copy.copies)), len(source.copies.complete)
-        if machines < min(before, placement.wanted(staging.name)):
-            self.warnings.append(f"{source.spec.name} had {before} replicas, and has {machines} in {self._pool!r}")
-            self._task.warn(self.warnings[-1])
-        return True
+        return await self._commit(plan.exchange(view, source, copy))
 
     async def _commit(self, txn: Txn) -> bool:
         self._wait(f"the records of {self._spec.name} keep changing", _SOURCE_S)

@@ -32,7 +32,7 @@ from plasmacloud.vmc.model.records import (
     encode_record,
 )
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, is_rollback_pending
-from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, ROOT
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.storage.placement import Placement
@@ -55,18 +55,14 @@ class IdleDisk(NamedTuple):
         others = {each.name: self.copies.volumes[each.name] for each in self.spec.volumes if not each.deleted}
         return {ROOT: self.copies.size_bytes, **others}
 
-    @property
-    def fingerprint(self) -> str:
-        """A digest of the records that change whenever the data may: with each start, rollback or change of volumes."""
+    def fingerprint(self, store_id: int) -> str:
+        """Return a digest that changes with each start, rollback or change of volumes.
+
+        It also changes with the store's cluster ID, because a restored store may have forgotten any of those.
+        """
         spec = self.spec
-        state = (
-            spec.disk,
-            spec.created_ns,
-            spec.last_rollback,
-            spec.volumes,
-            self.owner.generation,
-            self.copies.contents,
-        )
+        requests = spec.disk, spec.created_ns, spec.last_rollback, spec.volumes, spec.replicas
+        state = store_id, requests, self.owner.generation, self.copies.contents
         return hashlib.sha256(msgspec.json.encode(state, order="sorted")).hexdigest()[:32]
 
 
@@ -83,14 +79,6 @@ def idle_disk(placement: Placement, vm: Vm) -> IdleDisk | None:
     if not is_complete or is_rollback_pending(spec.rollback, copies.restored):
         return None
     return IdleDisk(spec, owner, export, copies)
-
-
-def lost_disk(placement: Placement, vm: Vm) -> IdleDisk | None:
-    """Return the records of a VM's disk if its pool reports that the data is gone."""
-    copies = placement.copies_of(vm.name)
-    if vm.spec is None or vm.owner is None or vm.export is None or copies is None or not vm.export.data_missing:
-        return None
-    return IdleDisk(vm.spec, vm.owner, vm.export, copies)
 
 
 def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
@@ -117,6 +105,25 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
         raise vms.VmError(f"a move needs a newer release on {', '.join(outdated)}", hint="finish the upgrade first")
 
 
+def needed_replicas(placement: Placement, source: IdleDisk, pool: str) -> int:
+    """Return how many replicas the copy needs, so that a move during an outage of the pool costs no redundancy."""
+    record = placement.inventory.pools.get(pool)
+    if record is not None and "replicas" in record.unsupported:
+        return 1
+    wanted = source.spec.replicas or (record.replicas if record else DEFAULT_REPLICAS)
+    return wanted if source.copies.backend else min(wanted, len(source.copies.complete))
+
+
+def check_servers(placement: Placement, source: IdleDisk, pool: str) -> None:
+    """Raise `VmError` unless the pool has a machine for each of the `needed_replicas`."""
+    online = len({placement.machines[name] for name in placement.places.active(pool)})
+    if online < (needed := needed_replicas(placement, source, pool)):
+        raise vms.VmError(
+            f"the pool {pool!r} has servers on {online} of the {needed} machines that {source.spec.name} needs",
+            hint="start its other servers, or lower the number of replicas of the VM or of the pool",
+        )
+
+
 def snapshot_prefix(spec: VmSpec) -> str:
     return f"{SNAPSHOTS}{spec.uuid}/"
 
@@ -127,11 +134,11 @@ def disks_only(spec: VmSpec, token: str) -> VmSpec:
     return VmSpec(name=name, running=False, **{field: getattr(spec, field) for field in _STORAGE_FIELDS})
 
 
-def staging_spec(source: IdleDisk, pool: str, token: str) -> VmSpec:
+def staging_spec(source: IdleDisk, pool: str, token: str, fingerprint: str) -> VmSpec:
     """Return a staging VM with blank volumes of the source's sizes."""
     spec, sizes = disks_only(source.spec, token), source.sizes
     volumes = tuple(replace(each, image="", size_bytes=sizes[each.name]) for each in spec.volumes if not each.deleted)
-    return replace(spec, staging=source.fingerprint, pool=pool, image=BLANK, disk_bytes=sizes[ROOT], volumes=volumes)
+    return replace(spec, staging=fingerprint, pool=pool, image=BLANK, disk_bytes=sizes[ROOT], volumes=volumes)
 
 
 def staging_specs(inventory: Inventory, uuid: str | None = None) -> list[VmSpec]:
