@@ -34,6 +34,7 @@ from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.task_history import TaskFilter, read_history
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 pytestmark = [pytest.mark.slow]
@@ -153,6 +154,8 @@ def test_a_client_token_is_stored_with_the_vm_and_creates_it_once(cloud, project
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         (web,) = set(pool.map(lambda _: run(ec2, "web", ClientToken="once"), range(4)))
     assert list(specs(cloud, project)) == ["web"]
+    (task,) = wait_until(lambda: cloud.do(lambda client: read_history(client, TaskFilter(subject=f"web@{project}"), 9)))
+    assert (task.kind, task.via, bool(task.user)) == ("create", "ec2", True)
     stored = [*cloud.do(lambda client: client.get(f"{PREFIX}{project}/", prefix=True))]
     stored += cloud.do(lambda client: client.get(f"{records.VMS}web@{project}"))
     assert (len(stored), len({kv.create_revision for kv in stored})) == (4, 1)
