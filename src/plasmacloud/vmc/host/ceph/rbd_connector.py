@@ -50,7 +50,9 @@ class RbdConnector:
         if node["node-name"] in await node_sizes(self._monitor):
             try:  # An interrupted attempt may not have registered it.
                 await self._monitor.execute("blockdev-del", {"node-name": node["node-name"]})
-            except CommandRefused:
+            except CommandRefused as error:
+                if "is in use" not in str(error):
+                    raise
                 return  # A drive uses it, so it is registered.
         path = self._data_dir.socket_path(socket_name(self._access.pool))
         try:

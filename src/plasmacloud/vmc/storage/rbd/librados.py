@@ -118,13 +118,16 @@ class Ceph:
         try:
             yield
         finally:
-            with self._lock:
-                self._users -= 1
-                is_last = self._is_closed and not self._users
-            if is_last:
-                for context in self._contexts.values():
-                    self._library.rados_ioctx_destroy(context)
-                self._library.rados_shutdown(self._handle)
+            self._end_use()
+
+    def _end_use(self) -> None:
+        with self._lock:
+            self._users -= 1
+            is_last = self._is_closed and not self._users
+        if is_last:
+            for context in self._contexts.values():
+                self._library.rados_ioctx_destroy(context)
+            self._library.rados_shutdown(self._handle)
 
     def close(self) -> None:
         """Refuse further calls, and disconnect once the running ones have ended."""
@@ -239,19 +242,24 @@ class Ceph:
 
     def _take(self, buffer: c_void_p, size: int) -> str:
         """Return the text in a buffer that the library has allocated, and free the buffer."""
-        text = ctypes.string_at(buffer, size) if buffer else b""
+        text = ctypes.string_at(buffer, size) if buffer.value else b""
         self._library.rados_buffer_free(buffer)
         return text.decode(errors="replace").strip()
 
 
-@contextlib.contextmanager
-def ignoring(*numbers: int) -> Iterator[None]:
+def ignoring(*numbers: int) -> "_Ignoring":
     """Suppress a `CephError` that has one of these error numbers."""
-    try:
-        yield
-    except CephError as error:
-        if error.errno not in numbers:
-            raise
+    return _Ignoring(numbers)
+
+
+class _Ignoring(NamedTuple):
+    numbers: tuple[int, ...]
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: object, _traceback: object) -> bool:
+        return isinstance(error, CephError) and error.errno in self.numbers
 
 
 def _digest(content: bytes) -> tuple[bytes, c_size_t]:

@@ -53,7 +53,7 @@ def create_namespace(ceph: Ceph) -> None:
     """Create the pool's namespace unless it exists."""
     name, exists = ceph.config.namespace.encode(), ctypes.c_bool()
     ceph.call("list RBD namespaces", library().rbd_namespace_exists, ceph.context(""), name, byref(exists))
-    if not exists:
+    if not exists.value:
         with ignoring(errno.EEXIST):
             ceph.call("create an RBD namespace", library().rbd_namespace_create, ceph.context(""), name)
 

@@ -45,7 +45,9 @@ async def _connect(connect: Callable[[], RbdPool], registration: Registration) -
     pool: RbdPool | None = None
     while True:
         try:
-            pool = pool or await in_thread(connect)
+            if pool is None:
+                connected: RbdPool = await in_thread(connect)
+                pool = connected
             await in_thread(check_owner, pool.ceph, registration.store_id, claim=True)
             return pool
         except PlasmaError as error:
