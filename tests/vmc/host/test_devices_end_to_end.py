@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from device_guest import MEMORY_MIB, READY, ensure_images
+from guest_shell import BOOT_S, DEFINE_INDEX, INDEX, OWNER, READ_INDEX, SECURE_BOOT, VARIABLE, ShellCluster, tpm
 from host_rig import HostCluster, children, qemu_or_skip
 
 from plasmacloud.base.process import ManagedProcess
@@ -24,59 +25,20 @@ from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
-BOOT_S = 2 * DEADLINE_S
 MEMORY = f"{MEMORY_MIB}MiB"
 
 
-class Cloud(HostCluster):
+class Cloud(ShellCluster):
     """Two hosts and two storage servers."""
 
     def __init__(self, directory: Path, store: Store) -> None:
         super().__init__(directory, store, hosts=("h1", "h2"), pools=("a", "b"), lease="8s")
-        self._commands = 0
 
     def until(self, vm: str, key: str, value: object) -> None:
         wait_until(lambda: self.show(vm)[key] == value, f"{vm} has {key} {value}", explain=lambda: self.show(vm))
 
-    def console(self, vm: str) -> str:
-        """Return the VM's output on all hosts."""
-        return "".join(file.read_text(errors="replace") for file in self.directory.glob(f"h?/vms/{vm}-*.console"))
-
-    def wait_for_boot(self, vm: str, count: int) -> None:
-        wait_until(lambda: self.console(vm).count(READY) >= count, f"{vm} has booted {count} times", timeout=BOOT_S)
-
-    def connect(self, vm: str, suffix: str) -> socket.socket:
-        """Connect to one of the sockets of the VM's QEMU."""
-        shown, connection = self.show(vm), socket.socket(socket.AF_UNIX)
-        (path,) = self.directory.glob(f"{shown['host']}/vms/{vm}-*.g{shown['generation']}.{suffix}")
-        with contextlib.chdir(path.parent):
-            connection.connect(path.name)
-        return connection
-
     def pauses(self) -> int:
         return sum(host.log.read_text().count("guest: paused") for host in self.hosts.values())
-
-    def type(self, vm: str, line: str) -> None:
-        with self.connect(vm, "tty") as serial:
-            serial.settimeout(DEADLINE_S)
-            serial.sendall(f"echo typed; {line}\n".encode())
-            received = b""
-            while b"typed" not in received:  # QEMU drops the input that it has not read when the socket closes.
-                received += serial.recv(1024) or pytest.fail(f"{vm} has ended")
-
-    def shell(self, vm: str, command: str) -> str:
-        """Run a command in the guest, and return its output. It must succeed."""
-        self._commands += 1
-        self.type(vm, f"echo begin-{self._commands}; {command}; echo end-{self._commands} $?")
-        pattern = re.compile(rf"begin-{self._commands}\s(.*)end-{self._commands} (\d+)\s", re.DOTALL)
-        found = wait_until(lambda: pattern.search(self.console(vm)), f"`{command}` ends")
-        assert found[2] == "0", (command, found[1])
-        return found[1].strip()
-
-    def disk(self, vm: str, serial: str) -> str:
-        """Wait until the guest has a virtio disk, and return its device."""
-        look = f"until found=$(grep -lx {serial} /sys/block/vd*/serial); do sleep 0.2; done; echo $found"
-        return "/dev/" + self.shell(vm, look).split("/")[-2]
 
     def kill_primary(self, vm: str) -> ManagedProcess:
         """Kill the storage server of the VM once another can take over."""
@@ -226,22 +188,6 @@ def test_a_guest_whose_tcp_port_closes_is_reset_also_after_a_migration(cloud: Cl
     assert "80" in cloud.show("web")["last_reset"]
     cloud.until("web", "health", "starting")
     cloud.plasma("vm", "delete", "web", "--force")
-
-
-def tpm(command: int, handles: str, parameters: str) -> str:
-    """Return a shell command that sends a TPM 2.0 command with an empty password, and prints the response."""
-    body = f"{command:08x}{handles}00000009400000090000000000{parameters}"
-    request = f"8002{len(body) // 2 + 6:08x}{body}"
-    return (
-        f"echo {request} | xxd -r -p >/request; (dd if=/request >&3; dd count=1 <&3) 2>/dev/null 3<>/dev/tpm0 | xxd -p"
-    )
-
-
-OWNER, INDEX = "40000001", "01500001"
-DEFINE_INDEX = tpm(0x12A, OWNER, f"0000000e{INDEX}000b0002000200000004")
-READ_INDEX = tpm(0x14E, OWNER + INDEX, "00040000")
-VARIABLE = "/mnt/Plasma-cfc8fc79-be2e-4ddc-97f0-9f98bfe298a0"  # Linux leaves this vendor's variables writable.
-SECURE_BOOT = "/mnt/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
 
 
 def survive(cloud: Cloud, vm: str, write: Callable[[str], None], read: Callable[[], str]) -> None:

@@ -46,6 +46,13 @@ class RbdStateVolume:
     def flush(self) -> None:
         self._call(self._image.flush)
 
+    def close(self) -> None:
+        """Disconnect. No other call may be running."""
+        self._opened.close()
+        if self._ceph is not None:
+            self._ceph.close()
+        self._ceph = None
+
     def _open(self, generation: int) -> None:
         self._opened.close()
         ceph = self._ceph = self._ceph or Ceph(read_config(self._directory), timeout_s=0)
@@ -53,8 +60,7 @@ class RbdStateVolume:
             register_guest(ceph, self._disk, generation, [ceph.address])
         except CephError as error:
             if error.errno == errno.ESHUTDOWN:  # Only a new client gets a new address.
-                self._ceph = None
-                ceph.close()
+                self.close()
             raise
         note_client(self._directory, ceph.address, os.getpid())
         if (entry := read_record(ceph, self._disk).volumes.get(self._volume)) is None:
