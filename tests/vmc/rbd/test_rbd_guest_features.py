@@ -1,0 +1,117 @@
+"""Real guests use the VM features of a Ceph pool through the command line, with the documented capabilities."""
+
+import pytest
+from device_guest import ensure_images
+from foreign_vms import write_proxmox
+from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, VARIABLE, ShellCluster, tpm
+
+from plasmacloud.guests import ticker
+from support.wait import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.release("third-party"), pytest.mark.timeout(10 * DEADLINE_S)]
+
+MIB = 1 << 20
+
+
+class CephShellCluster(ShellCluster):
+    def wait_ready(self):
+        wait_until(lambda: self.plasma("host", "list").count(" ready ") == len(self.hosts), "the hosts are ready")
+
+    def exported(self, vm, *options):
+        file = self.directory / "exported.raw"
+        file.unlink(missing_ok=True)
+        self.plasma("vm", "export-disk", vm, file, *options)
+        return file.read_bytes()
+
+
+@pytest.fixture(scope="module")
+def cluster(ceph, vm_store, tmp_path_factory):
+    monitor_caps = r"allow r, allow command \"osd blocklist\", allow service auth rwx"
+    keyring = ceph.add_user("plasma", mon=monitor_caps, osd=f"profile rbd pool={ceph.pool}")
+    with CephShellCluster(tmp_path_factory.mktemp("rbd"), vm_store, ("h1", "h2"), pools=()) as cluster:
+        files = "--ceph-conf", ceph.config, "--keyring", keyring
+        cluster.plasma("pool", "add", "default", "--ceph-pool", ceph.pool, *files)
+        yield cluster
+
+
+def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path):
+    root, data, backups = tmp_path / "root", tmp_path / "data", tmp_path / "backups"
+    root.write_bytes(ticker.IMAGE.ljust(2 * MIB, b"\0"))
+    data.write_bytes(b"data".rjust(5 * MIB, b"\0"))
+    backups.mkdir()
+    source = write_proxmox(tmp_path / "source", root, data)
+    cluster.plasma("vm", "import", source, "--as", "db", "--network", "none")
+    wait_until(lambda: cluster.exported("db", "--disk", "scsi1") == data.read_bytes(), tolerate=AssertionError)
+    cluster.plasma("image", "create", "golden", "--from-vm", "db")
+    cluster.plasma("vm", "launch", "golden", "clock")
+    cluster.plasma("vm", "disk", "add", "clock", "2TiB", "--name", "large")
+    cluster.plasma("backup", "run", backups)
+    cluster.plasma("vm", "clone", "clock", "twin")
+    cluster.plasma("vm", "stop", "clock", "--force")
+    stopped = cluster.exported("clock")
+    assert stopped != root.read_bytes()
+    cluster.plasma("backup", "run", backups, "--vms", "clock")
+    cluster.plasma("vm", "start", "clock")
+    wait_until(lambda: cluster.exported("clock") != stopped)
+    cluster.plasma("vm", "stop", "clock", "--force")
+    cluster.plasma("backup", "restore-vm", backups, "clock", "--in-place")
+    assert cluster.exported("clock") == stopped
+    cluster.plasma("backup", "attach-disk", backups, "db", "--disk", "scsi1", "--to", "twin", "--name", "rescued")
+    assert cluster.exported("twin", "--disk", "rescued") == data.read_bytes()
+    cluster.plasma("vm", "delete", "clock", "--force")
+    cluster.plasma("backup", "restore-vm", backups, "clock")
+    assert cluster.exported("clock") == stopped
+    for vm in ("db", "clock", "twin"):
+        cluster.plasma("vm", "delete", vm, "--force")
+    cluster.plasma("image", "delete", "golden")
+    wait_until(lambda: not ceph.run("rbd", "ls", f"{ceph.pool}/plasma-default"), "all RBD images are deleted")
+
+
+def test_features_of_the_built_in_pool_are_refused_by_name(cluster):
+    launch = "vm", "launch", "ticker", "refused"
+    for feature, command in {
+        "replicas": (*launch, "--replicas", "3"),
+        "local-disk": (*launch, "--local-disk"),
+        "disk-class": (*launch, "--disk", "8MiB,class=ssd"),
+        "scrub": ("pool", "scrub"),
+        "rebalance": ("pool", "rebalance"),
+    }.items():
+        assert f"does not support {feature}" in cluster.cli.fails(*command)
+    assert "refused" not in cluster.plasma("vm", "list")
+
+
+def test_disks_uefi_variables_and_the_tpm_follow_a_migration_and_a_rollback(cluster):
+    def write(value):
+        cluster.shell("safe", f"echo {value} | dd of={cluster.disk('safe', 'data')} bs=1M seek=63 conv=fsync")
+        cluster.shell("safe", f"printf '\\7\\0\\0\\000{value}' | dd of={VARIABLE}")
+        assert cluster.shell("safe", tpm(0x137, OWNER + INDEX, f"0004{value.encode().hex()}0000"))[12:20] == "00000000"
+
+    def read():
+        disk = cluster.disk("safe", "data")
+        return {
+            cluster.shell("safe", f"dd if={disk} bs=1M skip=63 iflag=direct 2>/dev/null | head -n 1"),
+            cluster.shell("safe", f"tail -c 4 {VARIABLE}"),
+            bytes.fromhex(cluster.shell("safe", READ_INDEX))[16:20].decode(),
+        }
+
+    def boot(count):
+        cluster.wait_for_boot("safe", count)
+        cluster.shell("safe", "mount -t efivarfs efi /mnt")
+
+    cluster.plasma("image", "import", ensure_images()[1], "--as", "installer")
+    options = "--memory", "512MiB", "--disk", "8MiB", "--cdrom", "installer", "--firmware", "uefi", "--tpm"
+    cluster.plasma("vm", "launch", "blank", "safe", *options)
+    boot(1)
+    cluster.plasma("vm", "disk", "add", "safe", "32MiB", "--name", "data")
+    cluster.plasma("vm", "disk", "grow", "safe", "data", "64MiB")
+    assert cluster.shell("safe", DEFINE_INDEX)[12:20] == "00000000"
+    write("1111")
+    cluster.plasma("vm", "migrate", "safe", "--within", "120s")
+    assert read() == {"1111"}
+    write("2222")
+    cluster.plasma("vm", "snapshot", "create", "safe", "before")
+    write("3333")
+    cluster.plasma("vm", "snapshot", "rollback", "safe", "before", "--force")
+    boot(2)
+    assert read() == {"2222"}
+    cluster.plasma("vm", "delete", "safe", "--force")
