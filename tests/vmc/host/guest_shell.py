@@ -70,5 +70,3 @@ DEFINE_INDEX = tpm(0x12A, OWNER, f"0000000e{INDEX}000b0002000200000004")
 READ_INDEX = tpm(0x14E, OWNER + INDEX, "00040000")
 VARIABLE = "/mnt/Plasma-cfc8fc79-be2e-4ddc-97f0-9f98bfe298a0"  # Linux leaves this vendor's variables writable.
 SECURE_BOOT = "/mnt/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
-
-

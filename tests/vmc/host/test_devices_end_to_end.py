@@ -6,22 +6,21 @@ import os
 import re
 import shutil
 import signal
-import socket
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from device_guest import MEMORY_MIB, READY, ensure_images
-from guest_shell import BOOT_S, DEFINE_INDEX, INDEX, OWNER, READ_INDEX, SECURE_BOOT, VARIABLE, ShellCluster, tpm
-from host_rig import HostCluster, children, qemu_or_skip
+from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, SECURE_BOOT, VARIABLE, ShellCluster, tpm
+from host_rig import children, qemu_or_skip
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.service.freeze import frozen
 from support.store import Etcd, Store
-from support.wait import DEADLINE_S, wait_until
+from support.wait import wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 

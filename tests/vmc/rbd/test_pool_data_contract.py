@@ -31,9 +31,11 @@ from plasmacloud.vmc.service.snapshots.upload import SnapshotData, upload_snapsh
 from plasmacloud.vmc.service.vms import QuotaExceeded
 from plasmacloud.vmc.storage.images.protocol import ImageRefused, ImportImage, WriteExtents
 from plasmacloud.vmc.storage.rbd import librbd
+from plasmacloud.vmc.storage.rbd.data import writing
 from plasmacloud.vmc.storage.rbd.data.library import read_library
 from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
 from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record
+from plasmacloud.vmc.storage.rbd.health import CephHealth
 from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.pool_files import pool_directory
 from support.wait import DEADLINE_S, wait_until_async
@@ -240,6 +242,10 @@ def test_work_that_fails_halfway_is_finished_or_undone(run, monkeypatch):
 
     async def scenario(new_vm):
         vm = new_vm("web", {ROOT: ticker.IMAGE}, image="ticker", disk_bytes=4 * MIB, volumes=DATA)
+        monkeypatch.setattr(writing, "read_health", lambda _: CephHealth(total_bytes=1 << 40, free_bytes=MIB))
+        with pytest.raises(ImageRefused, match="but Ceph has 0"):
+            await import_image(vm, "large", ticker.IMAGE)
+        monkeypatch.undo()
         fail_after(librbd.Image, "flush")
         with pytest.raises(ImageRefused, match="cannot continue"):
             await import_image(vm, "broken", ticker.IMAGE)

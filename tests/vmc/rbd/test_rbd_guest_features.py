@@ -2,7 +2,6 @@
 
 import pytest
 from device_guest import ensure_images
-from foreign_vms import write_proxmox
 from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, VARIABLE, ShellCluster, tpm
 
 from plasmacloud.guests import ticker
@@ -39,8 +38,10 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     root.write_bytes(ticker.IMAGE.ljust(2 * MIB, b"\0"))
     data.write_bytes(b"data".rjust(5 * MIB, b"\0"))
     backups.mkdir()
-    source = write_proxmox(tmp_path / "source", root, data)
-    cluster.plasma("vm", "import", source, "--as", "db", "--network", "none")
+    (source := tmp_path / "100.conf").write_text(
+        "boot: order=virtio0\nmemory: 64\nvirtio0: lvm:root\nscsi1: lvm:data\n"
+    )
+    cluster.plasma("vm", "import", source, "--as", "db", "--disk", f"virtio0={root}", "--disk", f"scsi1={data}")
     wait_until(lambda: cluster.exported("db", "--disk", "scsi1") == data.read_bytes(), tolerate=AssertionError)
     cluster.plasma("image", "create", "golden", "--from-vm", "db")
     cluster.plasma("vm", "launch", "golden", "clock")
@@ -54,7 +55,7 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.plasma("vm", "start", "clock")
     wait_until(lambda: cluster.exported("clock") != stopped)
     cluster.plasma("vm", "stop", "clock", "--force")
-    cluster.plasma("backup", "restore-vm", backups, "clock", "--in-place")
+    cluster.plasma("backup", "restore-vm", backups, "clock", "--in-place", "--yes")
     assert cluster.exported("clock") == stopped
     cluster.plasma("backup", "attach-disk", backups, "db", "--disk", "scsi1", "--to", "twin", "--name", "rescued")
     assert cluster.exported("twin", "--disk", "rescued") == data.read_bytes()
@@ -76,7 +77,7 @@ def test_features_of_the_built_in_pool_are_refused_by_name(cluster):
         "scrub": ("pool", "scrub"),
         "rebalance": ("pool", "rebalance"),
     }.items():
-        assert f"does not support {feature}" in cluster.cli.fails(*command)
+        assert f"does not support `{feature}`" in cluster.cli.fails(*command)
     assert "refused" not in cluster.plasma("vm", "list")
 
 

@@ -88,6 +88,8 @@ class DiskCleanup:
         }
 
     def _unused_images(self) -> list[RbdImage]:
+        if self._disk.needs_takeover:  # A write with an unknown outcome may have made one of them a volume.
+            return []
         record = self._disk.record
         saved = {volume.image.id for snapshot in record.snapshots.values() for volume in snapshot.volumes.values()}
         return [entry for entry in record.retired if entry.id not in saved and entry.name not in self._usage]

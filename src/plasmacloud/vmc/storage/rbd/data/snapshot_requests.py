@@ -38,6 +38,7 @@ from plasmacloud.vmc.storage.rbd.data.reading import open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot, swap_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import marker_name, saved_volumes, take_snapshot
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
+from plasmacloud.vmc.storage.rbd.data.writing import check_space
 from plasmacloud.vmc.storage.rbd.disk_record import Fenced, RbdImage, RbdSnapshot
 from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
@@ -47,6 +48,8 @@ _CAPTURE_S: Final = 50.0
 """A host thaws a guest's file systems after a minute, so a later snapshot would not be quiesced."""
 _UPLOAD_IDLE_S: Final = 600.0
 """A restore may wait for its backup destination between two writes."""
+_SPACE_CHECK_BYTES: Final = 256 << 20
+"""An import may not know in advance how much data it has."""
 
 log = get_logger("pool")
 
@@ -139,6 +142,7 @@ class SnapshotRequests:
             await session.serve_volumes(source, checkpoint)
 
     async def _receive(self, request: ImportSnapshot, session: Session) -> None:
+        await check_space(self._pool.ceph, request.data_bytes)
         async with self._library.drafting(request.id, request.sizes) as planned:
             images = await self._receive_volumes(planned, request.sizes, session)
 
@@ -159,11 +163,15 @@ class SnapshotRequests:
                 await call(create_image, ceph, entry.name, sizes[volume])
                 images[volume] = await stack.enter_async_context(entered(open_owned(ceph, entry)))
             await session.respond(Answer())
+            unchecked_bytes = 0
             while (write := await session.receive(WriteExtents, _UPLOAD_IDLE_S)).extents:
                 total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
                 if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
                     raise ImageRefused("a write is too large, or lies outside its volume")
                 await call(_write, images[write.volume], write, await session.receive_bytes(total))
+                if (unchecked_bytes := unchecked_bytes + total) >= _SPACE_CHECK_BYTES:
+                    await check_space(ceph, _SPACE_CHECK_BYTES)
+                    unchecked_bytes = 0
                 await session.respond(Answer())
             for image in images.values():
                 await call(image.flush)

@@ -142,9 +142,7 @@ class VolumeWriter:
 
     def _percentages(self, activity: str) -> CopyProgress:
         self._progress(f"{activity}: 0 %")
-        return CopyProgress(
-            lambda copy: self._progress(f"{activity}: {copy.done_bytes * 10 // copy.total_bytes * 10} %")
-        )
+        return CopyProgress(lambda copy: self._progress(f"{activity}: {copy.done_bytes * 100 // copy.total_bytes} %"))
 
 
 def retire(record: DiskRecord, *volumes: str) -> DiskRecord:

@@ -2,24 +2,39 @@
 
 import asyncio
 
-from plasmacloud.vmc.storage.images.protocol import Extent
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, VolumeSource
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.images.protocol import Extent, ImageRefused
+from plasmacloud.vmc.storage.images.volume_io import KEPT_FREE_BYTES, CopyProgress, VolumeSource
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
 from plasmacloud.vmc.storage.rbd.data.extents import differences
 from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
 from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, in_batches
 from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
+from plasmacloud.vmc.storage.rbd.health import read_health
 from plasmacloud.vmc.storage.rbd.librados import Ceph
 from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
+
+
+async def check_space(ceph: Ceph, size_bytes: int) -> None:
+    """Refuse a copy that is known not to fit, because a full Ceph pool stalls all its guests."""
+    health = await call(read_health, ceph)
+    free_bytes = max(0, health.free_bytes - KEPT_FREE_BYTES)
+    if health.total_bytes and size_bytes > free_bytes:
+        raise ImageRefused(
+            f"the copy needs {format_size(size_bytes)}, but Ceph has {format_size(free_bytes)} free",
+            hint=f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests",
+        )
 
 
 async def create_copy(
     ceph: Ceph, planned: RbdImage, size_bytes: int, source: VolumeSource, volume: str, progress: CopyProgress
 ) -> RbdImage:
     """Create an image with the data of a volume, leaving out zeros, and return its entry."""
-    await call(create_image, ceph, planned.name, size_bytes, planned.namespace)
     extents = await source.extents(volume)
-    progress.total_bytes += sum(length for _, length in extents)
+    data_bytes = sum(length for _, length in extents)
+    await check_space(ceph, data_bytes)
+    await call(create_image, ceph, planned.name, size_bytes, planned.namespace)
+    progress.total_bytes += data_bytes
     async with entered(open_owned(ceph, planned)) as image:
         for batch in in_batches(extents):
             parts = await _read_all(source, volume, batch)
