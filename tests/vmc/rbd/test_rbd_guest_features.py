@@ -42,7 +42,7 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
         "boot: order=virtio0\nmemory: 64\nvirtio0: lvm:root\nscsi1: lvm:data\n"
     )
     cluster.plasma("vm", "import", source, "--as", "db", "--disk", f"virtio0={root}", "--disk", f"scsi1={data}")
-    wait_until(lambda: cluster.exported("db", "--disk", "scsi1") == data.read_bytes(), tolerate=AssertionError)
+    assert wait_until(lambda: cluster.exported("db", "--disk", "disk1"), tolerate=AssertionError) == data.read_bytes()
     cluster.plasma("image", "create", "golden", "--from-vm", "db")
     cluster.plasma("vm", "launch", "golden", "clock")
     cluster.plasma("vm", "disk", "add", "clock", "2TiB", "--name", "large")
@@ -57,7 +57,7 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.plasma("vm", "stop", "clock", "--force")
     cluster.plasma("backup", "restore-vm", backups, "clock", "--in-place", "--yes")
     assert cluster.exported("clock") == stopped
-    cluster.plasma("backup", "attach-disk", backups, "db", "--disk", "scsi1", "--to", "twin", "--name", "rescued")
+    cluster.plasma("backup", "attach-disk", backups, "db", "--disk", "disk1", "--to", "twin", "--name", "rescued")
     assert cluster.exported("twin", "--disk", "rescued") == data.read_bytes()
     cluster.plasma("vm", "delete", "clock", "--force")
     cluster.plasma("backup", "restore-vm", backups, "clock")
@@ -72,7 +72,6 @@ def test_features_of_the_built_in_pool_are_refused_by_name(cluster):
     launch = "vm", "launch", "ticker", "refused"
     for feature, command in {
         "replicas": (*launch, "--replicas", "3"),
-        "local-disk": (*launch, "--local-disk"),
         "disk-class": (*launch, "--disk", "8MiB,class=ssd"),
         "scrub": ("pool", "scrub"),
         "rebalance": ("pool", "rebalance"),

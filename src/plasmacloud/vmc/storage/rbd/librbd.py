@@ -160,6 +160,10 @@ class Image:
         if size_bytes > self.size():
             self._call("resize", "rbd_resize", c_uint64(size_bytes))
 
+    def set_client_option(self, name: str, value: str) -> None:
+        """Override an RBD option for every client that opens this image later."""
+        self._call("configure", "rbd_metadata_set", f"conf_{name}".encode(), value.encode())
+
     def parent(self) -> tuple[str, str, str] | None:
         """Return the pool, the namespace and the ID of the image that this one is a clone of."""
         image, snapshot = _LinkedImage(), _ParentSnapshot()

@@ -1,6 +1,7 @@
 """Creates, grows, deletes and rolls back the volumes of a disk."""
 
 import functools
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -8,7 +9,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 from plasmacloud.guests import linux
 from plasmacloud.vmc.model.adopted_images import ADOPTED, AdoptedImage
-from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image, rollback_number, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.images.formats import VOLUME_ENDING, ImageError
@@ -30,6 +31,13 @@ from plasmacloud.vmc.storage.rbd.librados import Ceph
 from plasmacloud.vmc.storage.rbd.librbd import clone_image, create_image
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.replication.state import Grow, MakeVolume, RemoveVolume, Restore
+
+_READAHEAD: Final = {
+    "rbd_cache": "true",
+    "rbd_cache_policy": "writethrough",
+    "rbd_cache_size": str(8 << 20),
+    "rbd_readahead_disable_after_bytes": "0",
+}
 
 log = get_logger("pool")
 
@@ -64,6 +72,8 @@ class VolumeWriter:
         with self._usage.using(planned.name):
             await commit(disk, self._ceph, lambda record: replace(record, retired=(*record.retired, planned)))
             image = await self._fill(planned, step)
+            if step.name.startswith(CD_PREFIX):
+                await call(_enable_readahead, self._ceph, image)
 
             def add(record: DiskRecord) -> DiskRecord:
                 retired = tuple(entry for entry in record.retired if entry != planned)
@@ -159,6 +169,13 @@ def _create_small(ceph: Ceph, planned: RbdImage, size_bytes: int, data: bytes) -
             image.write(0, data)
             image.flush()
         return image.describe()
+
+
+def _enable_readahead(ceph: Ceph, entry: RbdImage) -> None:
+    """Cache a CD, which no guest can change. Firmware reads it in 2 KiB requests, each a round trip to an OSD."""
+    with open_owned(ceph, entry) as image:
+        for name, value in _READAHEAD.items():
+            image.set_client_option(name, value)
 
 
 def _clone(ceph: Ceph, planned: RbdImage, size_bytes: int, base: RbdImage) -> RbdImage:
