@@ -50,9 +50,13 @@ class LibraryCleanup:
         garbage = self._library.record.garbage
         if due := [entry for entry in garbage if now >= self._retry_at.get(entry, 0.0)]:
             self._retry_at = {it: now + _RETRY_S if it in due else self._retry_at[it] for it in garbage}
-            async with connected(self._pool.config) as ceph:
-                for entry in due:
-                    await self._delete(ceph, entry)
+            try:
+                async with connected(self._pool.config) as ceph:
+                    for entry in due:
+                        await self._delete(ceph, entry)
+            except CephError:
+                self._retry_at.clear()
+                raise
 
     async def _discard_drafts(self, servers: set[str]) -> None:
         """Choose the drafts before the store is read, because an upload gets its record while it is still active."""
