@@ -18,11 +18,12 @@ from plasmacloud.guests.linux.console import Commit
 VOLUME_NAME: Final = "plasma-lab-data"
 """The guest runs the reference workload only if its second disk has this serial number."""
 VOLUME_BYTES: Final = 1 << 40
+"""The size in the lab's scenarios. The workload also runs on any other whole number of GiB."""
 
 COLD_EXTENTS: Final = 12
 COLD_EXTENT_BYTES: Final = 4 << 20
 COLD_STRIDE_BYTES: Final = 80 << 30
-"""Extent N, counted from 1, begins at N times this offset."""
+"""Extent N, counted from 1, begins at N times this offset. On a volume of another size, the stride is proportional."""
 COLD_BYTES: Final = COLD_EXTENTS * COLD_EXTENT_BYTES
 
 _BLOCK_LABEL: Final = re.compile(rb"transaction (\d+) boot (\d+) *")
@@ -68,13 +69,14 @@ class VolumeReport(msgspec.Struct, frozen=True):
     damaged_extents: tuple[int, ...] = ()
 
 
-def inspect_volume(path: Path) -> VolumeReport:
+def inspect_volume(path: Path, size_bytes: int = VOLUME_BYTES) -> VolumeReport:
     """Read a raw data volume. Damage is reported, and a missing file counts as empty. Raises `OSError`."""
+    stride_bytes = COLD_STRIDE_BYTES * size_bytes // VOLUME_BYTES
     with open(path if path.exists() else os.devnull, "rb") as volume:
         damaged = tuple(
             extent
             for extent in range(1, COLD_EXTENTS + 1)
-            if os.pread(volume.fileno(), COLD_EXTENT_BYTES, extent * COLD_STRIDE_BYTES)
+            if os.pread(volume.fileno(), COLD_EXTENT_BYTES, extent * stride_bytes)
             != _filled(b"cold extent %d" % extent, COLD_EXTENT_BYTES)
         )
         return VolumeReport(tuple(_inspect_ring(volume.fileno(), ring) for ring in RINGS), damaged)

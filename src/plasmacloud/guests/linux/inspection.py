@@ -1,5 +1,6 @@
 """Checks the file system and the database on a disk of the Linux guest, and lists the transactions in it."""
 
+import bisect
 import contextlib
 import sqlite3
 import tempfile
@@ -43,7 +44,8 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
 
     def contains(self, commit: Commit) -> bool:
         """Return whether the disk has this transaction, written by the boot that acknowledged it."""
-        return any(each.first <= commit.number <= each.last and each.boot == commit.boot for each in self.transactions)
+        index = bisect.bisect_left(self.transactions, commit.number, key=lambda each: each.last)
+        return any(it.first <= commit.number and it.boot == commit.boot for it in self.transactions[index : index + 1])
 
 
 def inspect_disk(disk: Path) -> DiskReport:

@@ -13,6 +13,9 @@ MEMORY_MIB: Final = 128
 """The memory that the guest needs."""
 SERVICE_PORT: Final = 7000
 """The TCP port on which the reference workload answers."""
+SAMPLE_MIB: Final = 64
+SAMPLE_COMMITS: Final = 200
+"""What the reference workload writes when ``measure`` is typed on its console."""
 
 BOOT_OFFSET: Final = 1 << 20
 """Where the partition with the kernel and the initrd begins, as in ``loader.s``. The guest never writes to it."""
@@ -90,7 +93,9 @@ _REFERENCE_WORKLOAD: Final = _script(
     "reference_workload.sh",
     COLD_EXTENTS=data_volume.COLD_EXTENTS,
     COLD_EXTENT_BYTES=data_volume.COLD_EXTENT_BYTES,
-    COLD_STRIDE_BYTES=data_volume.COLD_STRIDE_BYTES,
+    COLD_STRIDE_BYTES_PER_SECTOR=data_volume.COLD_STRIDE_BYTES * 512 // data_volume.VOLUME_BYTES,
+    SAMPLE_MIB=SAMPLE_MIB,
+    SAMPLE_COMMITS=SAMPLE_COMMITS,
     RINGS=" ".join(f"{ring.offset} {ring.block_bytes} {ring.slots} {ring.period}" for ring in data_volume.RINGS),
     SERVICE_PORT=SERVICE_PORT,
 )

@@ -8,8 +8,9 @@ write_block() { # Write and flush $2 bytes at offset $3 of the data volume, with
 }
 
 write_cold_data() {
+  read -r sectors </sys/block/vdb/size
   for extent in $(seq @COLD_EXTENTS@); do
-    write_block "cold extent $extent" @COLD_EXTENT_BYTES@ $((extent * @COLD_STRIDE_BYTES@))
+    write_block "cold extent $extent" @COLD_EXTENT_BYTES@ $((extent * sectors * @COLD_STRIDE_BYTES_PER_SECTOR@))
   done
 }
 
@@ -35,4 +36,30 @@ publish_commit() { # From the first commit on, answer each line from a client wi
     nc -ll -p @SERVICE_PORT@ -e sh -c 'while read -r _ && read -r status </status; do echo "$status"; done' 3>&- &
     server=$!
   fi
+}
+
+timed() { # Run a command, and append its duration in hundredths of a second to $times.
+  read -r began _ </proc/uptime && "$@" && read -r ended _ </proc/uptime || return
+  times="$times $((${ended%.*} * 100 + 1${ended#*.} - ${began%.*} * 100 - 1${began#*.}))"
+}
+
+repeat() { for _ in $(seq "$1"); do echo "$2"; done; }
+
+write_sample() { # The sample lies between the rings and the first cold extent.
+  cat $(repeat @SAMPLE_MIB@ /sample) \
+    | dd of=/dev/vdb bs=1M seek=16 iflag=fullblock oflag=direct conv=notrunc,fsync status=none
+}
+
+commit_sample() {
+  { echo "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; CREATE TABLE t (n);"
+    repeat @SAMPLE_COMMITS@ "INSERT INTO t VALUES (1);"; } | sqlite3 -bail -init /dev/null /data/sample.db >/dev/null
+}
+
+measure() { # Time sequential writes, sequential reads and small commits.
+  times=
+  head -c 1048576 /bin/busybox >/sample && timed write_sample \
+    && timed dd if=/dev/vdb of=/dev/null bs=1M skip=16 count=@SAMPLE_MIB@ iflag=direct status=none \
+    && timed commit_sample && rm /sample /data/sample.db || return
+  blkdiscard -o $((16 << 20)) -l $((@SAMPLE_MIB@ << 20)) /dev/vdb
+  echo "MEASURED$times."
 }
