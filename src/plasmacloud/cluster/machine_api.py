@@ -2,7 +2,7 @@
 
 Health checks and the CA certificate are public, and joining needs a join token. Renewing a certificate and halting
 roles need a machine's certificate. In a closed cluster, so does everything else, except that IAM users with a global
-role may read it.
+role may read it. The `member_routes` are for machines only.
 """
 
 import asyncio
@@ -20,10 +20,12 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.client import Client, ClientError
+from plasmacloud.cluster.acceptance.messages import FLUSH_ROUTE
 from plasmacloud.cluster.conditions import MachineChecks
 from plasmacloud.cluster.join.admission import JoinAnswer, JoinRequest, Refused
 from plasmacloud.cluster.join.server import JoinService
 from plasmacloud.cluster.machine_metrics import collect
+from plasmacloud.cluster.member_routes import MEMBER_ROUTES, MEMBERS_ONLY, LazyAcceptance, calling_member
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import (
     Machine,
@@ -144,6 +146,8 @@ def _caller(request: Request[Any, Any, Any]) -> str:
 
 def _admit(connection: Connection, handler: BaseRouteHandler, machine: Machine, verifier: Verifier | None) -> None:
     """Apply the rules of a closed cluster. Raises `Problem`."""
+    if MEMBERS_ONLY.items() <= handler.opt.items():
+        calling_member(connection.scope, machine)
     if machine.tls is None or OPEN.items() <= handler.opt.items():
         return
     reads = connection.scope.get("method") in ("GET", "HEAD")
@@ -173,10 +177,11 @@ def make_app(
     app = make_application(
         title="PlasmaCloud machine",
         description="Health and metrics of a machine, and joining its cluster.",
-        routes=[livez, readyz, get_metrics, get_authority, get_roles, put_halt, *gate],
+        routes=[livez, readyz, get_metrics, get_authority, get_roles, put_halt, *MEMBER_ROUTES, *gate],
         values={
             "machine": machine,
             "client": client,
+            "acceptance": LazyAcceptance(client, machine),
             **({"gate": JoinService(client, machine.pki, insecure=insecure)} if machine.pki else {}),
         },
         max_body_bytes=_MAX_BODY_BYTES,
@@ -190,7 +195,7 @@ def make_app(
     )
 
     def answered(method: str, scope: Scope, status: int, took_s: float) -> None:
-        if method != "GET" or status >= 500:
+        if (method != "GET" and scope["path"] != FLUSH_ROUTE) or status >= 500:
             log.info("request", method=method, path=scope["path"], status=status, took_ms=round(took_s * 1e3, 1))
 
     return IdentifiedRequests(app, answered)

@@ -1,5 +1,7 @@
 """`plasma doctor`: find upcoming problems and print the commands that fix them."""
 
+from pathlib import Path
+
 import click
 
 from plasmacloud.base.errors import ExitCode
@@ -8,15 +10,28 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 
 
-@click.command(epilog=examples("plasma doctor", "plasma doctor -o json"))
+@click.command(epilog=examples("plasma doctor", "plasma doctor -o json", "plasma doctor --bundle"))
+@click.option(
+    "--bundle",
+    type=click.Path(path_type=Path),
+    is_flag=False,
+    flag_value=".",
+    metavar="[FILE]",
+    help="Instead, archive the logs and state of all machines, without secrets. Run it as root on one of them.",
+)
 @cloud_command
-def doctor(settings: CloudSettings) -> int:
+def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
     """Find problems that will cause trouble if left alone, and suggest a fix for each.
 
     Checks for ports that need no credentials, old or unverified backups, disks that are filling up, clock skew,
     certificates that are not being renewed, unfinished upgrades and crash-looping roles. It also includes the current
     advice of `plasma status`. The exit code is 0 only if nothing is found.
     """
+    if bundle is not None:
+        from plasmacloud.cli.status.bundle import write_bundle
+
+        write_bundle(bundle, settings.output)
+        return ExitCode.OK
     import msgspec
 
     from plasmacloud.cli.status.screen import advice_lines

@@ -1,6 +1,5 @@
 """A failover drill: kill everything that this machine runs, and keep it down until its VMs run elsewhere."""
 
-import signal
 import time
 from typing import Final
 
@@ -8,10 +7,12 @@ from msgspec.structs import replace
 
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import DrilledVm, DrillRecord
+from plasmacloud.cluster.supervisor.role_signals import kill_roles
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, hold
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.maintenance.machine import NotNow, Site
-from plasmacloud.sandbox.process_tree import family, relations, send
+from plasmacloud.sandbox.process_tree import relations
 from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.service.protection import join_names
 
@@ -33,7 +34,7 @@ def check_drill(site: Site, max_vms: int) -> list[str]:
 
 async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float) -> DrillRecord:
     """Run a drill on the ``vms`` that the operator has agreed to. Raises `NotNow` or `ClientError`."""
-    async with site.turn("drill", 0):
+    async with site.turn("drill", 0), recording(site.client, "drill", site.name, "host") as task:
         if check_drill(site, len(vms)) != vms:
             raise NotNow(f"the VMs on {site.name} have changed since the drill was confirmed")
         drill = DrillRecord(machine=site.name, at_ns=time.time_ns(), problem="the drill has not finished")
@@ -46,12 +47,15 @@ async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float
         if unhealthy and not drill.problem:
             drill = replace(drill, problem=f"{site.name} is still unhealthy after {rejoin_s:g} s: {unhealthy}")
         await site.client.put(key, records.encode(drill))
+        task.result = f"its VMs ran elsewhere after {drill.took_ns / 1e9:.1f} s"
+        if drill.problem:
+            task.fail(drill.problem)
     return drill
 
 
 async def _fail_over(site: Site, drill: DrillRecord, vms: list[str], within_s: float) -> DrillRecord:
     began_ns = time.monotonic_ns()
-    killed = _kill_roles(site)
+    killed = kill_roles(site.run_dir)
     site.say(f"killed {len(killed)} processes of {site.name}")
     back: dict[str, DrilledVm] = {}
 
@@ -70,18 +74,6 @@ async def _fail_over(site: Site, drill: DrillRecord, vms: list[str], within_s: f
 
     problem = await site.wait(missing, within_s) or await site.wait(survivors, _GONE_S)
     return replace(drill, killed=killed, vms=tuple(back.values()), problem=problem)
-
-
-def _kill_roles(site: Site) -> tuple[int, ...]:
-    """Kill all role processes. They are stopped first, so that none can see another die and report it."""
-    state, everybody = site.state(), relations()
-    roles = [role.pid for role in state.roles if role.pid] if state is not None else []
-    pids = sorted({pid for role in roles for pid in family(role, everybody)})
-    try:
-        send(signal.SIGSTOP, pids)
-    finally:
-        send(signal.SIGKILL, pids)
-    return tuple(pids)
 
 
 def _elsewhere(now: Snapshot, name: str, host: str, took_ns: int) -> DrilledVm | None:

@@ -92,7 +92,13 @@ class Site:
         return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
 
     async def wait(
-        self, why_not: Callable[[], str], within_s: float, steady_s: float = 0.0, *, while_resyncing: bool = False
+        self,
+        why_not: Callable[[], str],
+        within_s: float,
+        steady_s: float = 0.0,
+        *,
+        while_resyncing: bool = False,
+        every_s: float = _LOOK_S,
     ) -> str:
         """Wait until ``why_not`` has reported no problem for ``steady_s``. After ``within_s``, return its problem.
 
@@ -108,12 +114,12 @@ class Site:
                 good_since_s = now_s
             if now_s >= (deadline_s if problem else good_since_s + steady_s):
                 return problem
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(every_s)
 
     @contextlib.asynccontextmanager
-    async def turn(self, what: str, wait_s: float) -> AsyncIterator[Turn]:
+    async def turn(self, what: str, wait_s: float, *, ttl_s: int = _LOCK_S) -> AsyncIterator[Turn]:
         """Hold the cluster-wide maintenance lock, so that no other machine is taken down. Raises `NotNow`."""
-        lock = self.client.lock(MAINTENANCE, ttl_s=_LOCK_S, value=f"the {what} of {self.name}", timeout=wait_s)
+        lock = self.client.lock(MAINTENANCE, ttl_s=ttl_s, value=f"the {what} of {self.name}", timeout=wait_s)
         holder = await lock.holder()
         other = holder.value.decode(errors="replace") if holder is not None else "another upgrade or drill"
         if holder is not None and wait_s:
