@@ -10,7 +10,7 @@ from plasmacloud.lab.engine.recorder import Record, load_record
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.engine.suite import WriteCounts, count_from
 from plasmacloud.lab.registry.scenarios import find_scenario
-from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.registry.suites import JUDGED_SUITES
 from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import Stopped
 
@@ -23,7 +23,7 @@ def judge_directory(directory: Path) -> ScenarioResult:
 def judge_record(record: Record, directory: Path) -> ScenarioResult:
     """Evaluate loaded evidence. Suites read their additional files from ``directory``."""
     case = Case(record)
-    suite = SUITES.get(case.plan.scenario)
+    suite = JUDGED_SUITES.get(case.plan.scenario)
     if suite is not None:
         checks = suite.judge(case, directory)
         times = suite.distributions(case, directory)

@@ -10,7 +10,7 @@ import gc
 import os
 import shutil
 import sys
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +35,7 @@ from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.live_display import TICK_S, PlainDisplay
 from plasmacloud.lab.registry.scenarios import cuts_network, find_scenario
-from plasmacloud.lab.registry.suites import SUITES, write_suite_reports
+from plasmacloud.lab.registry.suites import JUDGED_SUITES, SUITES, write_suite_reports
 from plasmacloud.lab.registry.targets import find_target
 from plasmacloud.lab.report.report import Report, build_report, write_report
 from plasmacloud.lab.targets.service.rig import ServiceRig
@@ -46,7 +46,17 @@ from plasmacloud.verify.events import Stopped
 
 DATA = ".data"
 
+Prepare = Callable[[ScenarioPlan, Recorder, Path], tuple[AnyRig, Coroutine[None, None, None]]]
+"""Creates the rig for a plan, with a scratch directory, and the coroutine that drives it."""
+
 log = get_logger("lab")
+
+
+class ExternalRun(msgspec.Struct, frozen=True):
+    """A run on a cluster that the lab has not started. ``command`` is its command line without secrets."""
+
+    prepare: Prepare
+    command: list[str]
 
 
 class RunOutcome(msgspec.Struct, frozen=True):
@@ -67,18 +77,23 @@ def prepare_directory(root: Path) -> None:
 
 
 def run_plans(
-    plans: Sequence[ScenarioPlan], root: Path, seed: int, display: PlainDisplay, coverage: Coverage | None = None
+    plans: Sequence[ScenarioPlan],
+    root: Path,
+    seed: int,
+    display: PlainDisplay,
+    coverage: Coverage | None = None,
+    external: ExternalRun | None = None,
 ) -> RunOutcome:
     """Run all plans in order and write evidence, report and manifest below ``root``, which is empty."""
     names = [directory_name(plan) for plan in plans]
     assert len(set(names)) == len(names), "a scenario is planned twice on one target"
-    info = describe_run(command_line(), seed, root, names, __version__, coverage)
+    info = describe_run(external.command if external else command_line(), seed, root, names, __version__, coverage)
     (root / RUN).write_bytes(msgspec.json.format(msgspec.json.encode(info), indent=1) + b"\n")
     display.open(plans)
     try:
         with (root / LAB_LOG).open("w", encoding="utf-8") as log:
             configure_logging("info", "text", log)
-            judged = asyncio.run(_run_all(plans, root, display))
+            judged = asyncio.run(_run_all(plans, root, display, external.prepare if external else _prepare))
     finally:
         configure_logging("warning", "text", sys.stderr)
         display.close()
@@ -92,10 +107,12 @@ def run_plans(
 
 def directory_name(plan: ScenarioPlan) -> str:
     """Return the evidence directory of a plan, relative to the root."""
-    return plan.scenario if plan.scenario in SUITES else f"{plan.target}/{plan.scenario}"
+    return plan.scenario if plan.scenario in JUDGED_SUITES else f"{plan.target}/{plan.scenario}"
 
 
-async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisplay) -> dict[Path, ScenarioResult]:
+async def _run_all(
+    plans: Sequence[ScenarioPlan], root: Path, display: PlainDisplay, prepare: Prepare
+) -> dict[Path, ScenarioResult]:
     """Run the plans, and return the result of each one that ran, keyed by its directory."""
     gc.collect()
     gc.freeze()  # Garbage collections during a measurement then scan only new objects.
@@ -110,7 +127,7 @@ async def _run_all(plans: Sequence[ScenarioPlan], root: Path, display: PlainDisp
             if stop.is_set():
                 break
             display.begin(plan)
-            await _run_one(plan, root, display, stop, spare)
+            await _run_one(plan, root, display, stop, spare, prepare)
             directory = root / directory_name(plan)
             judged[directory] = judge_directory(directory)
             if judged[directory].verdict is not Verdict.PASS:
@@ -130,7 +147,7 @@ def _log_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -
 
 
 async def _run_one(
-    plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: asyncio.Event, spare: SpareCluster
+    plan: ScenarioPlan, root: Path, display: PlainDisplay, stop: asyncio.Event, spare: SpareCluster, prepare: Prepare
 ) -> None:
     """Run one scenario on one target. Afterwards, stop all its processes or leave them to ``spare``."""
     suite, recorder = SUITES.get(plan.scenario), Recorder(root / directory_name(plan), plan)
@@ -140,7 +157,7 @@ async def _run_one(
     else:
         data = root / DATA / directory_name(plan)
         data.mkdir(parents=True)
-        rig, course = _prepare(plan, recorder, data)
+        rig, course = prepare(plan, recorder, data)
     is_kept = False
     scenario = asyncio.create_task(course)
     stopping = asyncio.create_task(stop.wait())

@@ -21,7 +21,7 @@ def run(tmp_path, monkeypatch):
     """Return a function that runs `plasma lab run` with a prepared record in place of a cluster."""
 
     def run(record, coverage, *arguments, other_plans=()):
-        async def write_evidence(plans, root, display):
+        async def write_evidence(plans, root, display, prepare):
             write_record(root / runner.directory_name(record.plan), record)
             return {}
 

@@ -102,6 +102,8 @@ def _prepare(directory: Path, package: Path | None, upgrade: Path | None) -> Non
             shutil.copyfile(given, share / name)
     for name, recipe in (("database.img", DATABASE_GUEST), ("web.img", NETWORK_GUEST)):
         shutil.copyfile(ensure_image(say, recipe=recipe), share / name)
+    guest = ensure_image().parent  # The machines have no package mirror from which to build it.
+    shutil.copytree(guest, share / "cache/plasmacloud/guests" / guest.name, symlinks=True)
 
 
 def _cgroups(name: str) -> list[Path]:

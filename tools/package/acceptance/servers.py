@@ -34,6 +34,23 @@ def install(cluster: Cluster) -> None:
     cluster.wait_until_protected()
 
 
+def accept(cluster: Cluster) -> None:
+    """Run the acceptance test beside the VM, and collect a support bundle."""
+    first, before = cluster.first, last_commit(cluster.first, "db1")
+    first.run("mkdir -p ~/.cache; cp -a /mnt/nas/cache/plasmacloud ~/.cache/")
+    refusal = first.run("plasma lab accept --yes", check=False)
+    expect("would hit other VMs" in refusal and "db1" in refusal, "the test did not refuse the machines of db1")
+    first.run("plasma lab accept --yes --allow-other-vms --within 3m --out evidence", within_s=2400)
+    first.run("plasma lab report evidence")
+    expect(last_commit(first, "db1").number > before.number, "db1 has not survived the test")
+    expect("accept-" not in first.run("plasma vm list; plasma iam project list"), "the test has left its project")
+    first.run("plasma doctor --bundle bundle.tar.gz; tar -xzf bundle.tar.gz; test ! -e plasma-bundle/missing.txt")
+    for machine in cluster.machines:
+        first.read(f"grep -q role=store plasma-bundle/machines/{machine.name}/logs/journal.log")
+    first.run("! grep -rl 'PRIVATE KEY' plasma-bundle")
+    cluster.wait_until_protected()
+
+
 def reboot(cluster: Cluster) -> None:
     """Reboot the machine that runs the VM."""
     host = cluster.host_of("db1")

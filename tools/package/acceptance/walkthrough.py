@@ -13,6 +13,7 @@ from tools.package.acceptance.machines import Machine, create_switches
 
 STEPS: dict[str, Callable[[Cluster], None]] = {
     "install": servers.install,
+    "accept": servers.accept,
     "disk": servers.replace_disk,
     "backup": servers.restore_vm,
     "remove": servers.remove,

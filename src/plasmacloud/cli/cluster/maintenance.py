@@ -97,7 +97,7 @@ def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, ag
         click.echo(f"{site.name} would start {job.name} on trial")
 
     try:
-        _on_site(machine, work)
+        on_site(machine, work)
     except KeyboardInterrupt:
         errors.say(
             f"interrupted: a release on trial is rolled back; {machine.name} may stay drained. Resume with --again"
@@ -125,13 +125,13 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
         return check_drill(site, max_vms)
 
     machine = own_machine(config)
-    vms = _on_site(machine, check)
+    vms = on_site(machine, check)
     errors.say(safe(f"{machine.name} will be killed, and these VMs with it: {', '.join(vms)}"))
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
         click.confirm("Continue?", abort=True, err=True)
-    done = _on_site(machine, lambda site: run_drill(site, vms, within, rejoin))
+    done = on_site(machine, lambda site: run_drill(site, vms, within, rejoin))
     if done.problem:
         click.echo(safe(f"FAIL  {done.problem}"))
         return ExitCode.FAILED
@@ -147,7 +147,8 @@ def own_machine(config: Path) -> MachineConfig:
     return machine
 
 
-def _on_site(machine: MachineConfig, work: "Callable[[Site], Awaitable[T]]") -> T:
+def on_site(machine: MachineConfig, work: "Callable[[Site], Awaitable[T]]") -> T:
+    """Run ``work`` with this machine's view of its cluster."""
     from plasmacloud.cli.cluster.startup import connect
     from plasmacloud.operations.health.snapshot_watcher import follow
     from plasmacloud.operations.maintenance.machine import Site

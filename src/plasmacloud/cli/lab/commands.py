@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.suite import Suite
     from plasmacloud.lab.report.baseline import Baseline
     from plasmacloud.lab.report.report import Report
+    from plasmacloud.lab.runner import ExternalRun
     from plasmacloud.lab.scenarios.base import Scenario
 
 PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults", "complete")
@@ -38,6 +39,7 @@ PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults", "complete")
         "check": Lazy("plasmacloud.cli.lab.target:check", "Validate and smoke-test a target file."),
         "replay": Lazy("plasmacloud.cli.lab.storm:replay", "Replay the fault schedule of a storm."),
         "shrink": Lazy("plasmacloud.cli.lab.storm:shrink", "Find a shorter schedule that still fails."),
+        "accept": Lazy("plasmacloud.cli.lab.accept:accept", "Test an installed cluster before production."),
         "drill": Lazy("plasmacloud.cli.cluster.maintenance:drill", "Kill this host and record the failover."),
         "docs": Lazy("plasmacloud.cli.lab.docs:docs", "Generate an HA behavior page from a run."),
         "check-history": Lazy(
@@ -276,6 +278,7 @@ def run_and_exit(
     *,
     fail_if_slower: bool = False,
     coverage: "Coverage | None" = None,
+    external: "ExternalRun | None" = None,
 ) -> NoReturn:
     """Run the plans, print the summary and exit with the verdict's status. ``earlier`` is the baseline, if any."""
     from rich.text import Text
@@ -288,7 +291,7 @@ def run_and_exit(
     if earlier is not None:
         keep_baseline(root, earlier)
     console = lab_console()
-    outcome = run_plans(plans, root, seed, display_for(console), coverage)
+    outcome = run_plans(plans, root, seed, display_for(console), coverage, external)
     report = outcome.report
     console.print(render_summary(report.run, report.verdict, report.interrupted, report.not_run, report.results))
     slower = earlier is not None and _print_comparison(console, report, earlier)

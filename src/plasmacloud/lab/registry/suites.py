@@ -1,6 +1,7 @@
 """The registry of suites, and their suite-specific reports. To add a suite, write its package and list it here."""
 
-from collections.abc import Iterable
+from collections import ChainMap
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -8,6 +9,7 @@ import msgspec
 
 from plasmacloud.lab.engine.fingerprint import difference
 from plasmacloud.lab.engine.suite import Suite
+from plasmacloud.lab.targets.cluster.acceptance.suites import Acceptance, ClusterAcceptance
 from plasmacloud.lab.targets.cluster.partial_failures.suite import PartialFailures
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
 from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm, RbdClusterStorm
@@ -85,6 +87,7 @@ _ALL: tuple[Suite, ...] = (
     *NETWORK_SUITES,
     NetworkMigration(),
     *CLUSTER_SUITES,
+    ClusterAcceptance(),
     PartialFailures(),
     ClusterStorm(),
     RbdClusterStorm(),
@@ -99,6 +102,9 @@ _ALL: tuple[Suite, ...] = (
     PatroniEtcdSuite(),
 )
 SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
+"""The suites that `plasma lab run` offers."""
+JUDGED_SUITES: Mapping[str, Suite] = ChainMap(SUITES, {Acceptance.name: Acceptance()})
+"""All suites whose evidence the lab can judge."""
 
 
 def write_suite_reports(directory: Path, judgement: "ScenarioResult") -> None:
@@ -123,7 +129,7 @@ def suite_reports_differ(directory: Path, judgement: "ScenarioResult") -> str | 
 
 def is_of_vms(result: "ScenarioResult") -> bool:
     """Return whether the outages in the result are VM outages."""
-    return result.scenario in SUITES and SUITES[result.scenario].of_vms
+    return result.scenario in JUDGED_SUITES and JUDGED_SUITES[result.scenario].of_vms
 
 
 def headlines(results: Iterable["ScenarioResult"]) -> list[tuple[str, "ScenarioResult"]]:

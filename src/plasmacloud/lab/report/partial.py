@@ -8,7 +8,7 @@ from plasmacloud.lab.engine.evidence import load_run, scenario_directories
 from plasmacloud.lab.engine.recorder import Record, load_record
 from plasmacloud.lab.engine.result import ScenarioResult
 from plasmacloud.lab.evaluation import judge_directory, judge_record
-from plasmacloud.lab.registry.suites import SUITES
+from plasmacloud.lab.registry.suites import JUDGED_SUITES
 from plasmacloud.lab.report.html.page import PageInputs, render_page
 from plasmacloud.verify.checks import Verdict, combine
 
@@ -39,7 +39,7 @@ def page_so_far(root: Path) -> str:
     doing = ""
     if begun:
         doing = str(begun[-1].relative_to(root))
-        if begun[-1].name not in SUITES:
+        if begun[-1].name not in JUDGED_SUITES:
             record = load_record(begun[-1])
             known = up_to_last_trial(record)
             if known is not None:

@@ -24,6 +24,8 @@ class SyncAction(StrEnum):
     """Block every write and sync until the next action."""
     FULL = "full"
     """Fail every write that needs new space with ENOSPC. The file system still reports free space."""
+    LIE = "lie"
+    """Acknowledge fsync and fdatasync, but let a power cut drop the data all the same."""
     LOOK = "look"
     """Only report the counters, and keep the current action."""
     POWER_OFF = "power-off"

@@ -105,11 +105,14 @@ class Node:
                 call.answer()
 
     def _breaks(self, call: Call) -> bool:
-        """Fail or hold a call if the disk is broken, and return whether that was done."""
+        """Fail, hold or ignore a call if the disk is broken, and return whether that was done."""
         do = self.order.do
         if do is SyncAction.HANG:
             self.syncs.delayed += 1
             self.hanging.append(call)
+        elif do is SyncAction.LIE and call.name in ("fsync", "fdatasync"):
+            self.syncs.seen += 1
+            call.answer(0)
         elif do in _ERRORS and (do is not SyncAction.FULL or needs_space(call)):
             self.syncs.failed += 1
             call.answer(_ERRORS[do])

@@ -257,6 +257,6 @@ def _footer(run: RunInfo) -> Markup:
         ),
         el(
             "p",
-            f"The lab and the targets ran on the machine named above. Written by plasmacloud {run.plasmacloud}.",
+            f"The lab ran on the machine named above. Written by plasmacloud {run.plasmacloud}.",
         ),
     )

@@ -8,7 +8,7 @@ import msgspec
 from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.lab.engine.metrics import PARTS, metric_label
 from plasmacloud.lab.engine.result import ScenarioResult
-from plasmacloud.lab.registry.suites import SUITES, is_of_vms
+from plasmacloud.lab.registry.suites import JUDGED_SUITES, is_of_vms
 from plasmacloud.lab.report.html.frame import Scene
 from plasmacloud.lab.report.html.labels import name_of, sign
 from plasmacloud.lab.report.html.limits import limit_ms
@@ -73,7 +73,7 @@ def _render(tile: Tile) -> Markup:
 
 def _hosts(result: ScenarioResult, scenes: Mapping[str, Scene]) -> Tile:
     """Return the tile with the outage of VMs whose host failed, split into phases."""
-    title = f"{result.scenario}: until {SUITES[result.scenario].outage_ends}"
+    title = f"{result.scenario}: until {JUDGED_SUITES[result.scenario].outage_ends}"
     times = result.distributions.get(OUTAGE)
     if not times:
         return Tile(title, [("median", "–"), ("longest", "–")], "no VM came back", "", result.verdict)

@@ -37,6 +37,15 @@ _UPGRADE_MUST_HOLD = (
 )
 
 
+def check_observed(case: Case, name: str) -> Check:
+    """Check that there is at least one observation of this name, and no bad one."""
+    seen = [event for event in case.record.events if isinstance(event, Observed) and event.what == name]
+    wrong = [event.text for event in seen if not event.ok]
+    verdict = Verdict.FAIL if wrong else Verdict.PASS if seen else Verdict.INCONCLUSIVE
+    measured = f"{len(seen) - len(wrong)} of {len(seen)}" + (f"; last: {seen[-1].text}" if seen else "")
+    return Check(name, verdict, measured, "all", shorten(wrong))
+
+
 class OperatorSuite(Suite):
     """A sequence of operator's steps. Each name in ``checks`` needs at least one observation, and no bad one."""
 
@@ -66,14 +75,7 @@ class OperatorSuite(Suite):
         )
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
-        checks = []
-        for name in self.checks:
-            seen = [event for event in case.record.events if isinstance(event, Observed) and event.what == name]
-            wrong = [event.text for event in seen if not event.ok]
-            verdict = Verdict.FAIL if wrong else Verdict.PASS if seen else Verdict.INCONCLUSIVE
-            said = f"{len(seen) - len(wrong)} of {len(seen)}" + (f"; last: {seen[-1].text}" if seen else "")
-            checks.append(Check(name, verdict, said, "all", shorten(wrong)))
-        return [*checks, check_completed(case, 0)]
+        return [*(check_observed(case, name) for name in self.checks), check_completed(case, 0)]
 
     def distributions(self, case: Case, directory: Path) -> dict[str, list[float]]:
         return _measurements(directory).times

@@ -121,9 +121,13 @@ class MoveSeen(msgspec.Struct, frozen=True):
 
 
 class StoreWatch:
-    """Watches all records, caches the newest version of each, and appends every change to an evidence file."""
+    """Watches all records, caches the newest version of each, and appends every change to an evidence file.
 
-    def __init__(self, client: Client, file: Path) -> None:
+    Keys that do not contain ``only`` are ignored.
+    """
+
+    def __init__(self, client: Client, file: Path, *, only: str = "") -> None:
+        self._only = only
         self._client = client
         self._file = file
         self._newest: dict[str, Change] = {}
@@ -171,7 +175,7 @@ class StoreWatch:
             )
 
     def _take(self, changes: Iterable[Change]) -> None:
-        found = list(changes)
+        found = [change for change in changes if self._only in change.key]
         for change in found:
             if change.deleted:
                 self._newest.pop(change.key, None)

@@ -104,6 +104,8 @@ class Deployment:
         self.ceph: LocalCeph | None = None
         self.machines = Machines([*self.names, *[CEPH] * (Equipment.CEPH in equipment)], self.directory, forwarded)
         self.power_cuts = PowerCuts(self.directory)
+        self.tracked_roles: Sequence[str] = ("pool",)
+        """The roles whose unsynced writes to the pool's directory a power cut drops."""
         self.dropped: list[tuple[str, Dropped]] = []
         """The machine and the effect of each power cut."""
         # Settings in the environment also apply after `plasma cluster join` has written a new configuration.
@@ -140,7 +142,7 @@ class Deployment:
             if name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment:
                 server.wrapper = self.power_cuts.inside(name, self.pool(name))
             else:
-                server.wrappers["pool"] = self.power_cuts.inside(name, self.pool(name))
+                server.wrappers |= dict.fromkeys(self.tracked_roles, self.power_cuts.inside(name, self.pool(name)))
             await self._configure_network(name)
         if Equipment.CEPH in self.equipment:
             await self._configure_network(CEPH)

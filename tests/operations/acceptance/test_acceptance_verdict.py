@@ -1,0 +1,78 @@
+"""From the consoles' output and the flush probe to the verdict of an acceptance test."""
+
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cluster.acceptance import flush_probe
+from plasmacloud.cluster.acceptance.flush_probe import FlushProbe, must_survive
+from plasmacloud.cluster.acceptance.messages import FlushWrite
+from plasmacloud.guests.linux import DiskReport, TransactionRange
+from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.evaluation import judge_directory
+from plasmacloud.lab.targets.cluster.acceptance.checks import check_flushes
+from plasmacloud.lab.targets.cluster.acceptance.observations import FlushResult, Step
+from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
+from plasmacloud.operations.acceptance.consoles import RemoteCommits
+from plasmacloud.operations.acceptance.plan import Options, Plan
+from plasmacloud.verify.checks import Verdict
+from plasmacloud.verify.files import encode_lines
+
+BEFORE = b"BOOT 1 found transaction 0 of boot 0.\nCOMMIT 1 in boot 1.\n"
+AFTER = b"BOOT 2 found transaction 2 of boot 1.\nCOMMIT 3 in boot 2.\n"
+
+
+@pytest.mark.parametrize(
+    ("late_output", "verdict"),
+    [
+        (b"COMMIT 2 in boot 1.\n", Verdict.PASS),
+        (BEFORE, Verdict.PASS),
+        (b"COMMIT 2 in boot 1.\nCOMMIT 3 in boot 1.\n", Verdict.FAIL),
+    ],
+    ids=["delayed-line", "log-read-again", "second-writer"],
+)
+def test_late_output_of_a_frozen_host_fails_only_if_the_next_boot_lacks_it(tmp_path, late_output, verdict):
+    steps = {"h1": (Step.FREEZE,)}
+    plan = Plan(options=Options(), members=("h1",), steps=steps, other_vms={}, tests_backup=True, untested=[])
+    recorder = Recorder(tmp_path, plan.for_lab())
+    commits = RemoteCommits("guest", recorder, None, tuple)
+    for second, (host, output) in enumerate([("h1", BEFORE), ("h2", AFTER), ("h1", late_output)], 1):
+        commits.take(host, output, second * 10**9)
+    assert commits.newest["guest"].boot == 2
+    commits.file_ticks(["guest"])
+    recorder.flush()
+    ranges = TransactionRange(1, 2, 1), TransactionRange(3, 3, 2)
+    disk = DiskReport(fsck_ok=True, fsck_output="", integrity="ok", transactions=ranges)
+    (tmp_path / INSPECTIONS).write_bytes(encode_lines([Inspection(1, "guest", "h2", 4 * 10**9, disk)]))
+    verdicts = {check.name: check.verdict for check in judge_directory(tmp_path).checks}
+    assert verdicts["rpo"] is verdicts["one-writer"] is verdict
+    assert verdicts["completed"] is verdicts["restore"] is verdicts["cleanup"] is Verdict.INCONCLUSIVE
+
+
+def test_the_flush_probe_finds_the_drive_that_went_back_in_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(flush_probe, "SLOTS", 4)
+    honest, lying = drives = [tmp_path / "honest", tmp_path / "lying"]
+    for drive in drives:
+        drive.mkdir()
+    probe = FlushProbe("h1", tmp_path)
+    probe.begin("a", drives)
+    (file,), states = lying.iterdir(), {}
+    for number in range(1, 8):  # The acknowledgement of the last block is lost with the power.
+        probe.write(FlushWrite("a", number))
+        states[number] = file.read_bytes()
+    file.write_bytes(states[5])
+
+    rebooted = FlushProbe("h1", tmp_path)
+    with pytest.raises(ConfigError, match="restarted"):
+        rebooted.write(FlushWrite("a", 7))
+    lost = {drive: set(must_survive(6)) - set(intact) for drive, intact in rebooted.read("a").items()}
+    assert lost == {str(honest): set(), str(lying): {6}}
+    assert not any(rebooted.read("another-probe").values())
+    rebooted.remove()
+    assert sorted(tmp_path.rglob("*")) == drives
+
+
+@pytest.mark.parametrize(
+    ("lost", "planned_cuts", "verdict"), [(0, 1, Verdict.PASS), (0, 2, Verdict.INCONCLUSIVE), (1, 2, Verdict.FAIL)]
+)
+def test_flushes_pass_only_if_every_power_cut_has_lost_nothing(lost, planned_cuts, verdict):
+    assert check_flushes([FlushResult(1, "h2", "/pool", 50, lost)], planned_cuts).verdict is verdict
