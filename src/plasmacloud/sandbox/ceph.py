@@ -1,6 +1,7 @@
 """A small real Ceph cluster with cephx, for the lab and the tests: one monitor, and one OSD that stores in memory.
 
-It stands for an operator's existing cluster, so it can be frozen but never loses power.
+It stands for an operator's existing cluster, so it can be frozen but never loses power. Without a manager, it reports
+no capacity and no usage.
 """
 
 import base64
@@ -46,8 +47,6 @@ mon data avail warn = 0
 mon mgr mkfs grace = 31536000
 mon warn on msgr2 not enabled = false
 mon warn on pool no redundancy = false
-mgr data = {directory}
-mgr initial modules =
 osd data = {directory}/osd
 osd objectstore = memstore
 memstore device bytes = 17179869184
@@ -120,10 +119,6 @@ class LocalCeph:
             self.close()
             raise
 
-    def start_manager(self) -> None:
-        """Start ``ceph-mgr``, without which Ceph reports no capacity and no usage."""
-        self._start("mgr", "a")
-
     def run(self, program: str, *arguments: str | Path, stdin: str = "") -> str:
         """Run ``ceph``, ``rbd`` or ``rados`` as the administrator, and return its output. Raises `ConfigError`."""
         return self._run(program, "-c", self.config, "--keyring", self.keyring, *arguments, stdin=stdin)
@@ -162,7 +157,7 @@ class LocalCeph:
         daemons = _DAEMON_CONFIG.format(address=self._address, monitor=self.monitor, directory=self.directory)
         self.config.write_text(client)
         self._daemon_config.write_text(client + daemons + (_QUICK_COMMITS if self._quick_commits else ""))
-        entries = [_keyring_entry(name, _ALLOW_ALL) for name in ("client.admin", "mon.", "osd.0", "mgr.a")]
+        entries = [_keyring_entry(name, _ALLOW_ALL) for name in ("client.admin", "mon.", "osd.0")]
         _write_secret(self.keyring, entries[0])
         _write_secret(self.directory / "daemons.keyring", "".join(entries))
 
