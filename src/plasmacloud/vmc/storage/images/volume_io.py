@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from plasmacloud.base.units import format_size
-from plasmacloud.vmc.storage.images.protocol import READ_BYTES, Extent, ImageRefused
+from plasmacloud.vmc.storage.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
 
 KEPT_FREE_BYTES: Final = 1 << 30
 """The space that images and snapshots leave free for the writes of guests."""
@@ -166,7 +166,8 @@ async def copy_volume(
         check_space(target.parent, sum(length for _, length in extents))
     progress.total_bytes += sum(length for _, length in extents)
     unsynced = 0
-    for offset, length in split_extents(extents):
+    # Only a remote source gains from large reads. A verified local read holds several copies of its data.
+    for offset, length in split_extents(extents, PART_BYTES if isinstance(source, FileSource) else READ_BYTES):
         if keep_reserve:
             check_space(target.parent, length)
         data = await source.read(volume, offset, length)

@@ -32,7 +32,8 @@ class RemoteMoment:
         self._key, self.checkpoint, self.sizes = reference
 
     def read(self, volume: str, offset: int, length: int) -> bytes:
-        return self._use(methodcaller("read", volume, offset, length))
+        data: bytes = self._use(methodcaller("read", volume, offset, length))
+        return data
 
     def extents(self, volume: str) -> Iterator[Range]:
         return itertools.chain.from_iterable(self._stream(bind(_pages, methodcaller("extents", volume))))
