@@ -79,7 +79,7 @@ def history(settings: CloudSettings, subject: str, kind: str, started_by: str, s
         click.echo("no tasks match" if wanted != TaskFilter() else "no tasks have been recorded")
 
 
-@task.command()
+@task.command(epilog=examples("plasma task show 2594e6d43dd6"))
 @click.argument("task_id", metavar="ID")
 @project_command()
 def show(settings: CloudSettings, task_id: str) -> None:
