@@ -103,7 +103,11 @@ class RbdDisk:
             await self.update(lambda latest: replace(latest, revoked=_without(latest.revoked, record.revoked)))
 
     async def advance(self, generation: int, since_ns: int, *, has_host: bool) -> None:
-        """Record a higher generation and fence the others. Its user is created meanwhile, which saves a commit."""
+        """Record a higher generation, fence the others, and create its user.
+
+        The monitors commit a change of users at once, but delay a blocklist entry until a second after their last
+        commit. So the fence goes first.
+        """
         successor = generation if has_host else 0
 
         def note(record: DiskRecord) -> DiskRecord:
@@ -112,12 +116,14 @@ class RbdDisk:
             return _with_user(fence.close_generation(record), successor)
 
         await self.update(note)
-        await _together(self.fence(), self.delete_users(keep=successor), self.grant(successor))
+        await self.fence()
+        await _together(self.delete_users(keep=successor), self.grant(successor))
 
     async def close(self) -> None:
         """Fence the open generation."""
         await self.update(fence.close_generation)
-        await _together(self.fence(), self.delete_users(keep=0))
+        await self.fence()
+        await self.delete_users(keep=0)
 
     async def open(self, generation: int) -> None:
         """Let the clients of a generation register."""
