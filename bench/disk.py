@@ -176,6 +176,7 @@ def print_rates_per_core(results: Results, secondaries: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--replicas", type=int, default=2, choices=(1, 2, 3))
+    parser.add_argument("--workers", default="auto", metavar="N|auto", help="worker processes of each storage server")
     parser.add_argument("--seconds", type=float, default=1.0, help="duration of one round on one system")
     parser.add_argument("--rounds", type=int, default=3, choices=range(1, 10), metavar="N", help="report medians")
     parser.add_argument("--directory", type=Path, help="where to put the data; use a real disk")
@@ -194,7 +195,7 @@ def main() -> None:
         raise BenchError(f"not found: {', '.join(missing)}", hint=f"on Debian: apt-get install {packages}")
     if warning := busy_machine():
         print(warning)
-    pool_flags = [] if arguments.checksums else ["--scrub-rate", "1B"]
+    pool_flags = ["--workers", arguments.workers, *([] if arguments.checksums else ["--scrub-rate", "1B"])]
     if has_pool := bool({"pool", "local"} & {*names}):
         compile_nodes()
         print(f"the pool runs {'compiled modules' if will_compiled_be_used(os.environ) else 'the Python sources'}")

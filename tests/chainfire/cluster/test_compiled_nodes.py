@@ -57,6 +57,18 @@ TESTS = (
     "tests/rpc/server/test_read_scheduler.py",
     "tests/rpc/server/test_web_turns.py",
 )
+STORAGE_SERVER_TESTS = (
+    "tests/vmc/storage/test_damaged_replicas.py",
+    "tests/vmc/storage/test_disk_snapshot.py",
+    "tests/vmc/storage/test_guest_certificates.py",
+    "tests/vmc/storage/test_nbd_conformance.py",
+    "tests/vmc/storage/test_connection_routing.py",
+    "tests/vmc/storage/test_drive_moves.py",
+    "tests/vmc/storage/test_space_reserve.py",
+    "tests/vmc/storage/test_volume_repair.py",
+    "tests/vmc/storage/test_worker_processes.py",
+    "tests/vmc/storage/test_write_fairness.py",
+)
 PARTS = 4
 RUN = """
 import sys
@@ -102,6 +114,12 @@ def test_compiled_modules_pass_the_tests_of_their_sources(part: int) -> None:
     done = run("-c", RUN, *TESTS[part::PARTS])
     assert done.returncode == 0, done.stdout[-4000:]
     assert " failed" not in done.stdout
+
+
+@pytest.mark.usefixtures("compiled")
+def test_compiled_storage_servers_pass_the_tests_of_their_sources() -> None:
+    done = run("-c", RUN, "--real-starts", *STORAGE_SERVER_TESTS)
+    assert done.returncode == 0, done.stdout[-4000:]
 
 
 @pytest.mark.usefixtures("compiled")
