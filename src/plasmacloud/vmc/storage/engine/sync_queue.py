@@ -18,9 +18,9 @@ class SyncQueue:
         """Call ``sync``, which is the same for all callers, and then ``done`` with its error. This does not block."""
         with self._lock:
             self._waiters.append(done)
-            is_served, self._is_served = self._is_served, True
-        if not is_served:
-            spawn(lambda: self._serve(sync))
+            if not self._is_served:
+                spawn(lambda: self._serve(sync))  # If no thread can start, the next caller tries again.
+                self._is_served = True
 
     def _serve(self, sync: Callable[[], None]) -> None:
         while True:
