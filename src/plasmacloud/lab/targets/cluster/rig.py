@@ -57,6 +57,11 @@ class ClusterRig(OperatorRig):
         for server in self._servers.values():
             server.plan = replace(server.plan, python=str(python))
 
+    def set_variable(self, name: str, value: str) -> None:
+        """Add a variable to the environment of all later commands and supervisors."""
+        for server in self._servers.values():
+            server.plan = replace(server.plan, environment={**server.plan.environment, name: value})
+
     async def run_module(self, host: str, module: str, *arguments: str | Path) -> tuple[int, str]:
         """Run a Python module on a machine, and return its exit status and output."""
         argv = [*self.machines.inside(host), sys.executable, "-m", module, *map(str, arguments)]

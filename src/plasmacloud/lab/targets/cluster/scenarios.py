@@ -157,6 +157,13 @@ class ClusterUpgradeFromPrevious(ClusterUpgrade):
     release = "0.3.0"
     must_hold = _UPGRADE_MUST_HOLD.format(release)
 
+    async def steps(self, rig: ClusterRig) -> None:
+        # The old supervisors do not ask for storage workers, and the old storage servers ignore this variable.
+        rig.set_variable("PLASMA_POOL_SERVE_WORKERS", "2")
+        await super().steps(rig)
+        count = sum(b"started a storage worker" in log.read_bytes() for log in rig.data.glob("h?/server/log/pool.log"))
+        rig.observe("upgraded", f"{count} storage servers have used workers", ok=count >= 2)
+
 
 class ClusterLinks(_ClusterSuite):
     name = "cluster-links"
