@@ -9,7 +9,9 @@ from unreliable_client import UnreliableClient, with_client
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 from plasmacloud.client import OutcomeUnknown
+from plasmacloud.cluster.records import MACHINES
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.records import PROJECTS, Project
 from plasmacloud.common.tasks import store
@@ -267,5 +269,16 @@ def test_a_busy_project_displaces_only_its_own_oldest_tasks(vm_store, monkeypatc
             await store.commit(client, store.saving(entry))
         assert [task.subject for task in await read_history(client, TaskFilter(), 9)] == ["d@busy", "quiet"]
         assert len(await client.get(LOGS, prefix=True)) == 2
+
+    with_client(vm_store, main)
+
+
+def test_maintenance_is_recorded_only_in_the_store_of_a_cloud(vm_store):
+    async def main(client):
+        for subject in ("standalone", "cloud"):
+            async with recording_in_cloud(client, "heal", subject, "bucket"):
+                await client.put(MACHINES + "n1", "{}")
+        await client.delete(MACHINES + "n1")
+        assert [task.subject for task in await read_history(client, TaskFilter(kind="heal"), 9)] == ["cloud"]
 
     with_client(vm_store, main)

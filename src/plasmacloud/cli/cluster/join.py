@@ -1,6 +1,7 @@
 """`plasma cluster join`: add this machine to a cluster."""
 
 import asyncio
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +12,7 @@ from plasmacloud.cli.backup.options import CREDENTIALS, KEY
 from plasmacloud.cli.cluster.startup import (
     check_machine,
     check_same_networks,
+    connect,
     machine_options,
     network_options,
     own_name,
@@ -80,7 +82,8 @@ def join(
     from plasmacloud.cluster.roles import PORTS, WITNESS_PORTS
 
     known, directory = decode_token(token), config.absolute().parent / "pki"
-    if config.exists():
+    began_ns, is_repeated = time.time_ns(), config.exists()
+    if is_repeated:
         if pki.fingerprint((directory / "ca.crt").read_bytes()) != known.authority:
             raise ConfigError("this machine belongs to another cluster", hint="first run: plasma cluster leave")
         check_same_networks(read_machine(config, lambda _roles: ())[0], second_address, storage_address)
@@ -136,5 +139,19 @@ def join(
 
     async def when_ready(machine: "MachineConfig") -> None:
         click.echo(f"{machine.name} at {machine.address} has joined the cluster; see: plasma cluster members")
+        if not is_repeated:
+            await _record_join(machine, began_ns)
 
     start(config, when_ready, systemd=systemd)
+
+
+async def _record_join(machine: "MachineConfig", began_ns: int) -> None:
+    """Add the finished join to the task history, which a machine cannot write before it has joined."""
+    from plasmacloud.common.tasks.records import OpenTask, TaskState, new_task
+    from plasmacloud.common.tasks.store import commit, saving
+
+    task = OpenTask(new_task("join", machine.name, "host", at_ns=began_ns))
+    async with connect(machine) as client:
+        await commit(
+            client, saving(task.with_result(TaskState.SUCCEEDED, f"joined at {machine.address}", time.time_ns()))
+        )

@@ -1,6 +1,7 @@
 """`plasma cluster leave`: remove a machine from the cluster."""
 
 import contextlib
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -57,8 +59,17 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         raise ConfigError(
             "this machine is not in a cluster", hint="to remove a lost machine: plasma cluster leave NAME"
         )
-    settings.run(lambda client: _remove_lost(client, name))
+    _as_task(settings, name, lambda client: _remove_lost(client, name), "removed the lost machine")
     _done(settings, name)
+
+
+def _as_task(settings: Settings, name: str, work: "Callable[[Client], Awaitable[None]]", result: str) -> None:
+    async def recorded(client: "Client") -> None:
+        async with recording_in_cloud(client, "leave", name, "host") as task:
+            await work(client)
+            task.result = result
+
+    settings.run(recorded)
 
 
 def _leave_and_stop(settings: Settings, own: "MachineConfig") -> None:
@@ -68,7 +79,7 @@ def _leave_and_stop(settings: Settings, own: "MachineConfig") -> None:
 
     last_step = own.run_dir / "leaving"
     if not last_step.exists():
-        settings.run(lambda client: _leave(client, own))
+        _as_task(settings, own.name, lambda client: _leave(client, own), "the machine is no longer needed, and stops")
         _stop(own)
         settings.run(lambda client: _forget_roles(client, own.name))
         if own.closed:

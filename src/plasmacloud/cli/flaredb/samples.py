@@ -15,6 +15,7 @@ from plasmacloud.cli.common.named_file import private_file
 from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -47,7 +48,15 @@ def _chosen(given: dict[str, Any]) -> list[tuple[str, str]]:
     ]
 
 
-def _run(settings: Settings, given: dict[str, Any], work: "Callable[[MetricsRemote], Awaitable[T]]") -> T:
+def _run(
+    settings: Settings,
+    given: dict[str, Any],
+    work: "Callable[[MetricsRemote], Awaitable[T]]",
+    *,
+    kind: str = "",
+    warning: Callable[[T], str] = lambda _: "",
+) -> T:
+    """Run ``work``, and record it as a task if it has a ``kind``. With --url, the store is not contacted."""
     need_flaredb()
     from plasmacloud.flaredb.remote import own_store
 
@@ -55,7 +64,14 @@ def _run(settings: Settings, given: dict[str, Any], work: "Callable[[MetricsRemo
         async with await own_store(client, given["tenant"], settings.tls, given["token_file"], given["url"]) as remote:
             return await work(remote)
 
-    return settings.run(connected)
+    async def recorded(client: "Client") -> T:
+        async with recording_in_cloud(client, kind, given["tenant"], "tenant") as task:
+            result = await connected(client)
+            if text := warning(result):
+                task.warn(text)
+            return result
+
+    return settings.run(recorded if kind and not given["url"] else connected)
 
 
 def _points(series: dict[str, Any]) -> list[Any]:
@@ -159,6 +175,8 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
         settings,
         given,
         lambda remote: import_batches(remote, read_file(file, kind, precision, rejections), tell, merged.append),
+        kind="import",
+        warning=lambda result: "some samples were refused" if result[1] or str(rejections) else "",
     )
     refusal = "; ".join(filter(None, (str(rejections), refusal)))
     click.echo(
@@ -190,7 +208,7 @@ def export(settings: Settings, file: Path, **given: Any) -> None:
     from plasmacloud.flaredb.sample_files import export_file
 
     with private_file(file) as output:
-        count = _run(settings, given, lambda remote: export_file(remote.export(_chosen(given)), output))
+        count = _run(settings, given, lambda remote: export_file(remote.export(_chosen(given)), output), kind="export")
     say(f"{file}: {count} samples")
 
 

@@ -16,6 +16,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -177,8 +178,13 @@ def failback(
     from plasmacloud.flaredb.sites.failback import Failback
 
     async def work(client: "Client") -> str:
-        async with _both_sites(client, settings, name, token_file) as (link, local, destination):
-            await Failback(client, link, destination, wait_s, progress).run(local, selectors, keep_extra=keep_extra)
+        async with (
+            recording_in_cloud(client, "failback", name, "tenant") as task,
+            _both_sites(client, settings, name, token_file) as (link, local, destination),
+        ):
+            attempt = Failback(client, link, destination, wait_s, task.tee(progress))
+            await attempt.run(local, selectors, keep_extra=keep_extra)
+            task.result = "this site is the standby"
             return destination.account.url
 
     with _progress_line() as progress:

@@ -15,10 +15,13 @@ from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
-from plasmacloud.cli.s3.store import connector, on_metadata
+from plasmacloud.cli.s3.store import as_task, connector, on_metadata
 
 if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.common.tasks.recorder import TaskRecorder
     from plasmacloud.lightningstor.layout import DiskLayout
+    from plasmacloud.lightningstor.records import Rebuild
 
 _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
 
@@ -208,12 +211,20 @@ def status(settings: Settings) -> None:
 def heal(settings: Settings, *, scrub: bool, accept_orphans: bool, within_s: float) -> None:
     """Check and heal all objects now. Servers also heal automatically, and continue after Ctrl-C."""
     from plasmacloud.lightningstor import operations
+    from plasmacloud.lightningstor.health import object_health
+
+    async def work(client: "Client", task: "TaskRecorder") -> "DiskLayout":
+        task.log("the servers continue even if this command stops")
+        layout = await operations.heal_now(client, task.tee(say), scrub=scrub, within_s=within_s)
+        health = object_health(layout)
+        task.result = health.sentence
+        if not health.safe:
+            task.warn(health.sentence)
+        return layout
 
     if accept_orphans:
         say(f"{on_metadata(settings, operations.accept_orphans)} orphaned stripes are deleted after their quarantine")
-    _show(
-        settings, on_metadata(settings, lambda client: operations.heal_now(client, say, scrub=scrub, within_s=within_s))
-    )
+    _show(settings, as_task(settings, "heal", "objects", work))
 
 
 @s3.command(epilog=examples("plasma s3 rebuild", "plasma s3 rebuild --force      # two machines are lost permanently"))
@@ -230,7 +241,15 @@ def rebuild(settings: Settings, *, force: bool, within_s: float) -> None:
 
     from plasmacloud.lightningstor import operations
 
-    report = on_metadata(settings, lambda client: operations.rebuild(client, say, force=force, within_s=within_s))
+    async def work(client: "Client", task: "TaskRecorder") -> "Rebuild":
+        task.log("the servers continue even if this command stops")
+        report = await operations.rebuild(client, task.tee(say), force=force, within_s=within_s)
+        task.result = f"{report.changed} records corrected"
+        if report.skipped:
+            task.fail(f"{report.skipped} versions could not be restored")
+        return report
+
+    report = as_task(settings, "rebuild", "objects", work)
     if settings.output != "table":
         emit(msgspec.to_builtins(report), settings.output)
     else:

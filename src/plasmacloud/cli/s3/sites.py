@@ -13,7 +13,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, readable, table
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.s3.ceph import not_for_ceph
-from plasmacloud.cli.s3.store import on_metadata
+from plasmacloud.cli.s3.store import as_task, on_metadata
 
 if TYPE_CHECKING:
     from plasmacloud.lightningstor.metadata.catalog import Catalog
@@ -154,11 +154,15 @@ def failback(settings: Settings, names: tuple[str, ...], *, force: bool, within_
     _change_roles(settings, names, fail_back, "is a standby here; send clients to the other site")
 
 
-def _on_catalog(settings: Settings, work: "Callable[[Catalog], Awaitable[T]]") -> T:
+def _on_catalog(settings: Settings, work: "Callable[[Catalog], Awaitable[T]]", *, changes: str = "") -> T:
+    """Run ``work``. A command that ``changes`` buckets is recorded as their task."""
     from plasmacloud.lightningstor.metadata.catalog import Catalog
     from plasmacloud.lightningstor.records import OPERATOR
 
-    not_for_ceph(f"`{click.get_current_context().info_name}`", "Ceph's multisite zones")
+    command = str(click.get_current_context().info_name)
+    not_for_ceph(f"`{command}`", "Ceph's multisite zones")
+    if changes:
+        return as_task(settings, command, changes, lambda client, _task: work(Catalog(client, OPERATOR)))
     return on_metadata(settings, lambda client: work(Catalog(client, OPERATOR)))
 
 
@@ -172,7 +176,7 @@ def _change_roles(
                 click.echo(f"s3://{bucket.name} {outcome}")
         return [{"bucket": name, "role": (await catalog.bucket(name)).site.role.value} for name in names]
 
-    rows = _on_catalog(settings, work)
+    rows = _on_catalog(settings, work, changes=",".join(names))
     if settings.output != "table":
         emit(rows, settings.output)
 

@@ -59,9 +59,9 @@ class LogLine(msgspec.Struct, frozen=True):
 class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A running or finished task.
 
-    ``subject_type`` is vm, image, host, pool, bucket, backup or cluster. ``via`` is cli, api, console, ec2, schedule or
-    cluster. ``message`` is the progress of a running task, and the result of a finished one. ``ended_ns`` is 0 while
-    the end is unknown.
+    ``subject_type`` is vm, image, host, pool, bucket, tenant, backup or cluster. ``via`` is cli, api, console, ec2,
+    schedule or cluster. ``message`` is the progress of a running task, and the result of a finished one. ``ended_ns``
+    is 0 while the end is unknown.
     """
 
     id: str

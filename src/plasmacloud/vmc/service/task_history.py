@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune")
+_SERVICE_ACTIONS: Final = {"bucket": ["s3.read"], "tenant": ["metrics.read"]}
 
 
 class NoSuchTask(VmError):
@@ -100,6 +101,7 @@ def visible_tasks(tasks: Iterable[TaskRecord], actor: Actor, view: View) -> list
     def sees(task: TaskRecord) -> bool:
         actions = ["backup.read"] if task.kind in _BACKUP_KINDS else []
         if not task.in_project:
+            actions += _SERVICE_ACTIONS.get(task.subject_type, [])
             return everywhere and all(may_in(action, EVERYWHERE) for action in actions)
         if not everywhere and task.started_ns / 1e9 < created_s.get(project_of(task.subject), float("inf")):
             return False
