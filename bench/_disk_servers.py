@@ -15,6 +15,7 @@ from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, decode_record, encode_record
 
 UUID: Final = "0123456789abcdef"
@@ -102,7 +103,7 @@ class Pool:
 
     def create(self, name: str, size_bytes: int) -> Export:
         """Create a blank disk as the controller would, and return its export once all replicas are in sync."""
-        spec = VmSpec(name=name, uuid=UUID, image="", disk_bytes=size_bytes)
+        spec = VmSpec(name=name, uuid=UUID, image=BLANK, disk_bytes=size_bytes)
         owner = Owner(uuid=UUID, generation=1, phase=Phase.RUNNING, host="bench")
 
         async def put(client: Client) -> bool:

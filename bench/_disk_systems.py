@@ -21,6 +21,7 @@ _START_S: Final = 60.0
 
 
 class Disk(NamedTuple):
+    name: str
     uri: str
     size_bytes: int
     qemu_pid: int
@@ -86,6 +87,13 @@ class System:
             with path.open("rb") as file:
                 os.fdatasync(file.fileno())
 
+    def fill_cache(self, disk: Disk) -> None:
+        """Read a disk's files, because some machines evict them from the page cache within seconds."""
+        for path in self._directory.rglob(f"{disk.name}[.-]*raw"):
+            with path.open("rb", buffering=0) as file:
+                while file.read(1 << 20):
+                    pass
+
     def drop_caches(self) -> None:
         for path in self._directory.rglob("*.raw"):
             with path.open("rb") as file:
@@ -114,7 +122,7 @@ class System:
         argv = ["qemu-nbd", "--persistent", "--shared=4", "--cache=writeback", "-k", str(socket)]
         argv += ["--object", f"tls-creds-x509,id=tls,endpoint=client,dir={self._pki}"] if self._pki else []
         argv += [f"--pid-file={pid_file}", "--image-opts", self._create(name, size_bytes)]
-        self._disks.append(Disk(f"nbd+unix:///?socket={socket}", size_bytes, self._run(argv, pid_file).pid))
+        self._disks.append(Disk(name, f"nbd+unix:///?socket={socket}", size_bytes, self._run(argv, pid_file).pid))
         return self._disks[-1]
 
     def _run(self, argv: list[str], pid_file: Path) -> ManagedProcess:
@@ -146,6 +154,8 @@ class RemotePool(System):
 
     def _create(self, name: str, size_bytes: int) -> str:
         export = self._pool.create(name, size_bytes)
+        if export.address != next(iter(self._pool.servers)):
+            raise BenchError(f"the primary of the disk {name} is not on its guest's machine")
         return self._nbd_options(export.address, export.name)
 
 

@@ -115,6 +115,8 @@ def measure(system: System, load: Load, seconds: float) -> Result:
         system.drop_caches()
     else:
         options += ["--time_based", "--norandommap"]
+        for disk in disks if "read" in load.options else ():
+            system.fill_cache(disk)
     jobs = [(disk, load.options if index < load.disks else _BULK) for index, disk in enumerate(disks)]
     processes = [*system.server_pids(), [disk.qemu_pid for disk in disks]]
     before_s = [sum(map(process_cpu_s, pids)) for pids in processes]
