@@ -5,6 +5,7 @@ from device_guest import ensure_images
 from guest_shell import DEFINE_INDEX, INDEX, OWNER, READ_INDEX, VARIABLE, ShellCluster, tpm
 
 from plasmacloud.guests import ticker
+from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
 from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.release("third-party"), pytest.mark.timeout(10 * DEADLINE_S)]
@@ -15,6 +16,16 @@ MIB = 1 << 20
 class CephShellCluster(ShellCluster):
     def wait_ready(self):
         wait_until(lambda: self.plasma("host", "list").count(" ready ") == len(self.hosts), "the hosts are ready")
+
+    def wait_for_disk(self, vm, volume):
+        """Wait until the pool has copied an upload, which it does after the command has returned."""
+
+        def is_recorded():
+            disks = (decode_record(kv.value, Copies) for kv in client.get(COPIES, prefix=True))
+            return any(it.vm == vm and not it.deleted and volume in it.volumes for it in disks)
+
+        with self.store.client() as client:
+            wait_until(is_recorded, f"{vm} has the disk {volume}")
 
     def exported(self, vm, *options):
         file = self.directory / "exported.raw"
@@ -42,7 +53,8 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
         "boot: order=virtio0\nmemory: 64\nvirtio0: lvm:root\nscsi1: lvm:data\n"
     )
     cluster.plasma("vm", "import", source, "--as", "db", "--disk", f"virtio0={root}", "--disk", f"scsi1={data}")
-    assert wait_until(lambda: cluster.exported("db", "--disk", "disk1"), tolerate=AssertionError) == data.read_bytes()
+    cluster.wait_for_disk("db", "disk1")
+    assert cluster.exported("db", "--disk", "disk1") == data.read_bytes()
     cluster.plasma("image", "create", "golden", "--from-vm", "db")
     cluster.plasma("vm", "launch", "golden", "clock")
     cluster.plasma("vm", "disk", "add", "clock", "2TiB", "--name", "large")
@@ -58,9 +70,11 @@ def test_an_imported_vm_is_cloned_backed_up_and_restored(cluster, ceph, tmp_path
     cluster.plasma("backup", "restore-vm", backups, "clock", "--in-place", "--yes")
     assert cluster.exported("clock") == stopped
     cluster.plasma("backup", "attach-disk", backups, "db", "--disk", "disk1", "--to", "twin", "--name", "rescued")
+    cluster.wait_for_disk("twin", "rescued")
     assert cluster.exported("twin", "--disk", "rescued") == data.read_bytes()
     cluster.plasma("vm", "delete", "clock", "--force")
     cluster.plasma("backup", "restore-vm", backups, "clock")
+    cluster.wait_for_disk("clock", "large")
     assert cluster.exported("clock") == stopped
     for vm in ("db", "clock", "twin"):
         cluster.plasma("vm", "delete", vm, "--force")
