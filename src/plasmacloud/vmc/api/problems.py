@@ -1,10 +1,11 @@
 """The mapping from VM errors to HTTP problem documents."""
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, answer_refusals
+from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, STORE, answer_refusals
 from plasmacloud.vmc.service.hosts import NoSuchHost
 from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot
 from plasmacloud.vmc.service.vms import BadName, NoSuchDevice, NoSuchVm
+from plasmacloud.vmc.storage.images.protocol import ServerWithoutStore
 
 answer_refusal = answer_refusals(
     {
@@ -14,6 +15,7 @@ answer_refusal = answer_refusals(
         NoSuchSnapshot: NOT_FOUND,
         NoSuchHost: NOT_FOUND,
         ConfigError: INVALID,
+        ServerWithoutStore: STORE,
     }
 )
 """The exception handler for `VmError` and `ConfigError`."""

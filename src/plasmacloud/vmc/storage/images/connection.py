@@ -21,6 +21,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     ReadRange,
     ReadSnapshot,
     Request,
+    ServerWithoutStore,
     read_line,
 )
 from plasmacloud.vmc.storage.images.volume_io import split_extents
@@ -95,7 +96,8 @@ class Connection:
             raise self._lost(error) from error
         assert isinstance(answer, Answer)
         if answer.problem:
-            raise ImageRefused(answer.problem, hint=answer.hint or None)
+            refusal = ServerWithoutStore if answer.store_unavailable else ImageRefused
+            raise refusal(answer.problem, hint=answer.hint or None)
         return answer
 
     async def read(self, length: int) -> bytes:

@@ -13,7 +13,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls
-from plasmacloud.client import Client, ClientError
+from plasmacloud.client import Client, ClientError, Unavailable
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, ImageServer, encode_record
 from plasmacloud.vmc.storage.images.protocol import LINE_BYTES, Answer, Request
 from plasmacloud.vmc.storage.images.session import Session
@@ -72,7 +72,7 @@ async def _answer(handler: Handler, request: Request, session: Session) -> Answe
     try:
         return await handler(request, session)
     except PlasmaError as error:
-        return Answer(problem=str(error), hint=error.hint or "")
+        return Answer(problem=str(error), hint=error.hint or "", store_unavailable=isinstance(error, Unavailable))
     except OSError as error:
         if isinstance(error, ConnectionError | TimeoutError):
             raise

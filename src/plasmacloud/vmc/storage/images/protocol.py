@@ -37,6 +37,10 @@ class ImageRefused(PlasmaError):
     exit_code = ExitCode.NOT_EXECUTED
 
 
+class ServerWithoutStore(ImageRefused):
+    """A storage server has refused a request because it cannot reach the store. A later attempt may succeed."""
+
+
 class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     """A request to import an image. The size and the hexadecimal SHA-256 are verified if they are given."""
 
@@ -187,6 +191,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     problem: str = ""
     hint: str = ""
+    store_unavailable: bool = False  # the cause of the problem
     images: tuple[ImageInfo, ...] = ()
     more: bool = False  # another response to the same request follows
     holes: bool = False  # the parts of this import may be holes
