@@ -1,7 +1,7 @@
 """Chooses how a running QEMU connects to the volumes of an export."""
 
 from plasmacloud.vmc.host.agent.tls import HostTls
-from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector
+from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector, load_driver
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.protocol import GuestView
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor
@@ -13,6 +13,14 @@ class DiskConnectors:
     def __init__(self, tls: HostTls, data_dir: DataDir) -> None:
         self.tls = tls
         self._data_dir = data_dir
+
+    async def prepare_target(
+        self, guest: GuestView, export: Export, source_ca: str, monitor: GuestMonitor
+    ) -> dict[str, object]:
+        """Do what a migration's target can do before the guest is paused, and return its TLS parameters."""
+        if export.rbd is not None:
+            await load_driver(monitor)
+        return await self.tls.add_for_target(monitor, guest, source_ca)
 
     async def open(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> Connector:
         """Return the connector for an export. Raises `MonitorError` or `NoCertificate`."""

@@ -142,7 +142,7 @@ class GuestLoop:
         )
         self._plugged = plugged
         self._firmware = StateProcesses(data_dir, config.host.store, self._sandbox)
-        connectors = DiskConnectors(self._tls, data_dir)
+        connectors = self._connectors = DiskConnectors(self._tls, data_dir)
         self._follower = DiskFollower(keeper, self._monitor_path, connectors, plugged, self._firmware)
         self._hot_plug = HotPlug(data_dir.vms, self._monitor_path, connectors, plugged)
         self._watches = GuestWatches(data_dir, changed, probe, self._device_deleted)
@@ -524,8 +524,8 @@ class GuestLoop:
         assert wanted.owner is not None
         source = (await self._client.get(records.HOSTS + wanted.owner.host)).first
         source_ca = "" if source is None else records.decode_record(source.value, records.HostRecord).guest_ca
-        credentials = functools.partial(self._tls.add_for_target, guest=guest, source_ca=source_ca)
-        address = await listen(self._monitor_path(guest), here, credentials)
+        prepare = functools.partial(self._connectors.prepare_target, guest, wanted.export, source_ca)
+        address = await listen(self._monitor_path(guest), here, prepare)
         arrival = MigrationTarget(
             uuid=guest.uuid,
             generation=guest.generation,

@@ -21,6 +21,15 @@ from plasmacloud.vmc.tls_credentials import add_credentials
 _ADMIT_S: Final = 30.0
 
 
+async def load_driver(monitor: GuestMonitor) -> None:
+    """Make QEMU load Ceph's libraries, with a node that fails on its configuration before it connects anywhere."""
+    with contextlib.suppress(CommandRefused):
+        await monitor.execute(
+            "blockdev-add",
+            {"driver": "rbd", "node-name": "probe", "pool": "probe", "image": "probe", "conf": "/dev/null/missing"},
+        )
+
+
 class RbdConnector:
     """The `Connector` for a disk in Ceph. QEMU gets its key over the monitor, and never from a file or an argument."""
 
