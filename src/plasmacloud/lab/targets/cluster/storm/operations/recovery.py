@@ -78,6 +78,10 @@ async def replace_machine(storm: Storm, step: Step) -> None:
         await follow_manual(storm, "cluster", "leave", machine)
         shutil.rmtree(deployment.directory / machine)
         await _join(storm, machine)
+        await follow_manual(storm, "server", "--reload", on=machine)  # This succeeds once the join has finished.
+        for role in ("objects", "metrics"):
+            if machine in deployment.with_role(role):
+                await follow_manual(storm, "disk", "replaced", deployment.directory / machine / role, on=machine)
         await machines_return(storm)
     await heal(storm)
 
