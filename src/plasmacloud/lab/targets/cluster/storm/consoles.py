@@ -3,7 +3,7 @@
 import contextlib
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -27,7 +27,8 @@ class Guest:
 class Consoles:
     """Reads the logs from the machines' directories, which also works for a machine that is off or cut off."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, rbd_volumes: Callable[[str], Iterable[bytes]] = lambda _: ()) -> None:
+        self._rbd_volumes = rbd_volumes
         self.history = History()
         self.writes = 0
         self._directory = directory
@@ -56,8 +57,10 @@ class Consoles:
                     self._stamps[file] = stamp
                     changed.append((stamp, file, file.read_bytes()))
         for _, file, content in sorted(changed):
-            guest = self.guest(file.stem.rpartition("-")[2])
+            guest = self.guest(uuid := file.stem.rpartition("-")[2])
             for report in read_reports(content):
+                if guest.boots and report.boot not in guest.boots and report.boot not in self._deleted_boots:
+                    self.read_ceph(uuid)  # The previous guest's last writes come first.
                 if self._take(guest, report):
                     guest.hosts[file.parents[2].name] = guest.progress_s
 
@@ -70,6 +73,13 @@ class Consoles:
             self.read()
         finally:
             self._hosts_without_logs -= 1
+
+    def read_ceph(self, uuid: str) -> None:
+        """Infer the writes of a VM's known boots from Ceph, if a log may lack them. It is too slow to poll."""
+        for content in self._rbd_volumes(uuid[:_UUID_DIGITS]) if self._hosts_without_logs else ():
+            for report in implied_reports(content[:LOG_BYTES]):
+                if report.boot in self.guest(uuid).boots:
+                    self._take(self.guest(uuid), report)
 
     def _read_replicas(self) -> None:
         for uuid, guest in self._guests.items():

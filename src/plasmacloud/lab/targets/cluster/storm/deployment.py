@@ -1,6 +1,7 @@
 """The machines of a cluster storm: an installed cluster with TLS, and what a person in the server room can do to it."""
 
 import asyncio
+import contextlib
 import os
 import shutil
 import sys
@@ -10,7 +11,7 @@ from enum import Flag, auto
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.sandbox.ceph import LocalCeph
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
@@ -203,6 +204,19 @@ class Deployment:
 
     def pool(self, name: str) -> Path:
         return self.directory / name / "pool"
+
+    def rbd_volumes(self, uuid_prefix: str) -> list[bytes]:
+        """Return the content of each RBD image of a VM. Blocks."""
+        if self.ceph is None:
+            return []
+        namespace, file, contents = f"{self.ceph.pool}/plasma-{DEFAULT_POOL}", self.directory / "exported.raw", []
+        for image in self.ceph.run("rbd", "ls", namespace).split():
+            if f"-{uuid_prefix}." in image:
+                file.unlink(missing_ok=True)
+                with contextlib.suppress(ConfigError):  # The image may have been deleted since it was listed.
+                    self.ceph.run("rbd", "export", f"{namespace}/{image}", file)
+                    contents.append(file.read_bytes())
+        return contents
 
     def hdd(self, name: str) -> Path:
         """Return a machine's second drive. It lies within the first, so that power cuts and disk faults hit both."""

@@ -64,7 +64,8 @@ class DeploymentRig:
         assert self._cluster is not None
         deployment, api = self._cluster
         equipment = equipment_for(steps) & deployment.equipment
-        return Storm(self.plan, deployment, api, Consoles(deployment.directory), self._journal, equipment)
+        consoles = Consoles(deployment.directory, deployment.rbd_volumes)
+        return Storm(self.plan, deployment, api, consoles, self._journal, equipment)
 
     def _record_power_cuts(self) -> None:
         """Add to the evidence what the power cuts since the last call have dropped."""

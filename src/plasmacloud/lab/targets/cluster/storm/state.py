@@ -83,6 +83,7 @@ class Storm:
         """Judge what a VM's guest has reported, and return the states that its volumes may have now."""
         self.consoles.read()
         disk = self.disks[vm]
+        self.consoles.read_ceph(disk.uuid)
         guest = self.consoles.guest(disk.uuid)
         reports, guest.unjudged = guest.unjudged, []
         for rule, problem in dict(disk.follow(reports, self.consoles.history)).items():
