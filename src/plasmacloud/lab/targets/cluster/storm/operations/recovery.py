@@ -82,6 +82,7 @@ async def replace_machine(storm: Storm, step: Step) -> None:
         for role in ("objects", "metrics"):
             if machine in deployment.with_role(role):
                 await follow_manual(storm, "disk", "replaced", deployment.directory / machine / role, on=machine)
+                await follow_manual(storm, "server", "--reload", on=machine)
         await machines_return(storm)
     await heal(storm)
 
