@@ -248,7 +248,11 @@ def test_every_answered_ping_is_reported_once_with_its_time() -> None:
 
 def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
     async def main() -> None:
-        one, two = await pair(options=PeerOptions(keepalive_s=0.02, dead_after_s=1.0))
+        # A dial that times out on a busy machine would be reported as a loss before the freeze has begun.
+        options = PeerOptions(
+            keepalive_s=0.02, dead_after_s=1.0, connect_timeout_s=DEADLINE_S, handshake_timeout_s=DEADLINE_S
+        )
+        one, two = await pair(options=options)
         time.sleep(1.5)  # the whole event loop stands still
         before = one.peer(2).rtt_s
         await wait_until_async(lambda: one.peer(2).rtt_s != before)  # several rounds of keepalive later
