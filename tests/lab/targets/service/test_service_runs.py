@@ -44,8 +44,8 @@ def describe(folder: Path, server: str, *settings: str, within: str = "120s") ->
 @pytest.mark.extended
 def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    # The service still syncs a write whose client has given up, so many impatient clients keep it overloaded.
-    load = ("--rate", RATE, "--clients", "4", "--op-timeout", "10s")
+    # The service still syncs a write whose client has given up, so early retries would keep it overloaded.
+    load = ("--rate", "20", "--op-timeout", "3s")
     run = run_lab(out, "--target", EXAMPLES / "sqlite.toml", "power-loss", "rolling-restart", "--trials", "2", *load)
     for scenario in ("power-loss", "rolling-restart"):
         assert (run.result(scenario)["verdict"], run.result(scenario)["lost"]) == ("PASS", 0)
