@@ -58,6 +58,8 @@ osd op queue = wpq
 osd op num shards = 1
 osd op num threads per shard = 1
 osd pool default size = 1
+# A lone OSD may never serve again once its read lease has expired in a freeze. This lease lasts for a day.
+osd pool default read lease ratio = 4320
 osd pool default pg autoscale mode = off
 osd crush chooseleaf type = 0
 [mon]
