@@ -337,7 +337,7 @@ class Supervisor:
         """Probe a role's readiness: frequently until it is ready, and occasionally afterwards.
 
         The frequent probes share a connection, because their handshakes would slow down a cluster that is recovering.
-        The occasional ones connect anew, which also checks the listener and its certificate.
+        Each occasional probe opens a new connection, which also checks the listener and its certificate.
         """
         async with reusing_connections(idle_s=3 * _TEST_S):
             await self._probe_forever(role)

@@ -158,7 +158,7 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     conditions: dict[str, tuple[Condition, ...]] = {}
     """The conditions of each machine that has any, whether or not it is a host."""
     disk_hosts: dict[str, tuple[str, ...]] = {}
-    """By disk: the hosts whose live storage server has an in-sync replica, beginning with the primary's."""
+    """This maps each disk to the hosts of its live, in-sync replicas. The host of the primary comes first."""
 
 
 _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {

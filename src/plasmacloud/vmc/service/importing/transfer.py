@@ -41,7 +41,7 @@ class ImportHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     vm: NewVm
     data_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     adopt: dict[str, str] = {}
-    """By disk: the RBD image that takes its place. The stream then has no data."""
+    """This maps each disk to the RBD image that takes its place. The stream then has no data."""
 
 
 class DiskWrite(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
