@@ -11,9 +11,12 @@ pytestmark = [pytest.mark.slow, lab_timeout]
 NO_FLUSH_ON_THE_SECONDARY = """
 import sys
 if "pool" in sys.orig_argv:
-    from plasmacloud.vmc.storage import server
+    from unittest.mock import patch
+
     from plasmacloud.vmc.storage.engine import wire
     from plasmacloud.vmc.storage.engine.link import Link
+    from plasmacloud.vmc.storage.replication.mirrors import Mirror
+    from plasmacloud.vmc.storage.replication.replica import Replica
 
     def forward_no_flushes(self, waiter, operations, fua=False, forward=Link.forward):
         if operations[0][0] == wire.FLUSH:
@@ -21,8 +24,11 @@ if "pool" in sys.orig_argv:
         else:
             forward(self, waiter, operations)
 
-    Link.forward = forward_no_flushes
-    server._FLUSH_S = 3600.0  # or a periodic sync just before the power cut could hide the defect
+    # A periodic sync or a hang probe just before the power cut would hide the defect.
+    # Unlike an assignment, `patch` fails if the name no longer exists.
+    patch.object(Replica, "sync_in_background", lambda self: None).start()
+    patch.object(Mirror, "probe", lambda self: None).start()
+    patch.object(Link, "forward", forward_no_flushes).start()
 """
 
 
