@@ -30,6 +30,7 @@ PARTS = {
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
     "lab": "every scenario of the lab, with its time limits (needs an idle machine)",
 }
+_PACKAGE_TEST_TOOLS = ("systemd-container", "debootstrap", "e2fsprogs")
 _STEP_S = 3 * 3600.0
 _OUT = "--out={out}"
 Steps = Mapping[str, Sequence[str]]
@@ -126,7 +127,8 @@ def main() -> int:
         return 0
     interrupt_on_signals()
     try:
-        return 0 if run([".ci/prepare"], _STEP_S) and check(steps, out, digest, resume=given.resume) else 1
+        prepare = [".ci/prepare", *(_PACKAGE_TEST_TOOLS if "package" in steps else ())]
+        return 0 if run(prepare, _STEP_S) and check(steps, out, digest, resume=given.resume) else 1
     except KeyboardInterrupt:
         print(f"release-check: interrupted; continue with: ./dev release-check --resume {' '.join(given.names)}")
         return 130

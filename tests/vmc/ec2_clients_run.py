@@ -38,8 +38,7 @@ def install(client: str, directory: Path) -> None:
         pip = [str(directory / "bin/pip"), "install", "--quiet", f"ansible=={ANSIBLE}", "boto3"]
         commands = [[sys.executable, "-m", "venv", "--clear", str(directory)], pip]
     elif shutil.which("micromamba") is None:
-        print("SKIPPED: OpenTofu was not run, because micromamba is needed to download it and its AWS provider")
-        sys.exit(0)
+        sys.exit("install micromamba, which downloads OpenTofu and its AWS provider")
     else:
         packages = [f"opentofu={OPENTOFU}", f"terraform-provider-aws={PROVIDER}"]
         commands = [["micromamba", "create", "--yes", "--prefix", str(directory), "-c", "conda-forge", *packages]]
