@@ -14,11 +14,11 @@ _PUNCH_HOLE: Final = 2
 
 
 def changes_file_in(call: Call, directory: str) -> bool:
-    """Return whether a call writes or syncs a file below this directory."""
+    """Return whether a call writes or syncs this directory or a file below it."""
     if call.name not in (*_WRITES, *_SPLICES, *_OTHERS):
         return False
     try:
-        return os.readlink(call.link(_target(call))).startswith(os.path.join(directory, ""))
+        return f"{os.readlink(call.link(_target(call)))}/".startswith(os.path.join(directory, ""))
     except OSError:
         return False
 
