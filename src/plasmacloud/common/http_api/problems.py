@@ -138,9 +138,11 @@ def answer_problem(request: "Request[Any, Any, Any]", error: Problem) -> "Respon
 def answer_refusals(
     kinds: Mapping[type[PlasmaError], ProblemKind],
 ) -> "Callable[[Request[Any, Any, Any], PlasmaError], Response[dict[str, Any]]]":
-    """Return an exception handler for service errors that changed nothing. Errors not in ``kinds`` are conflicts."""
+    """Return an exception handler for service errors. Refusals that are not in ``kinds`` are conflicts."""
 
     def answer(request: "Request[Any, Any, Any]", error: PlasmaError) -> "Response[dict[str, Any]]":
+        if error.exit_code is ExitCode.OUTCOME_UNKNOWN:
+            return answer_store_problem(request, error)
         return answer_problem(request, Problem(kinds.get(type(error), CONFLICT), str(error), hint=error.hint))
 
     return answer

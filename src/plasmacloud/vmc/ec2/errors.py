@@ -8,6 +8,7 @@ from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import TooLarge
+from plasmacloud.vmc.storage.images.protocol import ImageOutcomeUnknown
 
 _STATUS: Final = {
     "AuthFailure": 401,
@@ -18,6 +19,7 @@ _STATUS: Final = {
 }
 _CODES: Final[tuple[tuple[type[PlasmaError], str], ...]] = (
     (OutcomeUnknown, "InternalError"),
+    (ImageOutcomeUnknown, "InternalError"),
     (ClientError, "Unavailable"),
     (vms.Busy, "Unavailable"),
     (vms.QuotaExceeded, "ResourceLimitExceeded"),

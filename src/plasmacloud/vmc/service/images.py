@@ -15,7 +15,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
 from plasmacloud.vmc.storage.images.archives import identify_non_disk
-from plasmacloud.vmc.storage.images.connection import Connection, open_volumes
+from plasmacloud.vmc.storage.images.connection import Connection, commit, failure_of_change, open_volumes
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint as ImageEndpoint
 from plasmacloud.vmc.storage.images.connection import ask as ask
 from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader, is_archive
@@ -115,13 +115,10 @@ async def delete_everywhere(places: list[ImageEndpoint], name: str) -> None:
     answers = await asyncio.gather(
         *(ask(place, DeleteImage(name=name)) for place in having or places), return_exceptions=True
     )
-    failures = {
-        place: error for place, error in zip(having or places, answers, strict=True) if isinstance(error, BaseException)
-    }
-    for place, error in failures.items():
-        # A server that follows the catalog may have been quicker than the request.
-        if len(failures) == len(answers) or not place.server:
-            raise error
+    failed = [place for place, answer in zip(having or places, answers, strict=True) if not isinstance(answer, Answer)]
+    # A server that follows the catalog may have been quicker than the request.
+    if any(len(failed) == len(answers) or not place.server for place in failed):
+        raise failure_of_change(answers)
 
 
 async def import_everywhere(
@@ -131,8 +128,11 @@ async def import_everywhere(
     async with contextlib.AsyncExitStack() as stack:
         servers = [await stack.enter_async_context(Connection(place)) for place in await recipients(places)]
 
-        async def say(message: bytes) -> Answer:
-            return (await asyncio.gather(*(server.say(message) for server in servers)))[0]
+        async def say(message: bytes) -> None:
+            await asyncio.gather(*(server.say(message) for server in servers))
+
+        async def finish(server: Connection) -> Answer:
+            return await server.follow(await server.say((0).to_bytes(4)), lambda _: None)
 
         holes = all(answer.holes for answer in await asyncio.gather(*(server.ask(request) for server in servers)))
         arrived = 0
@@ -141,7 +141,7 @@ async def import_everywhere(
             await say((HOLE + len(part)).to_bytes(4) if is_hole else len(part).to_bytes(4) + part)
             arrived += len(part)
             progress(arrived)
-        (image,) = (await servers[0].follow(await say((0).to_bytes(4)), lambda _: None)).images
+        (image,) = (await commit(*map(finish, servers))).images
         return image
 
 

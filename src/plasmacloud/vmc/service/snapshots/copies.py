@@ -32,7 +32,7 @@ from plasmacloud.vmc.service.snapshots.operations import (
     volume_named,
 )
 from plasmacloud.vmc.service.vms.memberships import read_groups
-from plasmacloud.vmc.storage.images.connection import Connection, RemoteVolumes
+from plasmacloud.vmc.storage.images.connection import Connection, RemoteVolumes, commit
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, SaveImage, check_image_name
 from plasmacloud.vmc.storage.images.provisioning import write_image
 from plasmacloud.vmc.storage.images.volume_io import CopyProgress, VolumeSource, copy_volume, sync_path
@@ -138,7 +138,8 @@ async def save_image(
         task.result, progress = f"saved in the pool {spec.pool}", task.tee_bytes(progress)
         request = SaveImage(name=name, id=source.id, volume=volume_named(source.sizes, disk, vm), replace=replace)
         async with Connection(await find_holder(client, source, tls)) as server:
-            (image,) = (await server.ask(request, lambda step: progress(step.done_bytes, step.total_bytes))).images
+            saving = server.ask(request, lambda step: progress(step.done_bytes, step.total_bytes))
+            (image,) = (await commit(saving)).images
     with after_commit():
         await until_known(client, spec.pool, name, image)
     return spec.pool, image

@@ -22,7 +22,7 @@ from plasmacloud.vmc.storage.images.catalog_steps import Action, LocalImage, nex
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint, open_volumes
 from plasmacloud.vmc.storage.images.formats import ENDINGS, image_of_file
 from plasmacloud.vmc.storage.images.peers import Peers
-from plasmacloud.vmc.storage.images.protocol import IMAGE_NAME, READ_BYTES, ImageRefused, ReadImage
+from plasmacloud.vmc.storage.images.protocol import IMAGE_NAME, READ_BYTES, ImageOutcomeUnknown, ImageRefused, ReadImage
 from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, files_of, list_images
 from plasmacloud.vmc.storage.images.versions import read_versions, versions_path
 from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, Verifier, copy_volume, split_extents
@@ -73,7 +73,8 @@ class ImageCatalog:
         async with self._lock:
             self.check_free(name, replace=replace)
             await self._publish(name, version, name + ending, size_bytes)
-            await self._install(name, draft, name + ending, version)
+            with _after_publishing():
+                await self._install(name, draft, name + ending, version)
 
     async def allowance(self, name: str) -> ImageAllowance:
         """Read how large the image may be. Raises `PlasmaError` if its project does not exist."""
@@ -97,7 +98,8 @@ class ImageCatalog:
                 if entry is None or not entry.version:
                     raise ImageRefused(f"there is no image {name!r}", hint="see `plasma image list`")
             await self._publish(name, "", "")
-            await self._remove(name)
+            with _after_publishing():
+                await self._remove(name)
 
     def open(self, request: ReadImage) -> FileSource:
         """Open the file of an image for reading."""
@@ -244,6 +246,15 @@ class ImageCatalog:
         if local is not None:
             self._versions[name] = local
         await asyncio.to_thread(write_durably, versions_path(self.directory), msgspec.json.encode(self._versions))
+
+
+@contextlib.contextmanager
+def _after_publishing() -> Iterator[None]:
+    """Keep a disk error from being reported as a refusal, because the other servers will follow the catalog."""
+    try:
+        yield
+    except OSError as error:
+        raise ImageOutcomeUnknown(f"cannot access the pool's directory: {error.strerror or error}") from error
 
 
 def _decode(kv: KeyValue | None) -> CatalogEntry | None:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
@@ -14,6 +14,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     LINE_BYTES,
     Answer,
     Extent,
+    ImageOutcomeUnknown,
     ImageRefused,
     ListExtents,
     ReadDisk,
@@ -95,6 +96,8 @@ class Connection:
         except (OSError, EOFError, ValueError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
             raise self._lost(error) from error
         assert isinstance(answer, Answer)
+        if answer.outcome_unknown:
+            raise ImageOutcomeUnknown(answer.problem, hint=answer.hint or None)
         if answer.problem:
             refusal = ServerWithoutStore if answer.store_unavailable else ImageRefused
             raise refusal(answer.problem, hint=answer.hint or None)
@@ -117,6 +120,27 @@ async def ask(place: ImageEndpoint, request: Request) -> Answer:
     """Send one request to one server, and return its first response. Raises `ImageRefused`."""
     async with Connection(place) as server:
         return await server.say(msgspec.json.encode(request) + b"\n")
+
+
+async def commit(*requests: Awaitable[Answer]) -> Answer:
+    """Await the requests that change an image on each server, and return the first response. Raises `ImageRefused`."""
+    results = await asyncio.gather(*requests, return_exceptions=True)
+    answers = [result for result in results if isinstance(result, Answer)]
+    if len(answers) < len(results):
+        raise failure_of_change(results)
+    return answers[0]
+
+
+def failure_of_change(results: Sequence[Answer | BaseException]) -> BaseException:
+    """Return the error for a change that has failed on at least one server.
+
+    One server is enough to change the pool's catalog, so the change counts as refused only if all have refused it.
+    """
+    error = next(result for result in results if isinstance(result, BaseException))
+    may_have_changed = any(isinstance(result, Answer | ConnectionLost | ImageOutcomeUnknown) for result in results)
+    if may_have_changed and isinstance(error, ImageRefused):
+        return ImageOutcomeUnknown(str(error), hint="the change may have taken effect; see `plasma image list`")
+    return error
 
 
 class RemoteVolumes:

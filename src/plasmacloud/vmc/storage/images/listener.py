@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.address import Address
-from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls
@@ -72,7 +72,12 @@ async def _answer(handler: Handler, request: Request, session: Session) -> Answe
     try:
         return await handler(request, session)
     except PlasmaError as error:
-        return Answer(problem=str(error), hint=error.hint or "", store_unavailable=isinstance(error, Unavailable))
+        return Answer(
+            problem=str(error),
+            hint=error.hint or "",
+            store_unavailable=isinstance(error, Unavailable),
+            outcome_unknown=error.exit_code is ExitCode.OUTCOME_UNKNOWN,
+        )
     except OSError as error:
         if isinstance(error, ConnectionError | TimeoutError):
             raise

@@ -41,6 +41,12 @@ class ServerWithoutStore(ImageRefused):
     """A storage server has refused a request because it cannot reach the store. A later attempt may succeed."""
 
 
+class ImageOutcomeUnknown(ImageRefused):
+    """A request has failed at a point where it may already have changed the pool."""
+
+    exit_code = ExitCode.OUTCOME_UNKNOWN
+
+
 class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     """A request to import an image. The size and the hexadecimal SHA-256 are verified if they are given."""
 
@@ -192,6 +198,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     problem: str = ""
     hint: str = ""
     store_unavailable: bool = False  # the cause of the problem
+    outcome_unknown: bool = False  # the request may have taken effect despite the problem
     images: tuple[ImageInfo, ...] = ()
     more: bool = False  # another response to the same request follows
     holes: bool = False  # the parts of this import may be holes
