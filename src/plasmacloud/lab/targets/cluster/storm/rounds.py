@@ -51,16 +51,17 @@ class Round:
         if self._load is not None:
             background.append(asyncio.create_task(self._load.write(storm)))
         try:
-            await self._survives(self._run_steps(steps))
+            is_complete = await self._survives(self._run_steps(steps))
             await storm.faults_end()
             for task in background:
                 if task.done():
                     task.result()
-            # A restored store does not know the newer files, and the cluster rightly keeps what it does not know.
-            if storm.store_was_restored or storm.deployment.problems():
+            # A restore that has failed may not have adopted the newer disks, which the cluster rightly keeps.
+            if storm.deployment.problems() or (storm.store_was_restored and not is_complete):
                 return False
             storm.journal.write("deleting everything")
-            return await self._survives(delete_everything(storm)) and await self._survives(heal(storm))
+            is_empty = await self._survives(delete_everything(storm)) and await self._survives(heal(storm))
+            return is_empty and not storm.store_was_restored
         finally:
             await cancel_all(*background, *storm.faults)
 
