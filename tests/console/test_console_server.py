@@ -55,7 +55,7 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     url = cloud.serve("console", "serve")
     page.goto(url)
     page.evaluate("window.opened = true")
-    assert page.evaluate(HEADLINE) == "! No host may die", "the store of this test has one member"
+    assert page.evaluate(HEADLINE) == "! n1 must not die", "the store of this test has one member"
 
     host = json.loads(cloud.plasma("vm", "show", "a", "-o", "json"))["host"]
     cloud.plane.do(lambda plane: plane.power_off(host))

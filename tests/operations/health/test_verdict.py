@@ -127,8 +127,8 @@ def test_a_vm_without_room_is_down() -> None:
         (store(5, of=5), "✓ Any one host may die"),
         (store(4, of=5), "✓ Any one host may die"),
         (store(3, of=5), "! No other host may die: the store has 3 of 5 votes, and needs them all"),
-        (store(1, of=1), "! No host may die: the store has 1 of 1 votes, and needs it"),
-        (store(2, of=2), "! No host may die: the store has 2 of 2 votes, and needs them all"),
+        (store(1, of=1), "! h1 must not die: the store has 1 of 1 votes, and needs it"),
+        (store(2, of=2), "! h1 and h2 must not die: the store has 2 of 2 votes, and needs them all"),
         (store(1), "✕ 1 of 3 votes left: no VM can start or fail over. Bring back one of h2 and h3"),
         (store(2, of=5), "✕ 2 of 5 votes left: no VM can start or fail over. Bring back one of h3, h4 and h5"),
         (store(1, of=2), "✕ 1 of 2 votes left: no VM can start or fail over. Bring back h2"),
@@ -137,7 +137,9 @@ def test_a_vm_without_room_is_down() -> None:
     ],
 )
 def test_without_votes_to_spare(health: StoreHealth, sentence: str) -> None:
-    assert calm(health).sentence == sentence
+    story = calm(health)
+    assert story.sentence == sentence
+    assert not (sentence.startswith("! No ") and any(line.may_die for line in story.look().hosts))
 
 
 def test_an_etcd_does_not_tell() -> None:

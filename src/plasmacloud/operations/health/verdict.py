@@ -183,12 +183,15 @@ def _endangered(snapshot: Snapshot, dangers: list[Risk]) -> tuple[str, str]:
     """Return a headline that names the machines that must not die, and the reason for the first of them."""
     machines = list(dict.fromkeys(danger.machine for danger in dangers))
     hosts = {host.name for host in snapshot.inventory.hosts.values() if host.lease is not None}
-    if dangers[0].kind is Kind.STORE:
+    if dangers[0].kind is Kind.STORE and hosts <= set(machines):
         lost = bool(snapshot.store and snapshot.store.silent)
         return f"No {'other ' if lost else ''}host may die", dangers[0].why
     who = "No host may die" if len(hosts) > 1 and hosts <= set(machines) else f"{join_names(machines)} must not die"
-    if len(machines) == 1 or any(danger.kind is not Kind.HOST for danger in dangers):
-        return who, dangers[0].why if len(machines) == 1 else f"{dangers[0].machine}: {dangers[0].why}"
+    needs_all_votes = snapshot.store is not None and snapshot.store.spare == 0
+    if len(machines) == 1 or (needs_all_votes and all(danger.kind is Kind.STORE for danger in dangers)):
+        return who, dangers[0].why
+    if any(danger.kind is not Kind.HOST for danger in dangers):
+        return who, f"{dangers[0].machine}: {dangers[0].why}"
     return who, f"{join_names([vm for danger in dangers for vm in danger.vms])} would not fit on another host"
 
 
