@@ -49,8 +49,10 @@ async def _place_guest(rig: AcceptanceRig, machine: str, step: Step) -> None:
         if rig.owner.host == machine:
             await rig.move_guest("")
     elif machine in rig.workload.places:
-        await rig.move_guest(machine, with_disk=True)
-        await rig.until("the disk has moved", lambda: rig.why_unsettled(rig.project.guest))
+        pool = rig.site.cloud.current().inventory.pools.get(rig.options.pool)
+        if pool is None or "local-disk" not in pool.unsupported:  # Ceph places its own replicas.
+            await rig.move_guest(machine, with_disk=True)
+            await rig.until("the disk has moved", lambda: rig.why_unsettled(rig.project.guest))
         await rig.move_guest(machine)  # A disk that kept following the guest would lengthen the measured outage.
     await rig.settle()
 
