@@ -34,6 +34,8 @@ class Serials:
         self._client, self._key, self._disks = client, SERIALS + server, disks
         self._reported: dict[str, int] | None = None
         self._modified_ns: dict[str, int] = {}
+        self.unchecked: dict[str, int] = {}
+        """The reported numbers of the replicas that were not loaded in time for `check`. No step may use these."""
 
     async def check(self) -> None:
         """Distrust the replicas that have gone back. This acts only once. Raises `ClientError` and ``OSError``."""
@@ -42,13 +44,20 @@ class Serials:
         stored, reported = (await self._client.get(self._key)).first, dict[str, int]()
         with contextlib.suppress(msgspec.MsgspecError):
             reported = msgspec.json.decode(stored.value if stored else b"{}", type=dict[str, int])
-        behind = [name for name, serial in self._local().items() if serial < reported.get(name, 0)]
+        self.unchecked = dict(reported)
+        await self._check_loaded()
+        self._reported = reported
+
+    async def _check_loaded(self) -> None:
+        loading = {name for name, disk in self._disks.items() if not disk.incarnation}
+        behind = [name for name, serial in self._local().items() if serial < self.unchecked.get(name, 0)]
         records = (await read_replica_status(self._client)).copies if behind else {}
         for name in behind:
             log.error("the files of a replica are older than they were before this server stopped", disk=name)
-            if name in records and len(records[name].holders) > 1:  # Otherwise there is nothing newer to protect.
-                await self._disks[name].run(Disk.distrust, reported[name])
-        self._reported = reported
+            is_replicated = name in records and len(records[name].holders) > 1  # Otherwise nothing newer exists.
+            if is_replicated and name in self._disks:
+                await self._disks[name].run(Disk.distrust, self.unchecked[name])
+        self.unchecked = {name: serial for name, serial in self.unchecked.items() if name in loading}
 
     async def run(self) -> None:
         """Advance the numbers until cancelled."""
@@ -60,12 +69,17 @@ class Serials:
         """Give a new number to each replica that was written since the last call, and report the numbers."""
         if self._reported is None:
             return
+        if self.unchecked:
+            with contextlib.suppress(ClientError, OSError):  # The next call checks them.
+                await self._check_loaded()
         # The time keeps the numbers rising after all replicas were deleted, whose numbers a store backup may have.
         serial = max([int(time.time()), *self._reported.values(), *self._local().values()]) + 1
         for name, disk in tuple(self._disks.items()):
+            if name in self.unchecked:  # A new number would hide that it has gone back.
+                continue
             with contextlib.suppress(OSError):  # The data path and the drive's test report a failing drive.
                 self._modified_ns[name] = await disk.run(_stamp, serial, self._modified_ns.get(name, 0))
-        if (serials := self._local()) != self._reported:
+        if (serials := self._local() | self.unchecked) != self._reported:
             with contextlib.suppress(ClientError):  # The next call reports them.
                 await self._client.put(self._key, msgspec.json.encode(serials))
                 self._reported = serials

@@ -65,7 +65,7 @@ from plasmacloud.vmc.storage.replication.peer_monitor import PeerMonitor
 from plasmacloud.vmc.storage.replication.peers import SETTLE_S
 from plasmacloud.vmc.storage.replication.resync import RateLimit
 from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit, PoolView, Step, StepDown
-from plasmacloud.vmc.storage.replication.steps import is_surplus, next_step
+from plasmacloud.vmc.storage.replication.steps import hand_over_unloaded, is_surplus, next_step
 from plasmacloud.vmc.storage.scrub.checksummer import Checksummer
 from plasmacloud.vmc.storage.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.serials import Serials
@@ -234,7 +234,7 @@ class PoolServer:
         copies = None if stored is None else decode_record(stored.value, Copies)
         if copies is None or copies.deleted or copies.awaited or self._server in copies.diverged:
             return None
-        return copies.term if copies.server == self._server else None
+        return copies.term if copies.server == self._server and disk not in self._serials.unchecked else None
 
     def _silent_servers(self) -> frozenset[str]:
         return self._monitor.silent()
@@ -435,7 +435,9 @@ class PoolServer:
 
     def _next(self, vm: Vm) -> Step | None:
         disk = self._disk(vm)
-        return self._choose_step(vm, disk) if disk is not None and disk.is_ready else None
+        if disk is None or not disk.is_ready or disk.name in self._serials.unchecked:
+            return None
+        return self._choose_step(vm, disk)
 
     def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
         copies, copy = vm.copies, disk.replica_state()
@@ -512,19 +514,19 @@ class PoolServer:
             await self._records.put(VMS + vm.name, step.spec, *seen)
 
     def _overtake(self, name: str) -> None:
-        """Give up a replica whose current step waits for a hung disk, or whose worker cannot be replaced.
+        """Give up a replica whose current step waits for a hung disk, or that no worker can load.
 
         This needs no lock and no confirmation, because another server may take over at any time anyway.
         """
         for vm in self._records.vms(name):
             disk = self.disks.get(vm.disk or "")
-            if disk is None or vm.copies is None or name in self._overtaking or not disk.incarnation:
+            if disk is None or vm.copies is None or name in self._overtaking:
                 continue
             if disk.is_ready and not disk.lock.locked():
                 continue
             if not (disk.replica_state().ailing or self._health.problem or self._drives.failing_servers(disk)):
                 continue
-            step = self._choose_step(vm, disk)
+            step = self._choose_step(vm, disk) if disk.incarnation else hand_over_unloaded(vm.copies, self._pool_view)
             if isinstance(step, StepDown):
                 disk.post(Disk.disconnect_hosts)
             elif isinstance(step, Commit) and self._server not in step.copies.complete and not vm.copies.deleted:

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.hang_clock import HangClock, read_activity
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
@@ -175,7 +174,7 @@ class Supervisor:
         while not worker.closed.is_set():
             try:
                 await worker.call(Worker.load, disk.name, disk.file_status().notes)
-            except (OSError, PlasmaError) as error:
+            except Exception as error:  # noqa: BLE001 - the worker logs internal errors, such as a lack of threads
                 errors.failed(str(error))
                 await asyncio.sleep(_RETRY_S)
             else:

@@ -5,7 +5,10 @@ import contextlib
 import itertools
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Final
 
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.storage.directory import DiskMetadata
 from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.engine.listener import NbdListener
@@ -16,6 +19,10 @@ from plasmacloud.vmc.storage.processes.remote_disk import RemoteDisk
 from plasmacloud.vmc.storage.processes.spawner import Spawner
 from plasmacloud.vmc.storage.processes.supervisor import HEARTBEAT_S, Supervisor
 from plasmacloud.vmc.storage.processes.worker import RECLAIM_S, Worker
+
+_LOAD_S: Final = 30.0
+
+log = get_logger("pool")
 
 
 class WorkerPool:
@@ -47,9 +54,18 @@ class WorkerPool:
         self._by_disk.pop(name).remove(name)
 
     async def reopen(self) -> None:
-        """Wait until the workers have loaded and reopened all disks."""
-        for disk in self.disks.values():
-            await disk.loaded.wait()
+        """Wait until the workers have loaded and reopened all disks, or no further one for `_LOAD_S`."""
+        pending = {asyncio.create_task(disk.loaded.wait()) for disk in self.disks.values()}
+        idle_s = 0.0  # It is counted in heartbeats, so that a frozen server counts no time.
+        try:
+            while pending and idle_s < _LOAD_S:
+                loaded, pending = await asyncio.wait(pending, timeout=HEARTBEAT_S)
+                idle_s = 0.0 if loaded else idle_s + HEARTBEAT_S
+        finally:
+            await cancel_all(*pending)
+        for name, disk in self.disks.items():
+            if not disk.loaded.is_set():
+                log.error("a disk has not loaded; serving the other disks meanwhile", disk=name, for_s=_LOAD_S)
 
     async def run(self) -> None:
         """Supervise the workers, and kill them when cancelled."""

@@ -253,6 +253,19 @@ def _give_up(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server
     return None
 
 
+def hand_over_unloaded(copies: Copies, server: PoolView) -> Commit | None:
+    """Give up a primary replica that cannot be loaded, as its secondary would enforce if this server were down.
+
+    Nothing is known about the local files, so the record of a restored store is left to the other replicas.
+    """
+    is_restored = copies.awaited or copies.store_id not in (0, server.store_id)
+    if copies.server != server.name or is_restored or server.holds:
+        return None
+    pinned = msgspec.structs.replace(copies, history=copies.known_history)
+    healthy = [name for name in copies.synced if name in server.alive and name not in server.failing]
+    return Commit(membership.handed_to(pinned, healthy[0]), takes_over=True) if healthy else None
+
+
 def _yield_to_better_connected(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
     """Hand the disk to an in-sync secondary if the network is at fault on this side.
 

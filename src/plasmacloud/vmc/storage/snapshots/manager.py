@@ -298,6 +298,8 @@ class SnapshotManager:
         return paths
 
     def _has_replica(self, disk: str) -> bool:
+        if disk in self._disks and not self._disks[disk].is_ready:
+            return True  # Its volumes are unknown until a worker has loaded it.
         if self._files.drives.all and (self._files.directory.parent / "disks" / f"{disk}.raw").is_symlink():
             return True  # Its drive need not be available.
         return any(path.is_symlink() or path.exists() for path in self._volumes_of(disk).values())
