@@ -9,6 +9,7 @@ from pool_rig import guest, replicated
 from plasmacloud.base.process import free_ports
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.jobs.runner import JobRunner
+from plasmacloud.operations.backup.jobs.store import list_jobs, origin_of_run
 from plasmacloud.operations.backup.schedule import Schedule
 from plasmacloud.operations.backup.sources import StoreSource
 from plasmacloud.vmc.service.tasks import read_tasks
@@ -47,6 +48,9 @@ def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch)
             task = Cli("task", env={"PLASMA_API": f"http://{address}"})
             history = json.loads(task.ok("history", "--kind", "backup", "--state", "succeeded", "-o", "json"))
             assert [each["subject"] for each in history] == ["web", "nightly"]
+            assert [each["via"] for each in history] == ["api", "api"]
+            (nightly,) = await list_jobs(pool.client)
+            assert (await origin_of_run(pool.client, nightly, nightly.requested_ns + 1)).via == "schedule"
             assert f"vms/web: took {backup.name}" in task.ok("show", history[1]["id"])
             job.ok(*put, "--destination", "nas", "--tag", "misspelled")
             job.ok("run", "nightly")

@@ -17,14 +17,14 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
-from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
+from plasmacloud.common.tasks.origin import set_origin
 from plasmacloud.control.duties import repeat
 from plasmacloud.control.silence import is_silent
 from plasmacloud.operations.backup.coverage import DAY_S, vms_with_disks
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.inventory import read_coverage
 from plasmacloud.operations.backup.jobs.model import REPORTER, BackupJob, JobSettings
-from plasmacloud.operations.backup.jobs.store import DESTINATIONS, NoSuchJob, list_jobs, update_job
+from plasmacloud.operations.backup.jobs.store import DESTINATIONS, NoSuchJob, list_jobs, origin_of_run, update_job
 from plasmacloud.operations.backup.records import REPORTS
 from plasmacloud.operations.backup.schedule import JobRun, Schedule, log_backup
 from plasmacloud.operations.backup.services.vms import VmSource
@@ -46,7 +46,6 @@ class JobRunner:
 
     async def run(self) -> None:
         """Run jobs until cancelled."""
-        set_origin(SCHEDULE)
         await repeat("running backup jobs", self.step, _POLL_S)
 
     async def step(self) -> None:
@@ -66,6 +65,7 @@ class JobRunner:
         return {} if pending and await is_silent(self._client) else pending
 
     async def _run_job(self, job: BackupJob, due_ns: int) -> None:
+        set_origin(await origin_of_run(self._client, job, due_ns))
         selected_nothing = not await self._select(job.settings, self._client)
         schedule = replace(
             self._schedule,

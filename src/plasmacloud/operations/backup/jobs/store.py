@@ -1,9 +1,10 @@
 """Creates, changes and deletes backup jobs. All functions raise `PlasmaError`."""
 
+import contextlib
 import re
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -11,11 +12,15 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
+from plasmacloud.client.ops import Op
+from plasmacloud.common.tasks.origin import SCHEDULE, Origin, current_origin
 from plasmacloud.operations.backup.jobs.model import JOBS, REPORTER, BackupJob, JobSettings, jobs_in
 from plasmacloud.operations.backup.records import REPORTS
 
 DESTINATIONS: Final = "/plasmacloud/backup/v1/destinations/"
 """The key prefix of the names of the destinations that each machine offers to jobs; the machine's name follows."""
+_REQUESTERS: Final = "/plasmacloud/backup/v1/job-requesters/"
+"""The key prefix of the `Origin` of each job's last request. Users who may read a job may not all see that name."""
 _ATTEMPTS: Final = 20
 
 
@@ -46,26 +51,42 @@ async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob
 
 
 async def request_run(client: Client, name: str) -> BackupJob:
-    return await update_job(client, name, lambda job: replace(job, requested_ns=time.time_ns()))
+    requester = put(_REQUESTERS + name, msgspec.json.encode(current_origin()))
+    return await update_job(client, name, lambda job: replace(job, requested_ns=time.time_ns()), also=[requester])
+
+
+async def origin_of_run(client: Client, job: BackupJob, due_ns: int) -> Origin:
+    """Return the user who has requested the run that became due at ``due_ns``, or else the schedule."""
+    if due_ns == job.requested_ns and (stored := (await client.get(_REQUESTERS + job.name)).first):
+        with contextlib.suppress(msgspec.MsgspecError):
+            return msgspec.json.decode(stored.value, type=Origin)
+    return SCHEDULE
 
 
 async def delete_job(client: Client, name: str) -> None:
     """Delete a job. Its backups stay."""
-    txn = Txn().when(exists(JOBS + name)).then(delete(JOBS + name), delete(REPORTS + REPORTER + name))
+    txn = (
+        Txn().when(exists(JOBS + name)).then(*(delete(each + name) for each in (JOBS, REPORTS + REPORTER, _REQUESTERS)))
+    )
     if not (await client.txn(txn)).succeeded:
         raise NoSuchJob(name)
 
 
 async def update_job(
-    client: Client, name: str, update: Callable[[BackupJob], BackupJob], new: BackupJob | None = None
+    client: Client,
+    name: str,
+    update: Callable[[BackupJob], BackupJob],
+    new: BackupJob | None = None,
+    *,
+    also: Sequence[Op] = (),
 ) -> BackupJob:
-    """Change a job by compare-and-swap, and return it. If it does not exist, ``new`` is stored."""
+    """Change a job atomically with the operations ``also``, and return it. If it does not exist, ``new`` is stored."""
     for _ in range(_ATTEMPTS):
         stored = (await client.get(key := JOBS + name)).first
         job = new if stored is None else update(msgspec.json.decode(stored.value, type=BackupJob))
         if job is None:
             raise NoSuchJob(name)
         unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
-        if (await client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(job))))).succeeded:
+        if (await client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(job)), *also))).succeeded:
             return job
     raise ConfigError(f"the backup job {name} was not changed, because of concurrent changes", hint="try again")
