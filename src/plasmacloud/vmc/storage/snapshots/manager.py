@@ -62,6 +62,9 @@ log = get_logger("pool")
 class LocalDisk(Protocol):
     """This server's replica of a disk."""
 
+    @property
+    def is_ready(self) -> bool: ...
+
     def volumes(self) -> Mapping[str, Path]: ...
 
     async def capture(self, label: str = "", since: str = "") -> Moment:
