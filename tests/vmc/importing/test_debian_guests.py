@@ -53,11 +53,11 @@ def ssh(debian, destination, script, prefix=()):
     options = ["StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "ConnectTimeout=30"]
     argv = [*prefix, "ssh", "-nF/dev/null", "-i", debian / "key", *(f"-o{it}" for it in options), destination, script]
     return wait_until(
-        lambda: subprocess.check_output(argv, text=True, env=environment(), timeout=120),
+        lambda: subprocess.run(argv, stdout=subprocess.PIPE, check=True, text=True, env=environment(), timeout=120),
         f"{destination} answers",
         timeout=BOOT_S,
         tolerate=(subprocess.SubprocessError,),
-    )
+    ).stdout
 
 
 @pytest.mark.parametrize(
