@@ -172,9 +172,11 @@ def test_files_with_writable_mappings_are_left_alone_and_named(data: Path) -> No
     assert dropped.gap.startswith("the lab could not track mapped (memory-mapped); turn")
 
 
-def test_mapped_lock_files_leave_no_gap_in_the_tracking(data: Path) -> None:
-    dropped = cut(data.parent, on_files(data, dict.fromkeys(("lock.mdb", "db-shm"), "mmap.mmap(fd, 10)")))
-    assert (len(dropped.untracked), dropped.gap) == (2, "")
+def test_shared_memory_files_leave_no_gap_in_the_tracking(data: Path) -> None:
+    (data / "pg_dynshmem").mkdir()
+    names = ("lock.mdb", "db-shm", "pg_dynshmem/mmap.17")
+    dropped = cut(data.parent, on_files(data, dict.fromkeys(names, "mmap.mmap(fd, 10)")))
+    assert (len(dropped.untracked), dropped.gap) == (3, "")
 
 
 @pytest.mark.parametrize(("call", "named"), [("io_uring_setup", "io_uring"), ("io_submit", "Linux AIO")])

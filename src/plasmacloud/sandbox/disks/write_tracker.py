@@ -10,6 +10,7 @@ Whenever the tracker is in doubt it keeps the data, as if the kernel had written
 import contextlib
 import errno
 import os
+import re
 import stat
 import time
 from collections.abc import Iterable, Iterator
@@ -32,8 +33,8 @@ _FALLOCATE_SHIFTS: Final = 0x08 | 0x20
 _IO_URING: Final = "the node uses io_uring, which the lab cannot see into"
 _AIO: Final = "the node uses Linux AIO, whose writes and syncs the lab cannot see"
 _MAPPED: Final = "memory-mapped"
-_LOCK_FILES: Final = tuple(f"{suffix} ({_MAPPED})" for suffix in ("lock.mdb", "-lock", "-shm"))
-"""The descriptions of LMDB's and SQLite's shared memory, which holds no data and is rebuilt after a crash."""
+_SHARED_MEMORY: Final = re.compile(rf"(lock\.mdb|-lock|-shm|pg_dynshmem/mmap\.\d+) \({_MAPPED}\)$")
+"""This matches the shared memory of LMDB, SQLite and PostgreSQL, which holds no data and is rebuilt after a crash."""
 _ALLOW_INSPECTION: Final = "run the lab as a user who may inspect the service's processes and files, such as root"
 
 Inode = tuple[int, int]
@@ -276,7 +277,7 @@ def _first(files: list[str]) -> tuple[str, ...]:
 def _gap_in(untracked: Iterable[str]) -> str:
     """Return the cause and the remedy for the first of these files that may hold data, or an empty string."""
     for file in untracked:
-        if not file.endswith(_LOCK_FILES):
+        if not _SHARED_MEMORY.search(file):
             remedy = "turn memory-mapped writes off in the service" if _MAPPED in file else _ALLOW_INSPECTION
             return f"the lab could not track {file}; {remedy}"
     return ""
