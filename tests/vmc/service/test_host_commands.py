@@ -12,8 +12,9 @@ from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import launch
+from plasmacloud.vmc.service.vms import read_inventory
 from support.cli import PLASMA
-from support.wait import DEADLINE_S, wait_until
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 
 def hosts(plasma: Plasma) -> dict[str, tuple[str, list[str]]]:
@@ -40,13 +41,29 @@ def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma) ->
     assert drained.stdout.splitlines()[-1].startswith("h1 is drained after ")
     output = [line.split(maxsplit=1)[1] for line in drained.stderr.splitlines()]
     assert output[0] == "h1  draining; VMs to move: a, d"
-    assert output[1] == "a  is shutting down on h1 to restart on h2"
+    assert output[1].startswith("a  ")
+    # The command reports the states that it sees, and the first VM may have stopped before the request is answered.
+    assert {"a  is shutting down on h1 to restart on h2", "d  is shutting down on h1 to restart on h3"} & {*output}
     assert output[-1] == "d  runs on h3"
     assert hosts(plasma) == {"h1": ("drained", []), "h2": ("ready", ["a", "b"]), "h3": ("ready", ["c", "d"])}
 
     assert plasma("host", "undrain", "h1").stdout == "h1 accepts VMs again\n"
     assert plasma("host", "undrain", "h1").stdout == "h1 was not drained\n"
     assert hosts(plasma)["h1"] == ("ready", [])
+
+
+def test_a_drain_reports_a_vm_that_left_before_the_request_was_answered(plane, plasma, monkeypatch):
+    async def until_moved(client, *_):
+        async def has_moved():
+            return (await read_inventory(client)).vms["a"].owner.host == "h2"
+
+        await wait_until_async(has_moved)
+
+    monkeypatch.setattr("plasmacloud.vmc.service.hosts.record_request", until_moved)
+    plasma.ok("vm", "launch", "ticker", "a")
+    drained = plasma("host", "drain", "h1")
+    assert drained.stderr.splitlines()[0].endswith("h1  draining; VMs to move: a")
+    assert "restarted instead of migrated: a" in drained.stdout
 
 
 def test_a_host_gets_back_what_its_drain_has_taken_and_nothing_else(alike_plane: RunningPlane, plasma: Plasma) -> None:

@@ -168,20 +168,22 @@ class _DrainWatcher:
         in_force = False
         async with cloud.mirror("inventory") as mirror:
             before = reader.read(mirror.view)
+            self._note_vms(before)  # A VM may leave before the request is answered.
             self.ordered = True  # from here on, the request may have been stored
             await cloud.drain(self._name, reason, keep_disks=keep_disks)
             while True:
                 revision, now = mirror.revision, reader.read(mirror.view)
                 self.passed_s = clock() - began_s
-                self._tell(before, now)
-                before = now
+                self._note_vms(now)
                 drained = self._name in now.hosts and now.hosts[self._name].closed
-                if in_force and not drained:
-                    raise Undrained(f"the drain of {self._name} was cancelled by another request")
                 so_far = progress(now, self._name, self._began_with)
                 if drained and not in_force:
-                    self._say(self._name, f"draining; VMs to move: {', '.join(so_far.leaving) or 'none'}")
-                in_force = drained
+                    to_move = sorted([*so_far.leaving, *so_far.moved])
+                    self._say(self._name, f"draining; VMs to move: {', '.join(to_move) or 'none'}")
+                self._tell(before, now)
+                if in_force and not drained:
+                    raise Undrained(f"the drain of {self._name} was cancelled by another request")
+                before, in_force = now, drained
                 if in_force and not so_far.leaving:
                     if needed := await wait_for_drained_disks(cloud, self._name, wait_s - self.passed_s):
                         self._say(
@@ -198,10 +200,12 @@ class _DrainWatcher:
                     )
                 await mirror.changed(revision, wait_s - self.passed_s)
 
+    def _note_vms(self, inventory: "Inventory") -> None:
+        self._began_with |= {vm.name for vm in inventory.vms.values() if vm.owner and vm.owner.host == self._name}
+
     def _tell(self, before: "Inventory", now: "Inventory") -> None:
         from plasmacloud.vmc.service.events import events_between
 
-        self._began_with |= {vm.name for vm in now.vms.values() if vm.owner and vm.owner.host == self._name}
         for each in events_between(before, now):
             lost = each.kind == "host" and (each.name not in now.hosts or now.hosts[each.name].lease is None)
             if lost or (each.kind == "vm" and each.name in self._began_with):
