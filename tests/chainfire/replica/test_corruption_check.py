@@ -50,6 +50,13 @@ def restart_altered(cluster: ChainFire, node: Node) -> None:
     cluster.start(node)
 
 
+def wait_for_alarm(cluster: ChainFire, member_id: int) -> None:
+    """Wait until every member reports this alarm and no other, because a command may query any of them."""
+    for node in cluster.nodes:
+        with cluster.client(node) as client:
+            wait_until(lambda: [each.member_id for each in client.alarms()] == [member_id], f"{node.name} knows")
+
+
 @pytest.mark.extended
 def test_a_corrupt_member_is_named_and_rebuilt_with_the_printed_command(tmp_path: Path) -> None:
     with ChainFire(tmp_path, members=3, flags=_OFTEN) as cluster, cluster.client() as client:
@@ -57,10 +64,12 @@ def test_a_corrupt_member_is_named_and_rebuilt_with_the_printed_command(tmp_path
         wrong = cluster.leader()
         restart_altered(cluster, wrong)
         wrong.wait_for_log("this member's data is corrupt")
-        corrupt = wait_until(client.alarms, "everybody knows")
+        with cluster.client(next(node for node in cluster.nodes if node is not wrong)) as other:
+            # Until the third digest arrives, the alarm has the member ID 0, which stands for a dispute.
+            corrupt = wait_until(lambda: [each for each in other.alarms() if each.member_id], "another member knows")
         assert {alarm.kind.name for alarm in corrupt} == {"CORRUPT"}
+        assert [alarm.member_id for alarm in corrupt] == [client.status(wrong.client).header.member_id]
         with SyncClient([wrong.client], timeout=2.0) as alone:
-            assert [alarm.member_id for alarm in corrupt] == [alone.status(wrong.client).header.member_id]
             with pytest.raises((NotExecuted, Unavailable), match="corrupt"):
                 alone.get("k5", serializable=True)
             with pytest.raises((NotExecuted, Unavailable), match="corrupt"):
@@ -69,8 +78,12 @@ def test_a_corrupt_member_is_named_and_rebuilt_with_the_printed_command(tmp_path
         assert client.get("k5").kvs[0].value == b"v5", "the others serve"
 
         cluster.terminate(wrong)
+        wrong.flags += ["--corrupt-check-time", "0s"]  # The alarm must not depend on another comparison.
         cluster.launch(wrong)
         wait_until(lambda: health(wrong)["reason"] == "ALARM CORRUPT", "it knows after a restart")
+        with cluster.client(wrong) as alone:
+            assert corrupt[0] in alone.alarms()
+        wait_for_alarm(cluster, corrupt[0].member_id)
         told = plasma(cluster, "plasma chainfire members")
         command = f"plasma chainfire member rebuild {wrong.name}"
         assert "CORRUPT" in told
@@ -89,7 +102,7 @@ def test_the_operator_chooses_which_of_two_diverged_members_to_rebuild(tmp_path:
         fill(cluster)
         wrong = cluster.followers()[0]
         restart_altered(cluster, wrong)
-        assert [alarm.member_id for alarm in wait_until(client.alarms, "the dispute is known")] == [0]
+        wait_for_alarm(cluster, 0)
         assert "no majority agrees" in plasma(cluster, "plasma chainfire members")
         client.put("both", "serve")
         with SyncClient([wrong.client], timeout=DEADLINE_S) as alone:

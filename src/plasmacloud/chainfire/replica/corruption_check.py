@@ -91,7 +91,8 @@ class CorruptionCheck:
     def members(self) -> list[int]:
         """Return the IDs of the corrupt members. The ID 0 stands for a mismatch that no majority can resolve."""
         known = {member.id for member in self._replica.cluster.members}
-        return sorted([*(self._votes.corrupt & known), *([0] if self.disputed() else [])])
+        own = {self._replica.member_id} if self.is_corrupt else set()  # After a restart, only the stored mark says so.
+        return sorted([*((self._votes.corrupt | own) & known), *([0] if self.disputed() else [])])
 
     def disputed(self) -> list[int]:
         """Return the members whose states differ while no majority agrees on one."""
