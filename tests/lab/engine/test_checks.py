@@ -59,6 +59,13 @@ def test_distributions_of_a_good_record() -> None:
     assert len(values["write_ms"]) == 20  # those that do not touch a fault's window
 
 
+def test_the_election_time_includes_detection_if_followers_name_no_leader() -> None:
+    record = good_record()
+    plan = msgspec.structs.replace(record.plan, traits=msgspec.structs.replace(record.plan.traits, numbered=False))
+    outages = Case(msgspec.structs.replace(record, plan=plan)).outages
+    assert [(outage.detect_ms, outage.elect_ms) for outage in outages] == [(None, 100), (None, 100)]
+
+
 def test_a_lost_write_fails_and_is_listed() -> None:
     record = good_record()
     lost = record.readings[0].nodes["n3"].pop()

@@ -9,6 +9,8 @@ from xml.etree import ElementTree
 import pytest
 
 from plasmacloud.lab import examples
+from plasmacloud.lab.engine.checks import Case
+from plasmacloud.lab.engine.recorder import load_record
 from support.cli import Cli, run_process
 from support.lab import HANG_TIMEOUT_S, lab_timeout, processes_in, require, run_lab, start_lab
 from support.wait import wait_until
@@ -55,7 +57,8 @@ def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: P
 
 def test_the_service_that_acknowledges_before_it_writes_is_caught(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
-    run = run_lab(out, "--target", EXAMPLES / "broken.toml", "power-loss", "--trials", "2", status=1)
+    # A power cut that comes just after the service's periodic write loses nothing, so one trial is not enough.
+    run = run_lab(out, "--target", EXAMPLES / "broken.toml", "power-loss", "--trials", "4", status=1)
     result = run.result("power-loss")
     assert result["verdict"] == "FAIL"
     assert result["lost"] > 0
@@ -67,7 +70,12 @@ def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) 
     run = run_lab(out, "--target", EXAMPLES / "replicated.toml", "leader-kill", "--trials", "2", "--rate", RATE)
     result = run.result("leader-kill")
     assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 2)
-    assert len(result["distributions"]["elect_ms"]) == 2
+    assert len(result["distributions"]["rto_ms"]) == 2
+    # The report has no election time if a later stall of the machine outlasts the failover, so read the evidence.
+    case = Case(load_record(out / "replicated/leader-kill"))
+    for trial in case.trials:
+        later = [sample for sample in case.record.statuses if sample.at_ns > trial.fault.at_ns]
+        assert {sample.node for sample in later if sample.claims_leadership} - set(trial.fault.nodes)
 
 
 @pytest.mark.extended
