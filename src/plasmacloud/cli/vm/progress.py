@@ -59,7 +59,7 @@ async def follow(
     async with cloud.mirror("inventory") as mirror:
         progress = _Progress(mirror, name)
         telling = asyncio.create_task(progress.run())
-        ordered = None
+        ordered, spec_before = None, progress.spec
         try:
             ordered = await order(cloud)
             within_s += ordered.guest_timeout_s() if add_stop_timeout else 0.0
@@ -75,7 +75,7 @@ async def follow(
         except NotConverging as error:
             raise WaitTimeout(safe(str(error)), hint=_see(name)) from error
         except asyncio.CancelledError:  # Ctrl-C
-            if ordered is not None:
+            if ordered is not None or progress.spec != spec_before:  # A request is stored before it is answered.
                 errors.say(f"the request for {name} continues in the background; {_see(name)}")
             raise
         finally:
@@ -125,6 +125,12 @@ class _Progress:
     @property
     def passed_s(self) -> float:
         return asyncio.get_running_loop().time() - self._began_s
+
+    @property
+    def spec(self) -> "VmSpec | None":
+        """The VM's spec as of the latest events."""
+        vm = self._last.vms.get(self._name)
+        return None if vm is None else vm.spec
 
     async def run(self) -> None:
         """Print events until cancelled."""
