@@ -14,7 +14,8 @@ from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperTimeout
 from plasmacloud.vmc.host.data_dir import DataDir, run_stem
 from plasmacloud.vmc.host.protocol import GetView, GuestState, GuestView
 
-_PAUSED_WITHIN_S = 1.0
+_PAUSED_WITHIN_S = 5.0
+"""There is only one attempt, and QEMU may be slow for the same reason as the keeper."""
 
 log = get_logger("agent")
 
