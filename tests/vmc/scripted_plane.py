@@ -53,7 +53,7 @@ class ScriptedPlane:
         await self.client.put(records.POOLS + "default", encode_record(record))
         for name in self.names:
             await self.power_on(name)
-        self._pool = asyncio.create_task(self._follow(self._serve))
+        await self.resume_pool()
         return self
 
     async def __aexit__(
@@ -64,6 +64,15 @@ class ScriptedPlane:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.client.delete(records.PREFIX, prefix=True)
+
+    async def pause_pool(self) -> None:
+        """Stop exporting disks, so that each new generation stays in the fencing phase until `resume_pool`."""
+        assert self._pool is not None
+        self._pool.cancel()
+        await asyncio.gather(self._pool, return_exceptions=True)
+
+    async def resume_pool(self) -> None:
+        self._pool = asyncio.create_task(self._follow(self._serve))
 
     async def power_on(self, name: str) -> None:
         """Returns when the host is ready."""

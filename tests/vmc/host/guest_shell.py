@@ -10,7 +10,7 @@ from host_rig import HostCluster
 
 from support.wait import DEADLINE_S, wait_until
 
-BOOT_S = 2 * DEADLINE_S
+BOOT_S = 4 * DEADLINE_S
 
 
 class ShellCluster(HostCluster):

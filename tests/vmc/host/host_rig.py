@@ -31,6 +31,8 @@ from support.wait import DEADLINE_S, wait_until
 LONG_LEASE = "30s"
 SHORT_LEASE = pytest.mark.parametrize("lease", ["3s"])
 """The marker for tests in which the lease of the fixture `world` expires."""
+MEDIUM_LEASE = pytest.mark.parametrize("lease", ["8s"])
+"""The marker for tests in which a process must react within a fraction of the lease, as QEMU must to a pause."""
 
 
 @contextmanager
@@ -69,12 +71,22 @@ def accelerator_proof(qemu_path: Path) -> bytes:
         return remembered.read_bytes()
 
 
+async def _connect_monitor(path: str, attempts: int = 3) -> QMPClient:
+    monitor = QMPClient("test")
+    try:
+        await monitor.connect(path)
+    except ConnectError:  # The library takes an event during the negotiation for a wrong reply.
+        if attempts == 1:
+            raise
+        return await _connect_monitor(path, attempts - 1)
+    return monitor
+
+
 def ask_monitor(path: str, command: str, **arguments: object) -> Any:
     """One QMP command."""
 
     async def talk() -> Any:
-        monitor = QMPClient("test")
-        await monitor.connect(path)
+        monitor = await _connect_monitor(path)
         try:
             return await monitor.execute(command, arguments)
         finally:
@@ -265,7 +277,7 @@ class World:
             generation=self.generation,
             phase=phase,
             host=self.host.name if host is None else host,
-            incarnation=self.incarnation() if host is None else "another",
+            incarnation=wait_until(self.incarnation, "the host has its lease") if host is None else "another",
         )
         self.client.put(records.OWNERS + self.vm, records.encode_record(owner))
 
@@ -301,14 +313,7 @@ class World:
         monitor = self.host.data_dir / "vms" / f"{run_stem(self.vm, self.uuid, self.generation)}.qmp"
 
         async def listen() -> None:
-            for attempts_left in (2, 1, 0):
-                client = QMPClient("test")
-                try:
-                    await client.connect(str(monitor))
-                    break
-                except ConnectError:  # the library takes an event during the negotiation for a wrong reply
-                    if not attempts_left:
-                        raise
+            client = await _connect_monitor(str(monitor))
             try:
                 with client.listener(name) as events:
                     async with asyncio.timeout(DEADLINE_S):

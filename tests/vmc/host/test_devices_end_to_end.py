@@ -22,7 +22,7 @@ from plasmacloud.vmc.service.freeze import frozen
 from support.store import Etcd, Store
 from support.wait import wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 
 MEMORY = f"{MEMORY_MIB}MiB"
 

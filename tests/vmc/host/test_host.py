@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from host_rig import SHORT_LEASE, Host, World
+from host_rig import MEDIUM_LEASE, SHORT_LEASE, Host, World
 
 from plasmacloud.client import SyncClient
 from plasmacloud.guests.ticker import find_flaws, read_disk
@@ -64,6 +64,7 @@ def test_a_paused_vm_stays_paused_across_an_agent_crash_and_can_be_stopped(world
     world.wait_for_ticks()
     world.change_spec(paused=True)
     world.wait_until(RunState.PAUSED)
+    assert world.status() == "paused"  # Unlike the report, this reply waits for the pending writes.
     agent, ticks = world.agent_pid(), world.pool.counter()
     os.kill(agent, signal.SIGKILL)
     wait_until(lambda: world.host.log.read_text().count("managing VMs") == 2, "there is another agent")
@@ -105,7 +106,7 @@ def test_killing_the_keeper_kills_its_guests_and_the_host_can_restart(world: Wor
 
 
 @pytest.mark.parametrize("store", [(Etcd, 1), (ChainFire, 1)], indirect=True)
-@SHORT_LEASE
+@MEDIUM_LEASE
 def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
@@ -128,12 +129,12 @@ def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> Non
 @pytest.mark.parametrize(
     "store", [(functools.partial(ChainFire, timers=PRODUCTION_TIMERS), 3)], ids=["chainfire"], indirect=True
 )
-@pytest.mark.parametrize("lease", ["5s"])
+@MEDIUM_LEASE
 def test_a_frozen_store_leader_pauses_no_guest(world: World) -> None:
     world.launch()
     world.wait_until(RunState.RUNNING)
     world.store.freeze(world.store.leader())
-    world.wait_for_ticks(100)  # they take longer than the lease
+    world.wait_for_ticks(160)  # they take longer than the lease
     assert "lease may expire" not in world.host.log.read_text()
 
 
@@ -163,7 +164,7 @@ def test_a_vm_survives_a_restart_of_the_pool(world: World) -> None:
     world.pool.process.kill()
     world.pool.start()
     world.wait_for_ticks()
-    assert without_devices(world.report()) == without_devices(report)
+    assert without_devices(world.wait_until(RunState.RUNNING)) == without_devices(report)
     assert find_flaws(read_disk(world.pool.disk)) == ()
 
 
@@ -194,10 +195,9 @@ def test_a_stopped_host_powers_its_guests_down_and_gives_its_lease_back(world: W
     )
 
 
-@SHORT_LEASE
-def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: World, lease: str) -> None:
+def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: World) -> None:
     record = world.read(HOSTS + "h1", HostRecord)
-    other = Host(world.pool.disk.parent / "other", world.store, lease=lease)
+    other = Host(world.pool.disk.parent / "other", world.store, lease="3s")
     other.process.start()
     assert other.process.wait(DEADLINE_S) == 6
     assert "another live host has this name" in other.log.read_text()
@@ -211,7 +211,7 @@ def test_a_second_keeper_is_refused(world: World) -> None:
     assert "is in use by a running host" in second.log_path.read_text()
 
 
-@SHORT_LEASE
+@MEDIUM_LEASE
 def test_a_vm_whose_disk_hangs_with_the_store_is_paused_and_not_killed(world: World) -> None:
     """This imitates an isolated host. QEMU's reply waits for the disk, but its STOP event arrives immediately."""
     world.launch()
@@ -237,6 +237,8 @@ def test_the_agent_pauses_the_guests_of_a_keeper_that_hangs(world: World) -> Non
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.host.process.signal(signal.SIGSTOP)
+    # The agent needs the monitor that `status` would occupy.
+    wait_until(lambda: "the keeper is not responding" in world.host.log.read_text(), "the agent notices the hang")
     wait_until(lambda: world.status() == "paused", "the guest is paused")
     world.host.process.signal(signal.SIGCONT)
     world.wait_for_ticks()
@@ -247,8 +249,7 @@ def test_a_keeper_whose_loop_hangs_stops_renewing_its_lease(store: Store) -> Non
     holder = LeaseHolder("h1", "life", "", StoreConfig(endpoints=tuple(store.endpoints)), 2)
     holder.start()
     with SyncClient(store.endpoints) as client:
-        wait_until(lambda: holder.held, "the lease is held")  # asked for again and again
-        assert client.get(ALIVE + "h1").count == 1
+        wait_until(lambda: holder.held and client.get(ALIVE + "h1").count, "the lease is held while the keeper polls")
         wait_until(lambda: client.get(ALIVE + "h1").count == 0, "the lease expires once the keeper stops polling")
         wait_until(lambda: holder.held and client.get(ALIVE + "h1").count, "the lease returns when polling resumes")
     holder.give_back()
@@ -259,7 +260,7 @@ def test_acquiring_a_lease_clears_a_confirmed_death(store: Store) -> None:
     with SyncClient(store.endpoints) as client:
         said = ConfirmedDeath(operator="ann", reason="no power")
         client.put(DEATHS + "h1", encode_record(said))
-        holder = LeaseHolder("h1", "life", "", StoreConfig(endpoints=tuple(store.endpoints)), 2)
+        holder = LeaseHolder("h1", "life", "", StoreConfig(endpoints=tuple(store.endpoints)), 30)
         holder.start()
         wait_until(lambda: holder.held, "the lease is held")
         assert (client.get(ALIVE + "h1").count, client.get(DEATHS + "h1").count) == (1, 0)

@@ -13,19 +13,19 @@ from plasmacloud.base.logging import kept_events
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import Phase
 from support.cli import invoke
-from support.store import ChainFire
+from support.store import STEADY_TIMERS, ChainFire
 
 
 @pytest.fixture
 def three_members(tmp_path: Path) -> Iterator[tuple[RunningPlane, Plasma]]:
     """A store that can lose a member, hosts of 1000 MiB, and the command line."""
-    with ChainFire(tmp_path, 3) as store:
+    with ChainFire(tmp_path, 3, timers=STEADY_TIMERS) as store:
         running = RunningPlane(store.endpoints)
         with kept_events():
             running.start()
             try:
                 endpoints = store.address
-                yield running, lambda *argv: invoke("--endpoints", endpoints, *argv)
+                yield running, lambda *argv: invoke("--endpoints", endpoints, "--timeout", "60s", *argv)
             finally:
                 running.stop()
 

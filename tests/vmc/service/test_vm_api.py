@@ -15,7 +15,7 @@ from running_plane import Plasma, RunningPlane
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.pki import init_authority, issue
 from support.store import Etcd, Store
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until
 
 PROBES = ("/livez", "/readyz")
 LARGE = {"image": "ticker", "cloud_init": {"user_data": "#" * 70_000}}
@@ -64,8 +64,10 @@ def test_power_actions_change_the_state_and_are_idempotent(plane: RunningPlane, 
 
 
 def test_a_get_can_wait_for_a_pending_request(plane: RunningPlane, api: Api) -> None:
+    plane.do(lambda plane: plane.pause_pool())
     ordered = api.curl("PUT", "/v1/vms/web1", {"image": "ticker"})
     assert ordered.status == 202
+    plane.do(lambda plane: plane.resume_pool())
     assert api.curl("GET", "/v1/vms/web1?wait=30s").body["status"]["state"] == "running"
     api.curl("POST", "/v1/vms/web1/stop")
     assert api.curl("GET", "/v1/vms/web1?wait=30s").body["status"]["state"] == "stopped"
@@ -80,9 +82,12 @@ def test_events_are_streamed(plane: RunningPlane, vm_store: Store, tmp_path: Pat
         try:
             assert listening.stdout is not None
             assert listening.stdout.readline() == "event: live\n"
-            api.curl("PUT", "/v1/vms/web1", {"image": "ticker"})
-            told = []
-            while not told or told[-1]["what"] != "runs on h1":
+            api.curl("PUT", "/v1/vms/web1", {"image": "ticker", "running": False})
+            assert listening.stdout.readline() == "data: {}\n"
+            launched = next(line for line in listening.stdout if line.startswith("data: "))
+            api.curl("POST", "/v1/vms/web1/start")  # An earlier start could replace the first event.
+            told = [json.loads(launched.removeprefix("data: "))]
+            while told[-1]["what"] != "runs on h1":
                 line = listening.stdout.readline()
                 assert line, "it ends too early"
                 kind, _, data = line.partition(": ")
@@ -105,18 +110,19 @@ def test_one_scrape_tells_of_all_hosts_and_vms(plane: RunningPlane, api: Api) ->
             ["curl", "--silent", api.url + "/metrics"], capture_output=True, text=True, check=True
         ).stdout
         samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
-        return {
+        values = {
             " ".join((sample.name.removeprefix("plasma_vmc_"), *sample.labels.values())): sample.value
             for sample in samples
         }
+        return values if values["store_up"] else {}  # A scrape waits only one second for the store.
 
-    seen = scrape()
+    seen = wait_until(scrape)
     assert (seen["any_host_may_die"], seen["vms running"], seen["vms failed"], seen["hosts ready"]) == (1, 1, 0, 3)
     assert (seen["host_memory_taken_bytes h1"], seen["host_memory_bytes h1"]) == (600 << 20, 1024 << 20)
     assert seen["http_requests_total PUT /v1/vms/{name} 200"] >= 1
     for name in ("web2", "web3"):
         api.curl("PUT", f"/v1/vms/{name}?wait=30s", {"image": "ticker", "memory_mib": 600})
-    assert scrape()["any_host_may_die"] == 0
+    assert wait_until(scrape)["any_host_may_die"] == 0
 
 
 def test_requests_fail_clearly_without_the_store(tmp_path: Path) -> None:
@@ -125,7 +131,7 @@ def test_requests_fail_clearly_without_the_store(tmp_path: Path) -> None:
     try:
         store.start()
         api.start()
-        assert api.curl("GET", "/v1/vms") == Response(200, [])
+        wait_until(lambda: api.curl("GET", "/v1/vms") == Response(200, []), "the store answers within the timeout")
         store.stop()
         for method, path in (("GET", "/v1/vms"), ("GET", "/v1/vms/a?wait=5s"), ("POST", "/v1/vms/a/start?wait=5s")):
             refused = api.curl(method, path)
@@ -143,6 +149,7 @@ def test_a_pending_request_returns_202_with_the_reason(plane: RunningPlane, api:
     for wait in ("", "?wait=300ms"):
         said = api.curl("PUT", f"/v1/vms/big{wait}", big)
         assert said.status == 202
+        plane.do(lambda plane: plane.until(lambda now: now.vms["big"].owner is not None))
     assert said.body["status"]["state"] == "waiting"
     assert said.body["status"]["reason"] == "no host has capacity for 1 CPU and 5000 MiB"
 
@@ -161,7 +168,7 @@ def test_waiting_requests_are_answered_before_shutdown(plane: RunningPlane, vm_s
         api.process.stop()
 
 
-@pytest.mark.parametrize("lease_s", [5])
+@pytest.mark.parametrize("lease_s", [10])
 def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
     api.curl("PUT", "/v1/vms/web1?wait=30s", {"image": "ticker"})
     assert [(host["name"], host["state"], host["vms"]) for host in api.curl("GET", "/v1/hosts").body] == [

@@ -94,6 +94,7 @@ def test_unprotected_vms_are_reported_immediately(plane: RunningPlane, plasma: P
     file = tmp_path / "vms.toml"
     file.write_text('[vm.c]\nimage = "ticker"\nmemory = "300MiB"\n')
     assert plasma("vm", "apply", str(file)).stderr == ""
+    wait_until(lambda: vm(plasma, "c")["state"] == "running", "c has a host")
     assert plasma("vm", "set", "c", "--memory", "600MiB").stderr == f"{output}\n"
 
     why = "h2 has 424 of 1024 MiB free, 600 are needed; h3 has 424 of 1024 MiB free, 600 are needed"
@@ -153,6 +154,9 @@ def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is
     plane: RunningPlane, plasma: Plasma
 ) -> None:
     late = plasma("vm", "launch", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
+    assert late.exit_code == ExitCode.FAILED
+    wait_until(lambda: vm(plasma, "big")["state"] == "waiting", "the controller has tried to place the VM")
+    late = plasma("vm", "start", "big", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
     assert "error: big is still waiting (no host has capacity for 1 CPU and 5120 MiB) after 300.0ms" in late.stderr
     assert "not placed  h1 has 1024 of 1024 MiB free, 5120 are needed; h2 has" in plasma("vm", "show", "big").stdout
@@ -256,7 +260,10 @@ def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path
     with output.open("wb") as file, launch(argv, stdout=file, start_new_session=True) as watching:
         try:
             wait_until(lambda: "web1  running" in output.read_text(), explain=output.read_text)
+            plane.do(lambda plane: plane.pause_pool())  # The command prints only the states that it sees.
             plane.do(lambda plane: plane.power_off("h1"))
+            wait_until(lambda: "goes to h2" in output.read_text(), explain=output.read_text)
+            plane.do(lambda plane: plane.resume_pool())
             wait_until(lambda: "runs on h2" in output.read_text(), explain=output.read_text)
         finally:
             watching.send_signal(signal.SIGINT)

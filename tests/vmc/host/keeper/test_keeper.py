@@ -16,7 +16,7 @@ from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperRefused
 from plasmacloud.vmc.host.keeper.agent_process import SILENT_S, AgentProcess, Restarts
 from plasmacloud.vmc.host.protocol import Forget, GetView, Pause, Resume, Start
-from plasmacloud.vmc.model.records import RunState
+from plasmacloud.vmc.model.records import REPORTS, Report, RunState, decode_record
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -33,6 +33,14 @@ def talk(world: World, work: Callable[[KeeperClient], Awaitable[None]]) -> None:
             await work(keeper)
 
     asyncio.run(main())
+
+
+def reported_states(world: World) -> Iterator[RunState]:
+    """Yield the current generation's states from the store's history, because polling misses the brief ones."""
+    stored = world.client.get(REPORTS + world.vm).first
+    while stored is not None and (report := decode_record(stored.value, Report)).generation == world.generation:
+        yield report.state
+        stored = world.client.get(stored.key, revision=stored.mod_revision - 1).first
 
 
 def test_invalid_requests_are_refused(world: World) -> None:
@@ -76,9 +84,9 @@ def test_a_full_disk_halts_the_guest_until_there_is_space(world: World) -> None:
     world.pool = Pool(world.pool.disk.parent, world.qemu, (full,))
     world.pool.start()
     world.launch()
-    world.wait_until(RunState.BLOCKED)
-    world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
+    world.wait_until(RunState.RUNNING)
+    assert RunState.BLOCKED in reported_states(world)
     assert find_flaws(read_disk(world.pool.disk)) == ()
 
 
