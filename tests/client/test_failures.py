@@ -175,7 +175,7 @@ def test_a_connection_that_went_silent_is_replaced() -> None:
         async with scripted(first_is_ignored) as (server,), client(server.endpoint, timeout=SHORT) as c:
             with pytest.raises(DeadlineOutcomeUnknown):
                 await c.put("k", "v")
-            await c.put("k", "v")
+            await c.put("k", "v", timeout=LONG)
             assert connections[0] is not connections[1]
 
     run(main)
@@ -285,6 +285,26 @@ def test_without_a_leader_until_the_deadline_the_cluster_is_unavailable() -> Non
             assert caught.value.exit_code is ExitCode.UNAVAILABLE
             assert a.calls
             assert b.calls
+
+    run(main)
+
+
+def test_a_write_is_not_retried_just_before_its_deadline() -> None:
+    """The response would come too late, and turn a certain refusal into an unknown outcome."""
+
+    class NoJitter(First):
+        def uniform(self, a: float, b: float) -> float:
+            return b
+
+    async def main() -> None:
+        retry = RetryPolicy(pause_first=1.8)
+        async with (
+            scripted(lambda call, n: NO_LEADER(call, n) if n == 1 else ignore(call)) as (server,),
+            Client([server.endpoint], timeout=2.0, retry=retry, rng=NoJitter(0)) as c,
+        ):
+            with pytest.raises(DeadlineNotExecuted, match="no leader"):
+                await c.put("k", "v")
+            assert server.calls == [PUT]
 
     run(main)
 

@@ -61,6 +61,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
     endpoint_backoff_max: float = 5.0
 
 
+_LAST_ROUND_S = 0.25  # a request that members have turned down is not retried this close to its deadline
 _NO_SPACE = "etcdserver: mvcc: database space exceeded"
 _ERRNO = re.compile(r"\[Errno (\d+)\] Connect call failed")
 
@@ -242,6 +243,10 @@ class Caller:
             if unreachable_rounds == self.policy.unreachable_rounds > 0:
                 raise _unreachable_error(request, self.pool)
             await asyncio.sleep(min(pause * self._rng.uniform(0.5, 1.0), self._left(request)))
+            if reached and self._left(request) < min(_LAST_ROUND_S, request.timeout / 4):
+                # If the deadline cut an attempt short, "not executed" would become an unknown outcome without a reason.
+                await asyncio.sleep(self._left(request))
+                raise _deadline_error(request)
             self._check_deadline(request)
             pause = min(pause * self.policy.pause_factor, self.policy.pause_max)
 
@@ -312,13 +317,8 @@ class Caller:
 
     def _check_deadline(self, request: _Request) -> None:
         """Raise `DeadlineNotExecuted` if the deadline has passed."""
-        if self._now() < request.deadline:
-            return
-        raise DeadlineNotExecuted(
-            f"request not executed within {format_duration(request.timeout)}: {_summary(request.tried)}",
-            attempts=request.tried,
-            hint="check the state of each member with `plasma chainfire status`",
-        )
+        if self._now() >= request.deadline:
+            raise _deadline_error(request)
 
     def _left(self, request: _Request) -> float:
         """Return the seconds left. The first attempt gets the exact timeout, because its encoded form is cached."""
@@ -327,6 +327,14 @@ class Caller:
     @staticmethod
     def _now() -> float:
         return asyncio.get_running_loop().time()
+
+
+def _deadline_error(request: _Request) -> DeadlineNotExecuted:
+    return DeadlineNotExecuted(
+        f"request not executed within {format_duration(request.timeout)}: {_summary(request.tried)}",
+        attempts=request.tried,
+        hint="check the state of each member with `plasma chainfire status`",
+    )
 
 
 def _unreachable_error(request: _Request, pool: EndpointPool) -> Unavailable:
