@@ -1,5 +1,6 @@
 """`plasma lock` against real clusters: one command at a time, as if it had been called directly."""
 
+import asyncio
 import os
 import pty
 import select
@@ -9,12 +10,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import launch
 from plasmacloud.client import SyncClient
+from plasmacloud.client.key_queue import KeyQueue
 from support.cli import PLASMA, Cli, run_process
 from support.store import ChainFire, Store
 from support.wait import DEADLINE_S, wait_until
@@ -50,8 +53,23 @@ def test_output_input_and_exit_code_are_the_commands(store: Store) -> None:
         assert done.stdout == ("said\n" if "cat" in script else "")
 
 
+def test_a_caller_is_not_told_that_it_waits_for_itself(kv: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    wait = KeyQueue._wait
+
+    async def wait_slowly(*args):
+        turn = await wait(*args)
+        await asyncio.sleep(0.3)
+        return turn
+
+    monkeypatch.setattr(KeyQueue, "_wait", wait_slowly)
+    monkeypatch.setattr("plasmacloud.cli.kv.lock._SILENT_S", 0.15)
+    monkeypatch.setattr("plasmacloud.cli.kv.lock._Holder._run_command", AsyncMock(return_value=0))
+    result = kv("lock", "slow", "--ttl", "60s", "--", "true")
+    assert (result.exit_code, result.stderr) == (0, "")
+
+
 def test_options_behind_the_command_are_its_own(store: Store) -> None:
-    for args in (["own", "echo", "-n", "--ttl"], ["own", "--ttl", "5s", "--no-wait", "--", "echo", "-n", "--ttl"]):
+    for args in (["own", "echo", "-n", "--ttl"], ["own", "--ttl", "60s", "--no-wait", "--", "echo", "-n", "--ttl"]):
         with locking(store.endpoints, *args) as done:
             assert done.communicate(timeout=DEADLINE_S) == ("--ttl", "")
             assert done.returncode == 0
@@ -115,7 +133,7 @@ def test_a_command_whose_lock_is_deleted_is_stopped_with_all_that_it_started(sto
     script = "trap '' TERM; (trap '' TERM; sleep 600) & echo $! $$; wait; sleep 600"
     with (
         store.client() as client,
-        locking(store.endpoints, "deleted", "--ttl", "3s", "--", "sh", "-c", script) as running,
+        locking(store.endpoints, "deleted", "--ttl", "10s", "--", "sh", "-c", script) as running,
     ):
         pids = list(map(int, line(running).split()))
         client.delete("deleted/", prefix=True)
@@ -130,7 +148,7 @@ def test_a_command_ends_before_others_can_have_its_lock(tmp_path: Path) -> None:
     with ChainFire(tmp_path, members=3) as members:
         known, *others = members.endpoints
         frozen = members.nodes[0].process
-        with locking([known], "cut-off", "--ttl", "3s", "--", "sh", "-c", "echo $$; sleep 600") as running:
+        with locking([known], "cut-off", "--ttl", "10s", "--", "sh", "-c", "echo $$; sleep 600") as running:
             pid = int(line(running))
             frozen.signal(signal.SIGSTOP)
             with SyncClient(others, timeout=DEADLINE_S) as client, client.lock("cut-off"):

@@ -119,6 +119,7 @@ class _Holder:
     ) -> None:
         value = f"{socket.gethostname()}, process {os.getpid()}"
         self._lock: Lock = client.lock(name, ttl_s=ttl_s, value=value, timeout=wait_s)
+        self._value = os.fsencode(value)
         self._name = printable(name)
         self._argv = command
         self._ttl_s = ttl_s
@@ -158,7 +159,7 @@ class _Holder:
         await asyncio.sleep(_SILENT_S)
         with contextlib.suppress(ClientError):
             holder = await self._lock.holder()
-            if holder is not None:
+            if holder is not None and holder.value != self._value:  # A slow store also delays a free lock.
                 by = printable(holder.value) or f"lease {holder.lease:x}"
                 errors.say(f"waiting for the lock {self._name!r}, held by {by}")
 
