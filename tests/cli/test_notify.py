@@ -98,13 +98,15 @@ def test_a_lasting_problem_is_delivered_once_despite_a_webhook_failure(
     hook.refuses = 1
 
     async def life() -> set[str]:
-        async with Client(store.endpoints) as client:
+        async with Client(store.endpoints, timeout=DEADLINE_S) as client:
             await client.delete(TOLD)
             tasks = [
                 asyncio.create_task(run_notifier(client, None, [Webhook(parse_url(hook.url))], f"n{number}"))
                 for number in (1, 2)
             ]
-            heard = [await asyncio.to_thread(hook.heard.get, timeout=DEADLINE_S)]
+            heard = []
+            while not any("hosts are missing" in notice["text"] for notice in heard):
+                heard.append(await asyncio.to_thread(hook.heard.get, timeout=DEADLINE_S))
             tasks[0].cancel()
             async with asyncio.timeout(DEADLINE_S):
                 async for leader in client.election("plasma-notices").observe():

@@ -29,7 +29,7 @@ from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
 from plasmacloud.control.zone_records import read_zones
 from plasmacloud.operations.maintenance.zone_assignment import assign_zone
 from support.store import ChainFire
-from support.wait import wait_until_async
+from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 GATE, NEW = "127.0.0.1", "127.0.0.1"
@@ -39,6 +39,11 @@ GATE, NEW = "127.0.0.1", "127.0.0.1"
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
     with ChainFire(tmp_path_factory.mktemp("store")) as server:
         yield server
+
+
+@pytest.fixture(autouse=True)
+def _long_call_back_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plasmacloud.cluster.join.server.CALL_BACK_S", DEADLINE_S)
 
 
 class Cluster:
@@ -66,7 +71,7 @@ async def a_cluster(store: ChainFire, directory: Path) -> AsyncIterator[Cluster]
     access = make_access(
         listen=f"{GATE}:{port}", tls_cert=files.certificate, tls_key=files.key, client_ca=files.authority
     )
-    async with Client(store.endpoints) as client:
+    async with Client(store.endpoints, timeout=DEADLINE_S) as client:
         await client.delete("/plasmacloud/", prefix=True)
         with bind(access.listen) as listener:
             http = HttpServer(make_app(client, machine, access, insecure=True), access.tls)

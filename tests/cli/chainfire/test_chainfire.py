@@ -7,9 +7,21 @@ import yaml
 
 from plasmacloud.base.errors import ExitCode
 from support.cli import Cli
-from support.store import Store
+from support.store import STEADY_TIMERS, ChainFire, Etcd, Store
 
 DEAD = "127.0.0.1:1"
+
+
+@pytest.fixture(
+    scope="module",
+    params=[(Etcd, ("--election-timeout", "5000")), (ChainFire, STEADY_TIMERS)],
+    ids=["etcd", "chainfire"],
+)
+def shared_cluster(request, tmp_path_factory):
+    """Start three members whose leader changes only on request."""
+    kind, timers = request.param
+    with kind(tmp_path_factory.mktemp("cluster"), members=3, flags=timers) as running:
+        yield running
 
 
 @pytest.fixture

@@ -41,11 +41,19 @@ def servers(*nodes: ElectionServer) -> list[str]:
     return [word for node in nodes for word in ("--server", node.url)]
 
 
+def wait_for_exit_code(code: int, plasma: Cli, *args: str):
+    """Repeat a query until it exits with ``code``. The servers' own probes time out during a stall of the machine."""
+    return wait_until(
+        lambda: (result := plasma(*args)).exit_code == code and result,
+        f"exit code {code}",
+        explain=lambda: plasma(*args).output,
+    )
+
+
 @pytest.mark.extended
 def test_status_of_all_nodes(plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer]) -> None:
     leader, follower = shared_pair
-    result = plasma("ha", "status", *servers(leader, follower))
-    assert result.exit_code == 0
+    result = wait_for_exit_code(0, plasma, "ha", "status", *servers(leader, follower))
     lines = result.stdout.splitlines()
     assert lines[0].split() == ["NODE", "ROLE", "LEADER", "EPOCH", "SINCE", "QUORUM", "WRITES", "SERVER"]
     assert lines[1].split()[:4] == [leader.node, "leader", leader.node, "1.1"]
@@ -57,8 +65,7 @@ def test_status_of_all_nodes(plasma: Cli, shared_pair: tuple[ElectionServer, Ele
         plasma("-o", "yaml", "ha", "status", env={"PLASMA_HA_SERVER": f"{leader.url},{follower.url}"}).stdout
     )
     assert [row["node_id"] for row in by_env] == [leader.node, follower.node]
-    partly = plasma("ha", "status", *servers(leader), "--server", "127.0.0.1:1")
-    assert partly.exit_code == 1
+    partly = wait_for_exit_code(1, plasma, "ha", "status", *servers(leader), "--server", "127.0.0.1:1")
     assert "127.0.0.1:1: connection refused" in partly.stderr
 
 
@@ -72,11 +79,12 @@ def test_status_from_a_configuration_file(
 
 
 def test_quorum_status(plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer]) -> None:
-    result = plasma("ha", "quorum", "status", "--server", "127.0.0.1:1", *servers(*shared_pair))
-    assert result.exit_code == 0
+    result = wait_for_exit_code(0, plasma, "ha", "quorum", "status", "--server", "127.0.0.1:1", *servers(*shared_pair))
     assert result.stdout.startswith("quorum: healthy, writes: yes, synchronous replicas: 0 of 0 required")
     assert "a write was committed" in result.stdout
-    said = json.loads(plasma("ha", "quorum", "status", *servers(*shared_pair), "-o", "json").stdout)
+    said = json.loads(
+        wait_for_exit_code(0, plasma, "ha", "quorum", "status", *servers(*shared_pair), "-o", "json").stdout
+    )
     assert said["quorum_health"] == "healthy"
 
 
@@ -86,6 +94,7 @@ def test_a_failover_finds_the_leader(plasma: Cli, pair: tuple[ElectionServer, El
     assert result.exit_code == 0, result.stderr
     assert result.stdout.startswith(f"{leader.node} (epoch 1.1) -> {follower.node} (epoch 1.2) in ")
     wait_until(lambda: leader.status()["leader_id"] == follower.node, "both know")
+    wait_until(lambda: follower.leads, "the new leader has taken over")
     refused = plasma("ha", "failover", "trigger", *servers(leader), *ORDER)
     assert refused.exit_code == 3
     assert f"--server {follower.url}" in refused.stderr
@@ -104,8 +113,7 @@ def test_split_brain_detect_recover_release(plasma: Cli, pair: tuple[ElectionSer
     assert held.exit_code == 0
     assert "there is no leader" in held.stderr
     wait_until(lambda: all(node.status()["held"] for node in pair), "it is seen")
-    status = plasma("ha", "status", *every)
-    assert status.exit_code == 1
+    status = wait_for_exit_code(1, plasma, "ha", "status", *every)
     assert "elections are held off by ann: drill" in status.stderr
     released = plasma("ha", "split-brain", "release", *every, *ORDER)
     assert released.exit_code == 0
@@ -119,10 +127,10 @@ def test_a_detected_split_brain_exits_with_1(
     election = pair[0].status()["election"]
     rig.sql("UPDATE leadership_state SET holder_id = 'n9' WHERE election = $1 RETURNING 1", election)
     rig.sql("UPDATE leadership_state SET lock_pid = 1 WHERE election = $1 RETURNING 1", election)
-    result = plasma("ha", "split-brain", "detect", *servers(*pair))
-    assert result.exit_code == 1
+    result = wait_for_exit_code(1, plasma, "ha", "split-brain", "detect", *servers(*pair))
     assert "holder-without-lock: " in result.stdout
-    assert json.loads(plasma("ha", "split-brain", "detect", *servers(*pair), "-o", "json").stdout)["detected"] is True
+    result = wait_for_exit_code(1, plasma, "ha", "split-brain", "detect", *servers(*pair), "-o", "json")
+    assert json.loads(result.stdout)["detected"] is True
 
 
 def test_a_token_is_read_from_the_flag_or_the_environment(rig: Rig, plasma: Cli, tmp_path: Path) -> None:

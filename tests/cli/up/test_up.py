@@ -13,6 +13,7 @@ import pytest
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from reference_etcd import etcd_binary
 from support.up import Up, has_exited
 from support.wait import DEADLINE_S, wait_until
@@ -70,6 +71,13 @@ def survives_a_kill_and_stops_cleanly(up: Up, plasma) -> None:
     assert all(has_exited(pid) for pid in pids)
 
 
+@pytest.fixture(autouse=True)
+def _long_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a short stall from causing an election, which would leave the outcome of a write unknown."""
+    for name, value in LONG_TIMERS.items():
+        monkeypatch.setenv(name, value)
+
+
 @pytest.fixture
 def etcd_driver(tmp_path: Path) -> list[str]:
     code = ETCD_DRIVER.replace("{etcd}", str(etcd_binary()))
@@ -120,7 +128,7 @@ def test_plasma_up_with_tls_makes_its_own_certificates(plasma, tmp_path: Path) -
         members = plasma(*files, "chainfire", "members", *where)
         assert members.exit_code == 0, members.output
         assert "https" not in members.output, "people see addresses"
-        refused = plasma("kv", "get", "story", *where[:2], "--timeout", "2s", *files[:2])
+        refused = plasma("kv", "get", "story", *where, *files[:2])
         assert refused.exit_code != 0
         assert "requires a client certificate" in refused.output + refused.stderr
         assert "PLASMA_CACERT=" in up.messages

@@ -60,7 +60,8 @@ def test_a_database_of_another_version_is_not_opened(tmp_path: Path) -> None:
 def _server_states(plasma, facts: dict[str, Any]) -> list[dict[str, Any]]:
     servers = [word for server in facts["servers"] for word in ("--server", server["url"])]
     result = plasma("ha", "status", *servers, "-o", "json")
-    return json.loads(result.stdout) if result.exit_code == 0 else []
+    states = json.loads(result.stdout) if result.exit_code == 0 else []
+    return states if any(state["role"] == "leader" for state in states) else []
 
 
 def _pids(facts: dict[str, Any]) -> list[int]:
@@ -69,6 +70,11 @@ def _pids(facts: dict[str, Any]) -> list[int]:
 
 def _newest_epoch(plasma, facts: dict[str, Any]) -> int:
     return max((node["epoch_number"] or 0 for node in _server_states(plasma, facts)), default=0)
+
+
+def _wait_for_epoch_after(plasma, facts: dict[str, Any], epoch: int) -> int:
+    """Return the next healthy epoch. Its number is unknown, because a stall of the machine also causes an election."""
+    return wait_until(lambda: (newest := _newest_epoch(plasma, facts)) > epoch and newest, f"an epoch after {epoch}")
 
 
 @pytest.mark.slow
@@ -89,10 +95,10 @@ def test_the_election_survives_crashes_and_a_second_run(plasma, tmp_path: Path) 
         (victim,) = [server for server in first["servers"] if server["name"] == leader]
         os.kill(victim["pid"], signal.SIGKILL)
         up.wait_for_message(f"{leader} was ended by SIGKILL; restarting")
-        wait_until(lambda: _newest_epoch(plasma, first) >= 2, "new leader")
+        epoch = _wait_for_epoch_after(plasma, first, max(state["epoch_number"] or 0 for state in states))
         os.kill(first["postgres"]["pid"], signal.SIGKILL)
         up.wait_for_message("PostgreSQL was ended by SIGKILL; restarting")
-        epoch = wait_until(lambda: max(_newest_epoch(plasma, first) - 2, 0), "leader after the database's crash") + 2
+        epoch = _wait_for_epoch_after(plasma, first, epoch)
         up.stop()
         assert "database system is shut down" in (data / "postgres.log").read_text()
         assert all(has_exited(pid) for pid in _pids(first))

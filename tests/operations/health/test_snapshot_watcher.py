@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
+from client_calls import repeat_until_known
 from stories import Story
 
 from plasmacloud.base.errors import ExitCode
@@ -28,9 +30,9 @@ def store(tmp_path: Path) -> Iterator[ChainFire]:
         story = Story()
         story.run(db1=8, git=4)
         story.serve_disks("s1", "s2")
-        async with Client(running.endpoints) as client:
+        async with Client(running.endpoints, timeout=DEADLINE_S) as client:
             for key, kv in story.cluster.store.view.items():
-                await client.put(key, kv.value)
+                await repeat_until_known(partial(client.put, key, kv.value))
 
     try:
         running.start()
