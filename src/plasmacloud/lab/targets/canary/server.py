@@ -16,6 +16,7 @@ from plasmacloud.rpc.status import Execution, RpcError, StatusCode
 REPLICATE_EVERY_S = 0.05
 WRITE_FILE_EVERY_S = 0.2
 SILENCE_S = 0.15
+ANSWER_S = 4.0
 CHUNK_ITEMS = 2000
 HELD_WRITES = 10
 HELD_FOR_S = 1.0
@@ -79,7 +80,9 @@ class CanaryNode:
             if self.leader == self.name:
                 await asyncio.gather(*(self._replicate(other) for other in self._channels))
             elif loop.time() - self._heard_at > timeout_s:
-                self._take_over()
+                heard_at = self._heard_at
+                if not await self._leader_answers() and self._heard_at == heard_at:
+                    self._take_over()
             if loop.time() >= write_at:
                 self.store.write_file(keep=len(self._held()))
                 write_at = loop.time() + WRITE_FILE_EVERY_S
@@ -91,6 +94,17 @@ class CanaryNode:
         """
         busy = asyncio.get_running_loop().time() - self._written_at < HELD_FOR_S
         return self.store.log[-HELD_WRITES:] if busy and self.leader == self.name else []
+
+    async def _leader_answers(self) -> bool:
+        """Return whether the silent leader still leads. Replacing a slow leader would lose writes without a fault."""
+        leader = self.leader
+        if leader is None:
+            return False
+        try:
+            answer = await self._channels[leader].unary(_STATUS, b"", timeout=ANSWER_S)
+        except RpcError:
+            return False
+        return rpc_pb2.StatusResponse.FromString(answer).leader == self._member(leader)
 
     def _take_over(self) -> None:
         self.term = (self.term // len(self.names) + 1) * len(self.names) + self._rank
