@@ -21,6 +21,8 @@ _ANSWER_S = 15.0
 _BURST = 150
 _PAUSE_S = 0.01
 _SQL_ATTEMPTS = 3
+_RAISES = 5
+"""A leader that happens to read the new epoch before the first write steps down, so the epoch is raised again."""
 
 
 async def sigstop_leader(rig: Val13xRig) -> None:
@@ -91,29 +93,41 @@ async def stale_leader_write_refused(rig: Val13xRig) -> None:
     """Raise the epoch without the leader's knowledge, and immediately write through that leader."""
     leader = await rig.leader()
     await rig.begin_trial(leader)
+    at_ns = time.monotonic_ns()
+    rig.record_overtaking(at_ns, leader)
+    for _ in range(_RAISES):
+        old, new, missed = await _overtake(rig, leader)
+        if not missed:
+            break
+        await rig.leader_after(new)
+        leader = await rig.leader()
+    rows = await rig.postgres.fetch("SELECT timeline, epoch FROM leadership_state")
+    rig.record_epoch_raise(new, [(timeline, number) for timeline, number in rows])
+    for _ in range(_SQL_ATTEMPTS):
+        done = await write_guarded(rig.postgres, old, rig.stale_key(), "stale")
+        rig.tried("sql", rig.postgres.name, old, done)
+    await rig.leader_after(new)
+    resumed = await rig.resumed(at_ns)
+    await _control(rig)
+    await rig.end_trial(ok=resumed)
+
+
+async def _overtake(rig: Val13xRig, leader: str) -> tuple[str, str, bool]:
+    """Raise the epoch and write until the leader steps down. Return both epochs, and whether no write was fenced."""
     server = rig.servers[leader]
     api = ServerApi(server.host, server.port)
+    kinds: set[str] = set()
     try:
         await api.status(timeout=_ANSWER_S)
-        at_ns = time.monotonic_ns()
-        rig.record_overtaking(at_ns, leader)
         old, new = await raise_epoch_behind(rig.postgres, f"raised by {names.OPERATOR}: without notifying the leader")
         for _ in range(_BURST):
-            done = await rig.attempt(leader, old, api, timeout=_ANSWER_S)
-            if done.kind == "not-leader":
+            kinds.add((await rig.attempt(leader, old, api, timeout=_ANSWER_S)).kind)
+            if "not-leader" in kinds:
                 break
             await asyncio.sleep(_PAUSE_S)
-        rows = await rig.postgres.fetch("SELECT timeline, epoch FROM leadership_state")
-        rig.record_epoch_raise(new, [(timeline, number) for timeline, number in rows])
-        for _ in range(_SQL_ATTEMPTS):
-            done = await write_guarded(rig.postgres, old, rig.stale_key(), "stale")
-            rig.tried("sql", rig.postgres.name, old, done)
-        await rig.leader_after(new)
-        resumed = await rig.resumed(at_ns)
-        await _control(rig)
     finally:
         api.close()
-    await rig.end_trial(ok=resumed)
+    return old, new, "stale-epoch" not in kinds
 
 
 async def _control(rig: Val13xRig) -> None:
