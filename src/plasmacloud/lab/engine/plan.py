@@ -18,6 +18,7 @@ UNCUT: Final = "no_cuts"
 """Plan option that holds the reason why the target's network cannot be partitioned on this machine."""
 UNTIMED: Final = "untimed"
 """Plan option that is present if the run does not judge speed."""
+_STALL_ALLOWANCE_S: Final = 10.0
 
 
 class Traits(msgspec.Struct, frozen=True):
@@ -82,6 +83,10 @@ class ScenarioPlan(msgspec.Struct, frozen=True):
     def untimed(self) -> bool:
         """Whether the run judges only safety and eventual recovery, so that observers may poll less often."""
         return UNTIMED in self.options
+
+    def allowing_stalls(self, timeout_s: float) -> float:
+        """Return a short timeout, which an untimed run extends so that it outlasts a stall of a busy machine."""
+        return timeout_s + _STALL_ALLOWANCE_S if self.untimed else timeout_s
 
     def threshold(self, name: str) -> float:
         """Return a threshold of the scenario. A missing one means a bug in the scenario or damaged evidence."""

@@ -43,7 +43,7 @@ class ImpairLinks(Fault):
         at_ns = self._since_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(self.node,) if self.node else ())
         await network.impair(self._ways, self._impairment)
-        deadline = time.monotonic() + _PROOF_S
+        deadline = time.monotonic() + rig.plan.allowing_stalls(_PROOF_S)
         landed = False
         while not landed and time.monotonic() < deadline:
             await asyncio.sleep(_LOOK_S)

@@ -13,7 +13,7 @@ from plasmacloud.lab.faults.base import Fault
 from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeThawed
 
-_STATE_DEADLINE_S = 1.0
+_STATE_DEADLINE_S = 10.0
 
 
 class Freeze(Fault):

@@ -6,10 +6,12 @@ expired lease must be deleted together and promptly.
 """
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Mapping
 from typing import ClassVar
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.checks import (
     Case,
     bad_if,
@@ -21,6 +23,7 @@ from plasmacloud.lab.engine.checks import (
     outage_distributions,
     write_latencies_ms,
 )
+from plasmacloud.lab.engine.etcd_connection import AttemptFailed
 from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.engine.workload import KEY_PREFIX
@@ -96,13 +99,13 @@ class LeaseExpiry(Scenario):
     async def _all_gone(self, rig: Rig, readers: WatchReaders) -> None:
         """Wait until the prefix is empty and the watchers have seen that. The checks report late deletions."""
         within_s = rig.plan.recovery_deadline_s
-        deadline = time.monotonic() + within_s
         api = rig.node_api((await rig.stable()).node)
         try:
-            revision, _ = await api.read(PREFIX, timeout=within_s)
-            while await api.read_prefix(PREFIX, revision, timeout=within_s) and time.monotonic() < deadline:
-                await asyncio.sleep(_LOOK_S)
-                revision, _ = await api.read(PREFIX, timeout=within_s)
+            async for _ in Polling(within_s, _LOOK_S):
+                with contextlib.suppress(AttemptFailed):  # A read fails during an election.
+                    revision, _value = await api.read(PREFIX, timeout=within_s)
+                    if not await api.read_prefix(PREFIX, revision, timeout=within_s):
+                        break
             revision = await api.put(f"{PREFIX}end", "", timeout=within_s)
         finally:
             await api.close()

@@ -76,4 +76,5 @@ class Partition(SustainedFaultScenario):
         leader = leadership.node or rig.rng.choice(nodes)
         possible = shapes(len(nodes))
         shape = possible[(trial - 1) % len(possible)]
-        return CutLinks(shape.value, victim(shape, leader, nodes), links_to_cut(shape, leader, nodes), HELD_S, [])
+        proof_s = rig.plan.allowing_stalls(HELD_S)
+        return CutLinks(shape.value, victim(shape, leader, nodes), links_to_cut(shape, leader, nodes), proof_s, [])

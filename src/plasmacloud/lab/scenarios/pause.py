@@ -62,7 +62,8 @@ class Pause(Scenario):
 
     async def _trial(self, rig: Rig, fault: Freeze) -> None:
         frozen_s = max(FROZEN_MIN_S, FROZEN_ELECTION_TIMEOUTS * rig.plan.traits.election_timeout_ms / 1e3)
-        async with ReadProbes(rig, [fault.node], PROBES, timeout_s=PROBE_TIMEOUT_S, pause_s=PROBE_PAUSE_S) as probes:
+        timeout_s = rig.plan.allowing_stalls(PROBE_TIMEOUT_S)
+        async with ReadProbes(rig, [fault.node], PROBES, timeout_s=timeout_s, pause_s=PROBE_PAUSE_S) as probes:
             fault_ns = await fault.inject(rig)
             rig.doing("waiting for a new leader to serve")
             if not await rig.resumed(fault_ns):
@@ -73,8 +74,15 @@ class Pause(Scenario):
             rig.doing("reading from the old leader as it wakes up")
             probes.start(spread_s=PROBE_LEAD_S)
             await asyncio.sleep(PROBE_LEAD_S)
+            thawed_ns = time.monotonic_ns()
             await fault.undo(rig)
             await asyncio.sleep(PROBE_AFTER_S)
+
+            def has_reacted() -> bool:
+                status = rig.watcher.latest.get(fault.node)
+                return probes.answered_ns > thawed_ns and status is not None and not status.claims_leadership
+
+            await rig.workload.wait(has_reacted, timeout=rig.plan.allowing_stalls(0.0))
         await rig.finish_trial()
         await rig.end_trial(fault)
 

@@ -46,4 +46,4 @@ class Wan(SustainedFaultScenario):
     def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
         leader = leadership.node or rig.cluster.names[0]
         site = leader if trial % 2 else rig.rng.choice(rig.cluster.others(leader))
-        return SiteCutOff("site-cut-off", site, isolate(site, rig.cluster.names), HELD_S, [])
+        return SiteCutOff("site-cut-off", site, isolate(site, rig.cluster.names), rig.plan.allowing_stalls(HELD_S), [])

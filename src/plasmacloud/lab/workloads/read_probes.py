@@ -21,6 +21,8 @@ class ReadProbes:
 
     def __init__(self, rig: Rig, nodes: Sequence[str], count: int, *, timeout_s: float, pause_s: float) -> None:
         assert nodes
+        self.answered_ns = 0
+        """When a node last answered a read."""
         self._rig = rig
         self._timeout_s = timeout_s
         self._pause_s = pause_s
@@ -71,6 +73,8 @@ class ReadProbes:
             outcome, problem, answered = Outcome.OK, "", True
         except AttemptFailed as error:
             problem, answered = str(error), error.answered
+        if answered:
+            self.answered_ns = time.monotonic_ns()
         self._rig.recorder.read(
             ReadOp(
                 trial=trial,

@@ -25,6 +25,7 @@ from plasmacloud.lab.runner import prepare_directory, run_plans
 from plasmacloud.lab.targets.election.rig import ElectionRig
 from plasmacloud.lab.targets.election.val13 import names
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
+from plasmacloud.lab.untimed import without_time_limits
 from plasmacloud.verify.checks import Verdict
 from support.lab import LabRun, lab_timeout, processes_in, require, run_lab, start_lab
 from support.wait import wait_until
@@ -194,7 +195,7 @@ def test_servers_that_do_not_contend_are_caught(tmp_path: Path, monkeypatch: pyt
         port_base=two_ports(),
     )
     plans, _ = make_plans(request)
-    plans = [msgspec.structs.replace(plan, recovery_deadline_s=3.0) for plan in plans]
+    plans = [msgspec.structs.replace(without_time_limits(plan, request), recovery_deadline_s=8.0) for plan in plans]
     out = tmp_path / "evidence"
     prepare_directory(out)
     report = run_plans(plans, out, 1, PlainDisplay(Console(quiet=True))).report

@@ -55,7 +55,7 @@ class ClusterJoin(Scenario):
         cluster = rig.cluster
         everyone = cluster.names
         first, *others = everyone
-        cluster.target = cluster.target.with_learner_deadline(LEARNER_DEADLINE_S)
+        cluster.target = cluster.target.with_learner_deadline(rig.plan.allowing_stalls(LEARNER_DEADLINE_S))
         cluster.members = [first]
         cluster.prepare(first, cluster.target.bootstrap_argv(cluster[first].spec))
         rig.workload.route([first])

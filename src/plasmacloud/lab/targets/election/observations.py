@@ -16,6 +16,7 @@ from plasmacloud.verify.observations import StatusSample
 INTERVAL_S = 0.02
 _UNTIMED_INTERVAL_S = 0.06
 _TIMEOUT_S = 0.5
+_UNTIMED_TIMEOUT_S = 4.0
 _KEEP_NS = 200_000_000
 
 
@@ -28,6 +29,7 @@ class StatusWatcher:
     def __init__(self, servers: Mapping[str, ElectionServer], recorder: Recorder, *, untimed: bool = False) -> None:
         self._servers = servers
         self._interval_s = _UNTIMED_INTERVAL_S if untimed else INTERVAL_S
+        self._timeout_s = _UNTIMED_TIMEOUT_S if untimed else _TIMEOUT_S
         self._recorder = recorder
         self._numbers = {server.name: server.number for server in servers.values()}
         self._changes = ChangeSignal()
@@ -78,7 +80,7 @@ class StatusWatcher:
     async def _ask(self, api: ServerApi, server: ElectionServer) -> StatusSample:
         sent_ns, session = time.monotonic_ns(), server.session
         try:
-            status = await api.status(timeout=_TIMEOUT_S)
+            status = await api.status(timeout=self._timeout_s)
         except AttemptFailed as error:
             self.latest.pop(server.name, None)
             return StatusSample(sent_ns, time.monotonic_ns(), server.name, session, error=str(error))

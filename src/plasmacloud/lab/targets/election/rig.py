@@ -42,6 +42,8 @@ POSTGRES = "postgres"
 START_DEADLINE_S = 30.0
 END_DEADLINE_S = 15.0
 AFTERMATH_OPS = 20
+_UNTIMED_TIMERS = ("--demote-after", "4s", "--session-timeout", "6s")
+"""With the default timers, a leader that stalls for half a second may step down although no fault was injected."""
 _CLI_TIMEOUT_S = 30.0
 _POLL_S = 0.05
 _LEDGER = "SELECT key, value, epoch, version FROM ha_probe WHERE starts_with(key, $1) ORDER BY key"
@@ -65,6 +67,9 @@ class ElectionRig(BaseRig):
         self.directory = recorder.directory
         self.postgres = postgres
         self.servers = {server.name: server for server in servers}
+        if plan.untimed:
+            for server in servers:
+                server.process.argv = [*server.process.argv, *_UNTIMED_TIMERS]
         self.workload: FencedWrites = FencedWrites({s.name: (s.host, s.port) for s in servers}, recorder, plan)
         self.watcher = StatusWatcher(self.servers, recorder, untimed=plan.untimed)
         self._data = data

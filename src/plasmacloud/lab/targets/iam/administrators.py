@@ -57,12 +57,18 @@ class Administrators:
     """
 
     def __init__(
-        self, servers: Callable[[], IdentityServers], login: Login, recorder: Recorder, plan: ScenarioPlan
+        self,
+        servers: Callable[[], IdentityServers],
+        login: Login,
+        recorder: Recorder,
+        plan: ScenarioPlan,
+        slowdown: int,
     ) -> None:
         self.trial = 0
         self.acknowledged = 0
         self.newest_invoke_acknowledged_ns = 0
-        self._clients = [Administrator(servers(), login, plan.op_timeout_ms / 1000) for _ in range(plan.clients)]
+        timeout_s = slowdown * plan.op_timeout_ms / 1000
+        self._clients = [Administrator(servers(), login, timeout_s) for _ in range(plan.clients)]
         self._recorder = recorder
         self._period_s = plan.clients / plan.rate_per_s
         self._seed = plan.seed

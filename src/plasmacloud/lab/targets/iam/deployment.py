@@ -29,7 +29,9 @@ _COMMAND_S: Final = 60.0
 class Site:
     """The processes and their network; initially only the network runs. ``asking`` selects `canary_service`."""
 
-    def __init__(self, data: Path, logs: Path, *, asking: bool = False) -> None:
+    def __init__(self, data: Path, logs: Path, *, asking: bool = False, slowdown: int = 1) -> None:
+        self.slowdown = slowdown
+        """The factor by which the timeouts of the servers, and the timeouts and periods of their clients, grow."""
         self.ports = dict(zip((*SERVERS, SERVICE), free_ports(len(SERVERS) + 1), strict=True))
         beside = {name: (port,) for name, port in self.ports.items()}
         self.store = Cluster(ChainFire(), MEMBERS, data / "store", logs, cuttable=True, beside=beside)
@@ -133,4 +135,4 @@ class Site:
         specs = [self.store[member].spec for member in self.store.names]
         reached = [self.network.reach(name, spec.name, spec.client.port) for spec in specs]
         endpoints = ",".join(f"{host}:{port}" for host, port in reached)
-        return ["--endpoints", endpoints, "--timeout", f"{TIMEOUT_MS}ms"]
+        return ["--endpoints", endpoints, "--timeout", f"{TIMEOUT_MS * self.slowdown}ms"]

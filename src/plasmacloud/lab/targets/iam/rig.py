@@ -49,8 +49,6 @@ _KEYS: Final = "/plasmacloud/iam/v1/public/keys/"
 _PASSWORD: Final = "as good as any other"
 _PERIOD_S: Final = 0.2
 _LOGIN_PERIOD_S: Final = 1.0
-_UNTIMED_SLOWDOWN: Final = 3
-"""An untimed run stretches both periods by this factor. Each fault still lasts longer than either."""
 _LOGIN_S: Final = 15.0
 """The login timeout. Password hashing is deliberately slow, and much slower on a busy machine."""
 _ASK_S: Final = 5.0
@@ -64,12 +62,12 @@ class IamRig(BaseRig):
         super().__init__(plan, recorder)
         self.site = site
         self._login = Login(site.servers(), NAME, site.password)
-        self.workload: Administrators = Administrators(site.servers, self._login, recorder, plan)
-        self._slowdown = _UNTIMED_SLOWDOWN if plan.untimed else 1
+        self.workload: Administrators = Administrators(site.servers, self._login, recorder, plan, site.slowdown)
+        self._slowdown = site.slowdown
         self.callers = Callers(site.ports[SERVICE], _PERIOD_S * self._slowdown, self._record_request)
         self.known: list[Caller] = []
         """The callers that the service must admit."""
-        self.administrator = Administrator(site.servers(), self._login, _ASK_S)
+        self.administrator = Administrator(site.servers(), self._login, _ASK_S * self._slowdown)
         self.client = Client(site.endpoints)
         self.killed: set[int] = set()  # processes that a fault killed
         self.newest_login = LoginAttempt(0, 0, 0, "no login has completed yet")
@@ -237,7 +235,7 @@ class IamRig(BaseRig):
         nodes: dict[str, list[KeyRecord]] = {}
         missing: dict[str, str] = {}
         for name in SERVERS:
-            one = Administrator(self.site.servers(name), self._login, _ASK_S)
+            one = Administrator(self.site.servers(name), self._login, _ASK_S * self._slowdown)
             try:
                 found = msgspec.convert(await one.ask("GET", "/v1/projects"), list[Project])
             except AttemptFailed as failed:

@@ -48,6 +48,8 @@ CHANGE_TIMEOUT_MS = 3000
 MIN_CHANGES = 10
 AWAY_S = 4.0
 RECOVERY_S = 30.0
+_UNTIMED_SLOWDOWN = 3
+"""Each fault still lasts longer than the stretched interval between two logins."""
 
 
 class IamFailover(Suite):
@@ -102,7 +104,8 @@ class IamFailover(Suite):
         )
 
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
-        return IamRig(plan, recorder, Site(data, recorder.directory / LOGS, asking=self.asking))
+        slowdown = _UNTIMED_SLOWDOWN if plan.untimed else 1
+        return IamRig(plan, recorder, Site(data, recorder.directory / LOGS, asking=self.asking, slowdown=slowdown))
 
     async def drive(self, rig: AnyRig) -> None:
         assert isinstance(rig, IamRig)

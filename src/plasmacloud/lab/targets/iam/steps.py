@@ -6,7 +6,7 @@ from typing import Final
 
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.iam.callers import Caller
-from plasmacloud.lab.targets.iam.faults import supported_faults
+from plasmacloud.lab.targets.iam.faults import ServersKilled, supported_faults
 from plasmacloud.lab.targets.iam.observations import Entry, State
 from plasmacloud.lab.targets.iam.rig import IamRig
 from plasmacloud.verify.events import CaughtUp, ServiceResumed, TrialBegan, WindowClosed
@@ -43,7 +43,9 @@ async def _trial(rig: IamRig, number: int) -> None:
 
     began_ns = await fault.inject(rig)
     rig.doing(f"without {fault.away}")
-    over = time.monotonic() + rig.plan.load_s
+    # A server without a store refuses a change only after its timeout, and the fault must outlast that.
+    refuses_late = fault.changes_wait and not isinstance(fault, ServersKilled)
+    over = time.monotonic() + rig.plan.load_s * (rig.site.slowdown if refuses_late else 1)
     revoked = await rig.disable(leaver)
     await asyncio.sleep(max(0.0, over - time.monotonic()))
     mended_ns = time.monotonic_ns()

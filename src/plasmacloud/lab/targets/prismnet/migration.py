@@ -111,6 +111,7 @@ class NetworkMigration(NetworkSuite):
             rig.expect(Expectation(number, [*FLOWS]))
             began = rig.record(TrialBegan, leader=host, leader_member=hosts.index(host) + 1, term=number)
             await rig.workload.carry(FLOWS, began.at_ns + _SECOND_NS, timeout=rig.plan.recovery_deadline_s)
+            await rig.traffic(rig.plan.min_traffic)
             at_ns = rig.record(FaultInjected, fault=names.MIGRATE, nodes=(host,)).at_ns
             host = hosts[hosts.index(host) - 1]
             rig.doing(f"migrating to {host}")

@@ -33,6 +33,7 @@ async def _trial(rig: NetworkRig, number: int, fault: NetworkFault) -> None:
     flows.send(STEADY | knocking)
     rig.trial = rig.progress.trial = flows.trial = number
     began_ns = time.monotonic_ns()
+    await rig.traffic(rig.plan.min_traffic)
     state = await rig.whole(_BEFORE_NS / 1e9)
     host = fault.victim(state)
     expected = expect(number, fault, host, gateways(state)[ROUTER], port)

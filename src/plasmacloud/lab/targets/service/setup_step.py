@@ -15,7 +15,7 @@ from plasmacloud.lab.targets.service.target import ServiceTarget
 
 _POLL_S: Final = 0.05
 _RETRY_S: Final = 0.5
-_SILENCE_S: Final = 0.1
+_SILENCE_S: Final = 1.0
 
 
 async def run_setup(target: ServiceTarget, cluster: Cluster) -> str:

@@ -34,10 +34,15 @@ class _MoveWithDisks(Migrate):
         commands = [("vm", "migrate", vm, "--with-disk") for vm in vms] if rig.trial % 2 else [("host", "drain", host)]
         for words in commands:
             rig.note(await rig.plasma(*words))
+
+        def moved() -> bool:
+            if rig.trial % 2:
+                return all(serving(rig, vm) == rig.host_of(vm) != host for vm in vms)
+            return all(serving(rig, vm) != host for vm in rig.vms)
+
+        # The lab's watch may lag behind the command.
+        landed = await rig.store.until(moved, timeout=rig.plan.allowing_stalls(0.0))
         where = {vm: serving(rig, vm) for vm in rig.vms}
-        landed = (
-            all(where[vm] == rig.host_of(vm) != host for vm in vms) if rig.trial % 2 else host not in where.values()
-        )
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"the disks are served from {where}")
         return at_ns
 

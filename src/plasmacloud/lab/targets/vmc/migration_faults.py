@@ -35,6 +35,8 @@ class Migrate(HostFault):
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
         for vm in vms:
             rig.note(await rig.plasma("vm", "migrate", vm))
+        # The lab's watch may lag behind the command.
+        await rig.store.until(lambda: host not in map(rig.host_of, vms), timeout=rig.plan.allowing_stalls(0.0))
         moved = [vm for vm in vms if rig.host_of(vm) != host]
         rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"migrated: {', '.join(moved) or 'none'}")
         return at_ns

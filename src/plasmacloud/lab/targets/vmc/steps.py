@@ -3,6 +3,7 @@
 import random
 import time
 
+from plasmacloud.base.waiting import Polling
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
@@ -14,6 +15,7 @@ SECOND_COPY = "second-copy"
 """The plan option that starts an unfenced second instance of each VM, for the lab's self-test."""
 AFTERMATH_TICKS = 10
 _BACK_S = 60.0
+_POLL_S = 0.2
 LASTS_S = "lasts_s"
 """The plan option for a minimum duration."""
 
@@ -54,7 +56,10 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
     rig.doing("guests are writing")
     await rig.ticks(rig.plan.min_traffic)
     if leader_too:
-        await rig.move_store_leader(victim)  # it may have moved meanwhile
+        # The leadership may have moved meanwhile, and a transfer to a stalled member is abandoned.
+        async for _ in Polling(rig.plan.allowing_stalls(0.0), _POLL_S):
+            if await rig.move_store_leader(victim) == victim:
+                break
     before = await rig.situation(victim)
     hit = [vm for vm, was in before.vms.items() if was.host == victim]
 
@@ -81,6 +86,9 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
     await rig.all_settled(timeout=_BACK_S)
     rig.record(CaughtUp, ok=True, revision=number, waited_ms=(time.monotonic_ns() - began_ns) / 1e6)
     await rig.all_roles_ready()
+    async for _ in Polling(rig.plan.allowing_stalls(0.0), _POLL_S):  # The source of a migration may still be exiting.
+        if len(rig.hosts.guests()) <= len(rig.vms):
+            break
     rig.record_processes()
     rig.record_ends()
     await rig.finish_trial()

@@ -36,7 +36,7 @@ from plasmacloud.sandbox.network.processes import all_stopped, thread_states
 from plasmacloud.verify.events import FaultInjected, FaultProof, NodeStarted, NodeThawed, ProcessEnded
 from plasmacloud.verify.history import Outcome
 
-_STATE_DEADLINE_S = 1.0
+_STATE_DEADLINE_S = 10.0
 _POLL_S = 0.02
 STALE_PREFIX = "stale."
 MIN_SYNC = "--min-sync-replicas"
@@ -205,6 +205,7 @@ class Val13xRig(ElectionRig):
                 return ""
             return latest[1].leader_id if latest[1].leader_id != name else ""
 
+        timeout = self.plan.allowing_stalls(timeout)
         with contextlib.suppress(WaitTimeout):
             await self.watcher.until(lambda: bool(led_by()), timeout=timeout, what=f"{name} follows the new leader")
         now_ns = time.monotonic_ns()
