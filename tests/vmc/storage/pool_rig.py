@@ -12,6 +12,7 @@ from nbd_client import NbdClient
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -82,6 +83,14 @@ class Pool:
 
     def log(self) -> str:
         return (self.directory / "pool.log").read_text()
+
+    async def tolerate_stalls(self) -> None:
+        """Let a server keep its roles if a stall ends its lease. A server that has exited is replaced as usual."""
+        await self.client.put(LEASE_KEY, '{"lease_s": 15}')
+
+    async def use_default_timers(self) -> None:
+        """Undo `tolerate_stalls`, which also delays the reaction to a silent server and a rebuild on a new server."""
+        await self.client.delete(LEASE_KEY)
 
     async def spec(self, name: str, **fields: object) -> None:
         spec = VmSpec(**{"name": name, "uuid": UUID, "image": "ticker", **fields})  # type: ignore[arg-type]
@@ -182,6 +191,7 @@ async def two_servers(
 ) -> AsyncIterator[tuple[Pool, Pool]]:
     """Yield the primary and the secondary of the VM ``web``, in sync. They replicate through ``wire``, if given."""
     async with serving(store, directory) as first:
+        await first.tolerate_stalls()
         await first.spec("web", **spec)
         await first.owner("web", 1)
         await first.proof("web", 1)

@@ -59,6 +59,16 @@ def images(directory: Path) -> dict[str, int]:
     return {path.name: path.stat().st_size for path in (directory / "pool" / "images").iterdir()}
 
 
+async def until_images(pool: Pool, wanted: dict[str, int]) -> None:
+    """Wait for exactly these files. The server removes the draft of an aborted upload after its client has left."""
+    await wait_until_async(
+        lambda: images(pool.directory) == wanted,
+        f"the images are {wanted}",
+        tolerate=FileNotFoundError,
+        explain=pool.log,
+    )
+
+
 def test_an_image_is_imported_used_and_deleted(store, tmp_path):
     source = tmp_path / "debian.img"
     source.write_bytes(DISK)
@@ -112,7 +122,7 @@ def test_invalid_images_are_refused_and_leave_no_files(store, tmp_path):
         ]:
             refused = await plasma(pool, "import", "-", "--as", "x", *options, data=data)
             assert (refused.returncode, said in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr
-            assert images(tmp_path) == {}
+            await until_images(pool, {})
         for name in ("ticker", "../x", ".x", "x.qcow2"):
             refused = await plasma(pool, "import", "-", "--as", name, data=DISK)
             assert (refused.returncode, refused.stdout) == (ExitCode.NOT_EXECUTED, "")
@@ -139,11 +149,7 @@ def test_after_an_interrupt_nothing_is_left(store, tmp_path):
         process.stdin.close()
         async with asyncio.timeout(DEADLINE_S):
             assert await process.wait() == ExitCode.INTERRUPTED
-
-        async def look_again() -> bool:
-            return not images(tmp_path)
-
-        await wait_until_async(look_again, explain=pool.log)
+        await until_images(pool, {})
 
     with_pool(store, tmp_path, work)
 
@@ -165,7 +171,7 @@ def test_images_follow_new_and_returning_servers(store, tmp_path):
         try:
             await servers(pool, 2)
             assert (await plasma(pool, "import", "-", "--as", "debian", data=DISK)).returncode == 0
-            assert images(second.directory)["debian.raw"] == len(DISK)
+            assert (second.directory / "pool" / "images" / "debian.raw").stat().st_size == len(DISK)
             await both_have({"by-hand.img": 2048, "debian.raw": len(DISK), "early.raw": len(DISK)})
             assert (second.directory / "pool" / "images" / "early.raw").read_bytes() == DISK
 
@@ -208,7 +214,7 @@ def test_compressed_images_iso_files_and_appliances(store, tmp_path):
             pool, "import", "-", "--as", "app", data=ova(files, manifest={**files, "root.vmdk": b""})
         )
         assert "'root.vmdk' does not match the OVA's manifest" in refused.stderr
-        assert images(tmp_path) == before, "the first disk is removed again"
+        await until_images(pool, before)  # The first disk is removed again.
         done = await plasma(pool, "import", "-", "--as", "app", data=ova(files, manifest=files))
         assert [line.split(",")[0] for line in done.stdout.splitlines()] == ["app: vmdk", "app-disk2: raw"]
         assert "plasma vm launch app NAME --cpus 2 --memory 4096MiB" in done.stderr
@@ -262,7 +268,7 @@ def test_an_image_from_the_web(store, tmp_path, web):
         assert "answers 404 for /nothing" in missing.stderr
         short = await plasma(pool, "import", f"{web}/short", "--as", "x")
         assert "closed before the response was complete" in short.stderr
-        assert images(tmp_path) == {"debian.raw": len(DISK)}
+        await until_images(pool, {"debian.raw": len(DISK)})
 
     with_pool(store, tmp_path, work)
 

@@ -12,7 +12,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, OutcomeUnknown, Txn, put
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, IMAGE_SERVERS, OWNERS, POOLS, VMS, encode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, IMAGE_SERVERS, OWNERS, POOLS, SERVERS, VMS, encode_record
 from plasmacloud.vmc.service import tasks, vms
 from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
 from plasmacloud.vmc.service.importing.transfer import END, DiskWrite, ImportHeader, frame, import_vm
@@ -89,7 +89,7 @@ class Web:
             yield frame(DiskWrite(disk="data", offset=MIB, length=4)) + b"data" + END
 
         async def pools_are_up():
-            return len(await read_keys(self.client, POOLS, IMAGE_SERVERS)) == 5
+            return len(await read_keys(self.client, POOLS, SERVERS, IMAGE_SERVERS)) == 2 + 3 + 3
 
         await wait_until_async(pools_are_up)
         await import_vm(self.client, "web", stream(), None)

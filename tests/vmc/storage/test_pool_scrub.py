@@ -108,7 +108,7 @@ def test_volumes_snapshots_and_images_are_repaired_by_scrubs_and_when_they_are_u
 
 def test_a_scrub_obeys_its_rate_can_be_cancelled_survives_a_restart_and_runs_on_a_schedule(store, tmp_path):
     def restart(pool, *flags):
-        pool.process.stop()
+        pool.process.stop(DEADLINE_S)
         pool.process = pool.server(*flags)
         pool.process.start()
 

@@ -30,6 +30,7 @@ def start_inside(pool: Pool, prefix, pass_fds=()) -> None:
 async def replicated(store, directory, start_primary, start_secondary):
     async with serving(store, directory) as primary:
         primary.process.stop()
+        await primary.tolerate_stalls()
         start_primary(primary)
         await primary.spec("web", disk_bytes=16 << 20)
         await primary.owner("web", 1)
@@ -77,6 +78,7 @@ def test_a_flushed_write_survives_a_power_cut_of_both_servers(store, tmp_path):
             async with NbdClient(primary.address, EXPORT) as guest:
                 await guest.write(4000, b"flushed")
                 await guest.flush()
+                await disks.request("primary", SyncAction.LIE)  # A periodic sync must not save the next write.
                 await guest.write(5000, b"not flushed")
             primary.process.kill()
             secondary.process.kill()

@@ -134,6 +134,7 @@ def test_a_replica_that_hangs_is_left_behind(store, tmp_path):
             two_servers(store, tmp_path) as (first, second),
             Guest(first.address, "web-01234567.g1") as guest,
         ):
+            await first.use_default_timers()
             processes = (second.process.pid, *second.workers())
             for pid in processes:
                 os.kill(pid, signal.SIGSTOP)
@@ -156,6 +157,7 @@ def test_delayed_replication_traffic_cannot_corrupt_a_later_resync(store, tmp_pa
             two_servers(store, tmp_path, wire) as (first, second),
             Guest(first.address, "web-01234567.g1") as guest,
         ):
+            await first.use_default_timers()
             await guest.write(20, b"on both")
             wire.whole.clear()
             await guest.write(20, b"kept by the wire")
@@ -227,11 +229,9 @@ def test_a_secondary_killed_during_a_resync_catches_up_after_its_restart(store, 
                 second.process.kill()
                 for block in range(800):  # as many times 64 KiB are to be copied
                     await guest.write(4000 + 500 * block + life, b"alone %d" % life)
+                resyncs = first.log().count("starting a replica resync")
                 second.process.start()
-                await wait_until_async(
-                    functools.partial(copies_again, first, first.log().count("starting a replica resync")),
-                    explain=first.log,
-                )
+                await wait_until_async(functools.partial(copies_again, first, resyncs), explain=first.log)
                 writing = asyncio.create_task(write_on(guest, 1000))
                 await asyncio.sleep(delay_s)
                 second.process.kill()

@@ -19,10 +19,14 @@ SIZE, SECTOR = 1 << 30, 1 << 20
 def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
     place = tmp_path / "nas"
 
+    def pool_files(pattern):
+        """Search both servers. A recursive glob would fail if a snapshot's directory vanished meanwhile."""
+        return [path for directory in (tmp_path, tmp_path / "second") for path in (directory / "pool").glob(pattern)]
+
     def sectors(pattern):
         """Return the start of the test's sector in each replica of a volume."""
         contents = []
-        for path in tmp_path.glob(f"**/disks/{pattern}.raw"):
+        for path in pool_files(f"disks/{pattern}.raw"):
             with path.open("rb") as file:
                 file.seek(SECTOR * 512)
                 contents.append(file.read(512).rstrip(b"\0"))
@@ -30,9 +34,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
 
     async def until_replicated(pattern, content):
         async def is_done():
-            return sectors(pattern) == [content] * 2 and not any(
-                [*(directory / "pool").glob("snapshots/*")] for directory in (tmp_path, tmp_path / "second")
-            )
+            return sectors(pattern) == [content] * 2 and not pool_files("snapshots/*")
 
         await wait_until_async(is_done, explain=lambda: sectors(pattern))
 
@@ -82,8 +84,8 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             folder, source = FolderDestination(place / "vms/small"), VmSource("small", None)
             await take_backup(pool.client, folder, source, machine="n1", key=None, trial=True, keep=1)
             pool.cli.ok("backup", "restore-vm", place, "small", "--as", "old-way")
-            images = {path.read_bytes() for path in tmp_path.glob("**/images/restore-old-way*")}
+            images = {path.read_bytes() for path in pool_files("images/restore-old-way*")}
             assert len(images) == 1
-            assert images <= {path.read_bytes() for path in tmp_path.glob("**/disks/small-*.raw")}
+            assert images <= {path.read_bytes() for path in pool_files("disks/small-*.raw")}
 
     asyncio.run(main())

@@ -69,15 +69,18 @@ def test_only_differences_are_sent_after_restarts_of_either_server_or_both(store
         async with two_servers(store, tmp_path, disk_bytes=256 * MIB) as (first, second):
             async with NbdClient(first.address, EXPORT) as guest:
                 await guest.fill(100 * 2048, noise(8))
-            for stop in ("stop", "stop", "kill"):
+            for is_clean in (True, True, False):
                 primary, other = (first, second)
                 if (await first.copies("web", bool)).server != first.server_name():
                     primary, other = other, primary
-                getattr(primary.process, stop)()
+                if is_clean:
+                    primary.process.stop(DEADLINE_S)
+                else:
+                    primary.process.kill()
                 await first.export("web", lambda export, other=other: export.address == other.address)
                 async with NbdClient(other.address, EXPORT) as guest:
                     await guest.write(9000, random.randbytes(512))
-                other.process.stop()
+                other.process.stop(DEADLINE_S)
                 for pool in (primary, other):
                     pool.process.start()
                 await first.copies("web", lambda copies: copies.in_sync)
@@ -110,7 +113,7 @@ def test_an_interrupted_resync_leaves_the_old_replica_whole_and_an_operator_can_
                 resyncs = (await read_replica_status(first.client)).servers[first.server_name()].resyncs
                 return next((each for each in resyncs.values() if each.done_bytes >= 2 * MIB), None)
 
-            report = await wait_until_async(progress, explain=first.log)
+            report = await wait_until_async(progress, tolerate=KeyError, explain=first.log)
             assert (report.to, report.total_bytes // MIB, report.left_s > 0) == (second.server_name(), 30, True)
             await asyncio.to_thread(first.cli.fails, "pool", "promote", "web", "--accept-data-loss")
             first.process.kill()
@@ -300,7 +303,7 @@ def test_a_replaced_primary_offers_no_copy_of_its_outdated_replica(store, tmp_pa
                 )
 
             second.process.stop()
-            places = await wait_until_async(address, explain=first.log)
+            places = await wait_until_async(address, tolerate=ImageRefused, explain=first.log)
             with (tmp_path / "copy").open("wb") as file, pytest.raises(ImageRefused):
                 await receive_disk(places, "web-01234567", file)
             assert (tmp_path / "copy").stat().st_size == 0

@@ -91,6 +91,7 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
                 assert [int.from_bytes((await volume.read(9000))[:8]) for volume in volumes] == [root, data]
                 assert [await volume.read(20000) for volume in volumes] == [bytes(512)] * 2
 
+            await first.use_default_timers()
             third = second.second()
             third.process.start()
             try:
