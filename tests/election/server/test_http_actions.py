@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from contest import new_server
@@ -13,7 +14,9 @@ from server_rig import new_name, running_rig
 from plasmacloud.base.address import is_loopback
 from plasmacloud.common.http_api.idempotency import IdempotencyCache
 from plasmacloud.common.http_api.problems import Problem, ProblemOutcome
+from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.participants import Participant
+from plasmacloud.election.server import manual_failover
 from plasmacloud.election.server.http_problems import LAG_CRITICAL, NO_CONTENDER, QUORUM_LOST
 from plasmacloud.election.server.manual_failover import _until_somebody_waits, refuse
 from plasmacloud.election.server.quorum import Health, Verdict
@@ -144,12 +147,25 @@ def test_a_failover_waits_for_a_successor(alive: int, contends_at: int, looks: i
     assert service.looks == looks
 
 
+def test_a_stalled_failover_reports_a_successor_but_not_its_own_reelection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manual_failover, "STAND_BACK_S", 0.0)
+    monkeypatch.setattr(manual_failover, "_newest", AsyncMock(side_effect=[(Epoch(1, 2), "n2"), (Epoch(1, 2), "n1")]))
+    service = Mock(leadership=Mock(node_id="n1", epoch=Epoch(1, 1)), watch=Mock(pause=None), candidate=AsyncMock())
+    assert asyncio.run(manual_failover.fail_over(service, force=True)).new_leader == "n2"
+    with pytest.raises(Problem, match="no node took over"):
+        asyncio.run(manual_failover.fail_over(service, force=True))
+
+
 def test_two_immediate_failovers_leave_no_extra_leader_and_no_epoch_gap(tmp_path: Path) -> None:
     """The second order comes while the first leader still stands back, or just behind that."""
     order = b'{"operator": "ann", "reason": "drill"}'
     with running_rig(tmp_path) as rig:
         first, second = rig.pair()
+        wait_until(  # A heartbeat from before the election would show the first node as a possible successor.
+            lambda: any(row["role"] == "leader" for row in second.get("/v1/ha/nodes")), "the leader's heartbeat is seen"
+        )
         assert first.post("/v1/ha/failover", order).json()["new_leader"] == second.node
+        wait_until(lambda: second.leads, "the new leader knows that its epoch is committed")
         assert second.post("/v1/ha/failover", order).json()["new_leader"] == first.node
         assert "failover is waiting" not in first.log
         rows = rig.sql("SELECT epoch, holder_id FROM leader_epochs ORDER BY epoch")

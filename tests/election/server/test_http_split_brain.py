@@ -4,6 +4,7 @@ import asyncio
 import json
 import signal
 from collections.abc import Iterator
+from unittest.mock import Mock, PropertyMock
 
 import msgspec
 import pytest
@@ -13,7 +14,7 @@ from server_rig import Rig, new_name, running_rig
 from plasmacloud.election.leadership import Epoch
 from plasmacloud.election.postgres_connect import split_hosts
 from plasmacloud.election.server.split_brain import Claim, ElectionSnapshot, HostView, judge, persistent_findings
-from plasmacloud.election.server.split_brain_recovery import plan_promotion
+from plasmacloud.election.server.split_brain_recovery import _wait_for_leader, plan_promotion
 from plasmacloud.postgres.standby import copy_from, promote
 from support.wait import DEADLINE_S, wait_until
 
@@ -104,6 +105,13 @@ def test_the_promotion_plan_keeps_the_legitimate_leader() -> None:
     plan = plan_promotion(ElectionSnapshot("jobs", (N1, Claim("n2", "", True, Epoch(2, 8))), (DB, newer)))
     assert plan is not None
     assert (plan.host.host, plan.stays) == ("db2", "n2")
+
+
+def test_a_recovery_does_not_report_the_leader_that_it_has_fenced() -> None:
+    service = Mock()
+    views = [Mock(leader_id="n1", epoch=Epoch(1, 1)), Mock(leader_id="n2", epoch=Epoch(1, 3))]
+    type(service).leadership = PropertyMock(side_effect=views)
+    assert asyncio.run(_wait_for_leader(service, Epoch(1, 1))) == ("n2", Epoch(1, 3))
 
 
 def test_hosts_of_a_url() -> None:

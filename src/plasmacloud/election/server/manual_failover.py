@@ -70,9 +70,12 @@ async def fail_over(service: ElectionService, *, force: bool) -> FailoverAnswer:
     service.watch.stands_back_until_s = began_s + STAND_BACK_S
     if not await service.candidate.resign(STAND_BACK_S):
         raise Problem(NOT_LEADER, "leadership was lost before this node could resign", leader="", leader_url="")
-    while time.monotonic() - began_s < STAND_BACK_S:
+    overdue = False
+    while not overdue:
+        # The last query starts after the deadline, so that a stall of this process cannot hide a successor.
+        overdue = time.monotonic() - began_s >= STAND_BACK_S
         found = await _newest(service)
-        if found is not None and found[0] > before.epoch and found[1]:
+        if found is not None and found[0] > before.epoch and found[1] not in ("", before.node_id):
             took_ms = (time.monotonic() - began_s) * 1000
             return FailoverAnswer(before.node_id, found[1], str(before.epoch), str(found[0]), took_ms=round(took_ms, 3))
         await asyncio.sleep(_POLL_S)

@@ -109,7 +109,7 @@ async def _promote(
     await _on_host(service, plan.host.host, settle)
     for other in snapshot.primaries[1:]:
         actions += await _fence_host(service, other, operator)
-    leader, epoch = (plan.stays, plan.host.epoch) if plan.stays else await _wait_for_leader(service)
+    leader, epoch = (plan.stays, plan.host.epoch) if plan.stays else await _wait_for_leader(service, plan.host.epoch)
     return RecoverAnswer(
         Strategy.PROMOTE_LEADER.value, leader, str(epoch or ""), actions, [to_answer(each) for each in findings]
     )
@@ -245,10 +245,13 @@ async def _on_host(service: ElectionService, host: str, work: Callable[[Any], Aw
             connection.terminate()
 
 
-async def _wait_for_leader(service: ElectionService) -> tuple[str, Epoch | None]:
-    """Wait for a leader and return its ID and epoch, or ``("", None)`` after a timeout."""
+async def _wait_for_leader(service: ElectionService, fenced: Epoch | None = None) -> tuple[str, Epoch | None]:
+    """Wait for a leader and return its ID and epoch, or ``("", None)`` after a timeout.
+
+    The leader of the ``fenced`` epoch is ignored, because this node may not yet have noticed that it was deposed.
+    """
     async for _ in Polling(NEW_LEADER_S, _POLL_S):
         known = service.leadership
-        if known.leader_id:
+        if known.leader_id and known.epoch != fenced:
             return known.leader_id, known.epoch
     return "", None
