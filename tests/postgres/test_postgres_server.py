@@ -69,7 +69,7 @@ def test_the_password_is_needed(make_server) -> None:
         with pytest.raises(PostgresError, match="rejected the login"):
             await open_session(server.url(), timeout=DEADLINE_S, passfile=str(wrong))
         with pytest.raises(PostgresError, match="nowhere") as caught:
-            await server.connect(database="nowhere")
+            await server.connect(database="nowhere", timeout=DEADLINE_S)
         assert "create the database" in (caught.value.hint or "")
 
     asyncio.run(main())
@@ -127,7 +127,7 @@ def test_a_smart_stop_waits_for_clients_and_says_so(make_server) -> None:
     async def main() -> None:
         await server.create()
         await server.start()
-        session = await server.connect()
+        session = await server.connect(timeout=DEADLINE_S)
         with pytest.raises(PostgresError, match="is still running after"):
             await server.stop(StopMode.SMART, timeout=0.3)
         session.terminate()
@@ -142,7 +142,7 @@ def test_a_frozen_server_answers_nothing_until_it_is_thawed(make_server) -> None
     async def main() -> None:
         await server.create()
         await server.start()
-        session = await server.connect()
+        session = await server.connect(timeout=DEADLINE_S)
         server.freeze()
         wait_until(lambda: server.process.proc_state() == "T")
         with pytest.raises(TimeoutError):

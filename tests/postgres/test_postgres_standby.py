@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from plasmacloud.postgres import PostgresError, PostgresServer, copy_from, promote, require_synchronous, rewind_to
+from plasmacloud.postgres.sessions import command
 from plasmacloud.postgres.standby import timeline
-from support.wait import wait_until_async
+from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +58,7 @@ def test_a_primary_that_vacuums_does_not_hold_up_the_promotion(make_server) -> N
         assert await timeline(standby) == 2
 
     async def keep_vacuuming(primary: PostgresServer) -> None:
-        session = await primary.connect()
+        session = await primary.connect(timeout=DEADLINE_S)
         try:
             while True:
                 for statement in ("INSERT INTO t VALUES (1)", "UPDATE t SET n = n + 1", "DELETE FROM t WHERE n > 3"):
@@ -75,8 +76,10 @@ def test_without_its_required_standby_a_primary_commits_nothing(make_server) -> 
         await require_synchronous(primary, standby)
         await wait_for_value(primary, "SELECT sync_state FROM pg_stat_replication", "sync")
         await standby.stop()
+        session = await primary.connect(timeout=DEADLINE_S)
         with pytest.raises(PostgresError, match=r"no answer within 0\.5 s"):
-            await primary.execute("INSERT INTO t VALUES (2)", timeout=0.5)
+            await command(session, "INSERT INTO t VALUES (2)", timeout=0.5)
+        session.terminate()
         await require_synchronous(primary)
         assert await primary.execute("INSERT INTO t VALUES (3)") == "INSERT 0 1"
 

@@ -41,7 +41,7 @@ async def require_synchronous(primary: PostgresServer, *standbys: PostgresServer
     names = [standby_name(standby) for standby in standbys]
     assert all(_NAME.fullmatch(name) for name in names)
     value = f"FIRST 1 ({', '.join(names)})" if names else ""
-    session = await primary.connect()
+    session = await primary.connect(timeout=10.0)
     try:
         await session.execute("SET synchronous_commit = local")  # must not wait for a standby that is not there
         await session.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{value}'")
