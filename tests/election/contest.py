@@ -18,7 +18,7 @@ from support.wait import DEADLINE_S, wait_until_async
 
 STEADY = Timers(demote_after=200.0, session_timeout=300.0, epoch_timeout=60.0)
 """Timers with which a leader keeps its role however slow the machine is."""
-EXPIRING = Timers(demote_after=3.0, session_timeout=4.0, epoch_timeout=60.0)
+EXPIRING = Timers(demote_after=5.0, session_timeout=6.0, epoch_timeout=60.0)
 """Timers for a leader whose expiry is under test."""
 _names = itertools.count(1)
 

@@ -30,7 +30,7 @@ def fill(ballast: Path) -> None:
 
 async def no_room_for_epochs(server: PostgresServer) -> None:
     """Fill the pages of the epochs' table with rows as long as those of an election, until the next page is refused."""
-    session = await server.connect()
+    session = await server.connect(timeout=DEADLINE_S)
     try:
         while True:
             try:
@@ -51,7 +51,7 @@ async def main(directory: Path) -> None:
     try:
         await server.create()
         await server.start()
-        session = await server.connect()
+        session = await server.connect(timeout=DEADLINE_S)
         await ensure_schema(session, "e")
         await session.execute(
             "INSERT INTO leader_epochs (election, epoch, timeline, holder_id) VALUES ('filler', 1, 1, 'n')"

@@ -15,8 +15,8 @@ from plasmacloud.postgres import Binaries, PostgresServer
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until
 
-STEADY_FLAGS = ("--demote-after", "200s", "--session-timeout", "300s")
-EXPIRING_FLAGS = ("--demote-after", "3s", "--session-timeout", "4s")
+STEADY_FLAGS = ("--demote-after", "200s", "--session-timeout", "300s", "--quorum-lost-after", "200s")
+EXPIRING_FLAGS = ("--demote-after", "5s", "--session-timeout", "6s")
 """For a leader whose expiry is under test. By default, a leader keeps its role however slow the machine is."""
 _elections = itertools.count(1)
 

@@ -52,14 +52,8 @@ def prepared(rig: Rig, name: str) -> str:
 
 
 def test_servers_do_all_their_work(rig: Rig) -> None:
-    backend, election = prepared(rig, "least"), new_name()
-    nodes = [rig.server(name, election=election, backend=backend) for name in ("n1", "n2")]
     try:
-        for node in nodes:
-            node.wait_ready()
-        wait_until(lambda: any(node.leads for node in nodes), "one leads")
-        leader, follower = sorted(nodes, key=lambda node: not node.leads)
-        wait_until(lambda: len(leader.get("/v1/ha/nodes")) == 2, "they know of each other")
+        nodes = leader, follower = rig.pair(backend=prepared(rig, "least"))
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').status == 200
         assert call("GET", f"{follower.url}/v1/probe/a").json()["value"] == "x"
         looked = leader.get("/v1/ha/split-brain")

@@ -13,7 +13,7 @@ from plasmacloud.election.leadership import Epoch, Role
 from plasmacloud.election.timers import Timers
 from plasmacloud.postgres import PostgresServer, StopMode, copy_from, promote, rewind_to
 from reachable_directories import open_to_other_users
-from support.wait import wait_until_async
+from support.wait import DEADLINE_S, wait_until_async
 
 RARE = Timers(keepalive=400.0, demote_after=600.0, session_timeout=900.0)
 
@@ -108,9 +108,9 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
         short = msgspec.structs.replace(STEADY, epoch_timeout=1.0)
         async with (
             _own_server(tmp_path) as server,
-            contest(url_of(server), "a", election=election, timers=short) as (a,),
+            contest(url_of(server), "a", election=election) as (a,),
         ):
-            admin = await server.connect()
+            admin = await server.connect(timeout=DEADLINE_S)
             await admin.execute("SET synchronous_commit = local")
             await admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
             await admin.execute("SELECT pg_reload_conf()")
@@ -119,7 +119,9 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
             await a.end()
             await wait_until_async(lambda: "too long" in b.candidate.problem, "b gives up")
             assert not b.leads
-            stuck = await admin.fetch("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+            stuck = await wait_until_async(
+                lambda: admin.fetch("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'")
+            )
             assert len(stuck) == 1
             locks = await admin.fetch(
                 "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND granted AND pid = $1", stuck[0]["pid"]

@@ -59,7 +59,7 @@ def test_without_its_standby_nobody_leads_and_with_it_the_election_goes_on(tmp_p
     async def main() -> None:
         election = new_election()
         async with _replicated(tmp_path) as (primary, standby):
-            a = contend(url_of(primary), "a", election, SHORT)
+            a = contend(url_of(primary), "a", election)
             await wait_until_async(lambda: a.leads, "a leads")
             b = contend(url_of(primary), "b", election, SHORT)
             await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")

@@ -58,7 +58,11 @@ def limit(server: PostgresServer) -> dict[str, str]:
 
 def test_a_session_has_the_settings_that_it_relies_on(server: PostgresServer) -> None:
     async def main() -> None:
-        url = await role_with(server, "all_at_once", **INHERITED, **limit(server))
+        # A short timeout could end the session before it has applied its own settings.
+        settings = {
+            name: "1h" if name.endswith("_timeout") else value for name, value in (INHERITED | limit(server)).items()
+        }
+        url = await role_with(server, "all_at_once", **settings)
         session = await open_session(f"{url}?synchronous_commit=off", name="test", timeout_s=20.0)
         for name, value in {**RELIED_ON, "application_name": "test"}.items():
             assert await session.fetchval("SELECT current_setting($1)", name) == value

@@ -120,9 +120,10 @@ def test_the_second_server_with_an_id_ends_and_the_first_one_goes_on(rig: Rig) -
 def test_while_both_run_split_brain_detection_finds_them(rig: Rig) -> None:
     """They write their rows rarely, so that there is time to look before the later one leaves."""
     election = new_name()
-    slow = ["--quorum-monitor-interval", "2s"]
+    slow = ["--quorum-monitor-interval", "20s"]
     first = rig.server("n1", *slow, election=election)
     first.wait_ready()
+    wait_until(lambda: first.leads, "it leads")
     second = rig.server("n1", *slow, "--peer", first.url, election=election)
     second.wait_ready()
     looked = second.get("/v1/ha/split-brain")

@@ -114,6 +114,7 @@ def test_a_certificate_that_is_replaced_is_served_without_a_restart(rig: Rig, tm
     before = wait_until(serial, "it serves")
     issue(pki, "n1", hosts=["127.0.0.1"], replace=True)
     wait_until(lambda: serial() not in (None, before), "the new one is served")
+    wait_until(lambda: call("GET", server.url + "/v1/health/write-ready", tls=ann).status == 200, "it leads")
     refused = call("POST", server.url + "/v1/ha/failover", UNNAMED, tls=ann)
     assert refused.status == 409, "clients' certificates are still looked at"
     assert "certificate reloaded" in server.log

@@ -73,7 +73,8 @@ def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path) -> 
         wait_until(
             lambda pid=pid: (
                 not (Path(f"/proc/{pid}/stat").exists() and Path(f"/proc/{pid}/stat").read_text().split()[2] != "Z")
-            )
+            ),
+            tolerate=(FileNotFoundError, ProcessLookupError),
         )
 
 

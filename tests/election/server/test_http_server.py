@@ -43,6 +43,7 @@ def served(shared: Rig) -> ElectionServer:
 def test_one_leads_and_both_know_it(rig: Rig) -> None:
     leader, follower = rig.pair()
     for node in (leader, follower):
+        node.wait_ready()
         status = node.status()
         assert status["leader_id"] == leader.node
         assert status["epoch"] == "1.1"
@@ -206,6 +207,7 @@ def test_a_log_that_cannot_be_written_keeps_nobody_from_leading(rig: Rig) -> Non
 def test_a_second_signal_exits_at_once(rig: Rig) -> None:
     server = rig.server("n1", election=new_name())
     server.wait_ready()
+    wait_until(lambda: server.leads, "it leads")
     rig.postgres.freeze()  # so that resigning takes as long as it may
     try:
         server.process.signal(signal.SIGTERM)
@@ -219,9 +221,11 @@ def test_a_second_signal_exits_at_once(rig: Rig) -> None:
 def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
     leader, follower = rig.pair()
     assert call("GET", leader.url + "/livez").body == b"ok\n"
+    follower.wait_ready()
     ready = call("GET", follower.url + "/readyz?verbose")
     assert ready.status == 200
     assert ready.body.decode().splitlines() == ["[+]election: follower", "[+]quorum: healthy", "ok"]
+    leader.wait_ready()
     text = call("GET", leader.url + "/metrics").body.decode()
     for line in (
         'plasma_election_role{role="leader"} 1.0',
@@ -304,7 +308,7 @@ def test_hooks_are_called_when_leadership_is_won_and_lost(rig: Rig, tmp_path: Pa
 
 def test_a_commit_that_nobody_confirms_is_an_unknown_outcome(rig: Rig) -> None:
     """Commits wait for a standby that is not there; the write is in the table all the same."""
-    server = rig.server("n1", election=new_name())
+    server = rig.server("n1", "--quorum-lost-after", "2s", election=new_name())
     wait_until(lambda: server.leads, "it leads")
     server.wait_ready()
     asyncio.run(rig.postgres.execute("ALTER SYSTEM SET synchronous_standby_names = 'ghost'"))

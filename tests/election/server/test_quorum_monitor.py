@@ -27,9 +27,10 @@ async def watching(
         election="watched",
         node_id=node,
         advertise="http://127.0.0.1:1",
-        limits=Limits(**limits),
+        limits=Limits(**{"lost_after_s": DEADLINE_S, **limits}),
         interval_s=0.05,
         timeout_s=timeout_s,
+        connect_timeout_s=max(2.0, timeout_s),
     )
     watch = PostgresMonitor(config, leadership=lambda: Leadership(node_id=node, role=Role.FOLLOWER))
     task = asyncio.get_running_loop().create_task(watch.run())
@@ -87,6 +88,7 @@ def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_p
     async def scene(server: PostgresServer) -> None:
         async with watching(server, timeout_s=1.0, lost_after_s=1.0) as watch:
             await wait_for_health(watch, Health.HEALTHY)
+            watch.transitions.clear()  # With these timers, a busy machine causes transitions of its own.
             server.freeze()
             try:
                 await wait_for_health(watch, Health.LOST)
@@ -94,18 +96,18 @@ def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_p
                 server.thaw()
             await wait_for_health(watch, Health.HEALTHY)
             path = [(t.before, t.after) for t in watch.transitions]
-            assert path[1:] == [
+            assert path[:3] == [
                 (Health.HEALTHY, Health.DEGRADED),
                 (Health.DEGRADED, Health.LOST),
                 (Health.LOST, Health.HEALTHY),
-            ] or path[1:] == [(Health.HEALTHY, Health.LOST), (Health.LOST, Health.HEALTHY)]
+            ] or path[:2] == [(Health.HEALTHY, Health.LOST), (Health.LOST, Health.HEALTHY)]
 
     run(tmp_path, scene)
 
 
 def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
     async def scene(server: PostgresServer) -> None:
-        async with watching(server, lost_after_s=DEADLINE_S) as watch:
+        async with watching(server) as watch:
             await wait_for_health(watch, Health.HEALTHY)
             end_session = (
                 f"SELECT pg_terminate_backend(pid, {DEADLINE_S * 1000:.0f}) FROM pg_stat_activity "

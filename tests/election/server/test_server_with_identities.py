@@ -108,6 +108,7 @@ def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
     for node in nodes:
         asked = f"{node.url}/v1/ha/nodes"
         wait_until(lambda asked=asked: len(call("GET", asked, headers=ann).json()) == 2, "they know each other")
+        wait_until(lambda node=node: node.status().get("leader_id"), "both have joined the election")
     stranger = User(site.ann.directory / "stranger", site.store)
     refused = stranger.plasma("ha", "quorum", "status", *both)
     assert (refused.exit_code, "authentication required" in refused.stderr) == (ExitCode.NOT_EXECUTED, True)
