@@ -98,9 +98,10 @@ def _alive(pid: int) -> bool:
 def test_free_ports_come_from_the_range_that_was_given(monkeypatch: pytest.MonkeyPatch) -> None:
     first = 20_000 + time.monotonic_ns() // 1000 % 10_000  # another one each time: ports stay reserved for a minute
     monkeypatch.setenv(PORT_RANGE, f"{first}-{first + 49}")
-    assert set(free_ports(20)) <= set(range(first, first + 50))
+    host = "127.0.0.77"  # On 127.0.0.1, other tests may have reserved most of the range.
+    assert set(free_ports(20, host)) <= set(range(first, first + 50))
     with pytest.raises(ProcessError, match="cannot find 51 free ports"):
-        free_ports(51)
+        free_ports(51, host)
     for wrong in ("", "21000", "80-90", "21049-21000", "a-b", "60000-70000"):
         monkeypatch.setenv(PORT_RANGE, wrong)
         with pytest.raises(ConfigError, match="is not a port range"):

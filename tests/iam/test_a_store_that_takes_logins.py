@@ -11,7 +11,7 @@ from iam_server import IamServer, User
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.chainfire.services.iam_tokens import store_user
 from plasmacloud.client import Access, Client, RequestRefused, SyncClient
-from support.store import ChainFire
+from support.store import STEADY_TIMERS, ChainFire
 from support.wait import DEADLINE_S, wait_until
 
 PASSWORD = "correct horse"
@@ -23,7 +23,7 @@ class Site:
     """A store with users, where the group ops may write jobs; ann administers identities, and has no right here."""
 
     def __init__(self, directory: Path) -> None:
-        self.store = ChainFire(directory / "store", 3, ["--iam", "--bcrypt-cost", "4"])
+        self.store = ChainFire(directory / "store", 3, ["--iam", "--bcrypt-cost", "4"], timers=STEADY_TIMERS)
         (directory / "root").write_text(ROOT[1])
         self._as_root = ("--user", "root", "--password-file", str(directory / "root"))
         self.iam = IamServer(self.store, directory, *self._as_root)
@@ -33,7 +33,7 @@ class Site:
     def start(self) -> None:
         """Set up the store and its users first, which must work before IAM has ever run."""
         self.store.start()
-        with SyncClient(self.store.endpoints) as client:
+        with SyncClient(self.store.endpoints, timeout=DEADLINE_S) as client:
             client.auth.user_add(*ROOT)
             client.auth.user_grant_role("root", "root")
             client.auth.role_add("jobs")
@@ -60,7 +60,7 @@ class Site:
         return user
 
     def root(self) -> SyncClient:
-        return SyncClient(self.store.endpoints, user=ROOT)
+        return SyncClient(self.store.endpoints, user=ROOT, timeout=DEADLINE_S)
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +126,7 @@ def test_a_watch_ends_when_its_user_is_disabled(site: Site) -> None:
 
     async def main() -> None:
         async with (
-            Client(site.store.endpoints, token=get_token) as client,
+            Client(site.store.endpoints, token=get_token, timeout=DEADLINE_S) as client,
             client.watch(JOBS, prefix=True, start_revision=1) as watch,
         ):
             await client.put(f"{JOBS}3", "seen")

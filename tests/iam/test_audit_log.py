@@ -90,14 +90,16 @@ def test_changes_and_refusals_say_who_what_and_from_where(site: Site) -> None:
     wait_until(lambda: site.ask(bob, "GET", "/v1/vms") == 200, "the service accepts bob")
     ann = site.ann.does("token", "show").strip()
     wait_until(lambda: site.ask(ann, "PUT", "/v1/probe/a", {"value": "x"}) == 200, "the election server leads")
-    done = site.log()[0]
+    done = next(entry for entry in site.log() if entry["outcome"] == "done")  # Refusals are written with a delay.
     assert (done["who"], done["what"], done["outcome"]) == ("ann", "election.probe *", "done"), "before the answer"
     assert (done["service"], done["address"], done["request"]) == ("election", "127.0.0.1", "PUT /v1/probe/a")
 
     for _ in range(3):
         assert site.ask(bob, "DELETE", "/v1/vms/web1") == 403
-    wait_until(lambda: site.log()[0]["outcome"] == "refused", "the refusals are audited")
-    refused = site.log()[0]
+    (refused,) = wait_until(
+        lambda: [entry for entry in site.log() if "vm.delete" in entry["what"]], "the refusals are audited"
+    )
+    assert refused["outcome"] == "refused"
     assert (refused["who"], refused["what"], refused["times"]) == ("bob", "vm.delete default/web1", 3)
     assert "vm.delete needs admin" in refused["why"]
     assert {entry["what"] for entry in site.log()} >= {
@@ -128,7 +130,7 @@ def test_an_export_verifies_offline_and_can_be_continued(site: Site, tmp_path: P
     more = site.ann.does("audit", "export", "--after", str(last))
     assert json.loads(more.splitlines()[0])["number"] == last + 1
     file.write_text(file.read_text() + more)
-    assert f"entries 1 to {last + 1}" in site.ann.does("audit", "verify", str(file))
+    assert f"entries 1 to {last + len(more.splitlines())}" in site.ann.does("audit", "verify", str(file))
     file.write_text(file.read_text().replace('"who":"ann"', '"who":"eve"', 1))
     broken = site.ann.plasma("audit", "verify", str(file))
     assert (broken.exit_code, "does not match the digest" in broken.stderr) == (ExitCode.FAILED, True)

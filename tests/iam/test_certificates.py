@@ -83,7 +83,7 @@ def test_a_workloads_token_needs_its_certificate(
     get_token = ("token", "workload", *with_certificate(secure, pki, "n1"))
     assert "plasma iam user add" in ann.plasma(*get_token).stderr
     ann.does("iam", "user", "add", "n1", "--machine")
-    token = ann.does(*get_token).strip()
+    token = wait_until(lambda: ann.plasma(*get_token).stdout.strip(), "the other server knows the user")
 
     def ask(url: str, certificate: str) -> int:
         context = ssl.create_default_context(cafile=f"{pki}/ca.crt")

@@ -5,13 +5,14 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import uvloop
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.rpc.peer.frames import FrameParser, FrameType
-from plasmacloud.rpc.peer.transport import PeerState, PeerTransport
+from plasmacloud.rpc.peer.transport import PeerOptions, PeerState, PeerTransport
 from plasmacloud.rpc.peer.wire import (
     LISTENER_GREETING,
     PROTOCOL_VERSION,
@@ -24,6 +25,9 @@ from plasmacloud.rpc.peer.wire import (
 from support.wait import DEADLINE_S, wait_until_async
 
 CLUSTER = 0xC1
+
+steady_options = partial(PeerOptions, connect_timeout_s=20.0, handshake_timeout_s=20.0, dead_after_s=20.0)
+"""Options with which a stall of the machine causes no second dial and no loss of a peer."""
 
 _to_close: list[Callable[[], Awaitable[None]]] = []
 
@@ -57,6 +61,7 @@ class Member:
         self.lost: list[int] = []
         self.connected: list[int] = []
         self.fail_on: bytes | None = None
+        more.setdefault("options", steady_options())
         self.transport = PeerTransport(
             cluster_id=cluster_id,
             member_id=member_id,

@@ -59,7 +59,8 @@ def test_the_sync_client() -> None:
         service = EchoService()
         async with serving(service.table) as (_, _, port):
             await asyncio.to_thread(sync_session, port, service)
-            await wait_until_async(lambda: service.cancelled == ["hang"])
+            # On a busy machine, the deadline can pass before the handler has started.
+            await wait_until_async(lambda: service.cancelled == ["hang"] * service.started)
 
     run(main())
 
@@ -99,7 +100,7 @@ def test_an_answer_that_is_much_larger_than_what_may_wait(method: str, units: in
         async with serving(EchoService().table) as (server, _, port):
             assert size > 4 * server.limits.max_queued_bytes
             await asyncio.to_thread(session, port)
-            channel = Channel("127.0.0.1", port)
+            channel = Channel("127.0.0.1", port, options=ChannelOptions(keepalive_interval_s=None))
             assert len(await channel.unary(path, order, timeout=DEADLINE_S)) == size
             await channel.close()
 

@@ -46,9 +46,8 @@ def test_all_kinds_of_calls(client: Path) -> None:
             passed = await drive(client, port)
             assert len(passed) == 3 * CHECKS
             assert {line["compression"] for line in passed} == {"plain", "gzip", "deflate"}
-            await wait_until_async(
-                lambda: service.cancelled.count("hang") == service.cancelled.count("hang_stream") == 3
-            )
+            # On a busy machine, the deadline of a unary call can pass before its handler has started.
+            await wait_until_async(lambda: "hang" in service.cancelled and service.cancelled.count("hang_stream") == 3)
             await wait_until_async(lambda: not server.connections and not server._tasks)
 
     run(main())

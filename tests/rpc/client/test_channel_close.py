@@ -2,13 +2,14 @@
 
 import asyncio
 import gc
+import select
 import socket
 
 import pytest
 
 from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.status import Execution, RpcError
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def test_closing_during_the_handshake_closes_the_socket() -> None:
@@ -16,6 +17,7 @@ def test_closing_during_the_handshake_closes_the_socket() -> None:
         channel = Channel("127.0.0.1", port)
         with pytest.raises(RpcError) as failed:
             await channel.connect(0.05)
+        await wait_until_async(lambda: select.select([silent], [], [], 0)[0], "the TCP connection is established")
         await channel.close()
         return failed.value.executed
 

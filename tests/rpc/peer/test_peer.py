@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, pair, run
+from peer_members import Answerer, Caller, Member, fully_connected, pair, run, steady_options
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -17,7 +17,7 @@ from plasmacloud.rpc.peer.wire import DIALER_GREETING, Welcome, encode_frame, en
 from support.wait import DEADLINE_S, wait_until_async
 
 NEVER_S = 3600.0
-NO_KEEPALIVE = PeerOptions(keepalive_s=NEVER_S, dead_after_s=NEVER_S)
+NO_KEEPALIVE = steady_options(keepalive_s=NEVER_S, dead_after_s=NEVER_S)
 
 
 # Frames
@@ -79,7 +79,7 @@ def test_a_frame_of_64_mib_and_more_arrives_whole_behind_small_ones() -> None:
 
 def test_a_frame_that_no_receiver_would_take_is_refused_at_the_sender() -> None:
     async def main() -> None:
-        one, two = await pair(options=PeerOptions(max_frame_bytes=1000))
+        one, two = await pair(options=steady_options(max_frame_bytes=1000))
         with pytest.raises(PeerProtocolError, match="1001 bytes"):
             one.transport.send(2, bytes(1001))
         assert one.transport.send(2, bytes(1000))
@@ -93,7 +93,7 @@ def test_a_peer_that_does_not_read_makes_send_return_false() -> None:
         answerer = Answerer()
         port = await answerer.start()
         limit, size = 1_000_000, 50_000
-        options = PeerOptions(keepalive_s=NEVER_S, dead_after_s=NEVER_S, send_buffer_bytes=limit)
+        options = steady_options(keepalive_s=NEVER_S, dead_after_s=NEVER_S, send_buffer_bytes=limit)
         one = (await Member(1, options=options).start()).knows(2, port)
         await wait_until_async(lambda: one.peer(2).connected)
         sent = 0
@@ -161,6 +161,7 @@ async def main(own_port, peer_port):
     transport = PeerTransport(
         cluster_id=0xC1, member_id=2, on_frame=lambda m, f: None, on_batch_end=lambda: None,
         on_lost=lambda m: None, on_connected=lambda m: None,
+        options=PeerOptions(connect_timeout_s=20.0, handshake_timeout_s=20.0, dead_after_s=20.0),
     )
     await transport.start("127.0.0.1", own_port)
     transport.set_peer(1, "127.0.0.1", peer_port)
@@ -205,7 +206,7 @@ def test_a_killed_process_is_reported_once_by_its_closed_sockets_and_comes_back(
 
 def test_a_frozen_process_is_reported_when_it_was_silent_for_too_long(tmp_path: Path) -> None:
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(keepalive_s=0.05, dead_after_s=2.0)).start()
+        one = await Member(1, options=steady_options(keepalive_s=0.05, dead_after_s=2.0)).start()
         (port,) = free_ports(1)
         two = child(tmp_path, port, one.port)
         one.knows(2, port)
@@ -227,7 +228,7 @@ def test_a_frozen_process_is_reported_when_it_was_silent_for_too_long(tmp_path: 
 
 def test_every_answered_ping_is_reported_once_with_its_time() -> None:
     async def main() -> None:
-        one, two = await pair(options=PeerOptions(keepalive_s=0.02))
+        one, two = await pair(options=steady_options(keepalive_s=0.02))
         loop = asyncio.get_running_loop()
         trips: list[tuple[int, float, float]] = []
         began = loop.time()
@@ -248,11 +249,7 @@ def test_every_answered_ping_is_reported_once_with_its_time() -> None:
 
 def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
     async def main() -> None:
-        # A dial that times out on a busy machine would be reported as a loss before the freeze has begun.
-        options = PeerOptions(
-            keepalive_s=0.02, dead_after_s=1.0, connect_timeout_s=DEADLINE_S, handshake_timeout_s=DEADLINE_S
-        )
-        one, two = await pair(options=options)
+        one, two = await pair(options=steady_options(keepalive_s=0.02, dead_after_s=1.0))
         time.sleep(1.5)  # the whole event loop stands still
         before = one.peer(2).rtt_s
         await wait_until_async(lambda: one.peer(2).rtt_s != before)  # several rounds of keepalive later
@@ -263,7 +260,7 @@ def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
 
 def test_the_later_loss_of_the_second_connection_is_reported_again() -> None:
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(keepalive_s=0.02)).start()
+        one = await Member(1, options=steady_options(keepalive_s=0.02)).start()
         answerer = Answerer()
         one.knows(2, await answerer.start())
         await wait_until_async(lambda: one.peer(2).connected)
@@ -317,7 +314,7 @@ def test_a_newer_process_means_that_the_older_one_is_gone() -> None:
 
 def test_a_member_that_calls_is_dialled_at_once() -> None:
     async def main() -> None:
-        slow = PeerOptions(retry_min_s=NEVER_S, retry_max_s=NEVER_S)
+        slow = steady_options(retry_min_s=NEVER_S, retry_max_s=NEVER_S)
         one = await Member(1, options=slow).start()
         (port,) = free_ports(1)
         one.knows(2, port)
@@ -386,7 +383,7 @@ def test_other_kinds_of_address(host: str) -> None:
 
 def test_an_unresolvable_name_is_an_error_of_that_peer_only() -> None:
     async def main() -> None:
-        one = await Member(1).start()
+        one = await Member(1, options=PeerOptions()).start()  # The short timeout ends a lookup that hangs.
         one.knows(2, 1, host="no-such-host.invalid").knows(3, 1, host="x" * 80)
         await wait_until_async(lambda: all(p.last_error is not None for p in one.transport.peers()))
         assert one.lost == []

@@ -3,13 +3,12 @@
 import asyncio
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, run
+from peer_members import Answerer, Caller, Member, fully_connected, run, steady_options
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
 from plasmacloud.rpc.peer.frames import FrameType
 from plasmacloud.rpc.peer.log_filter import DuplicateMemberDetector
-from plasmacloud.rpc.peer.transport import PeerOptions
 from plasmacloud.rpc.peer.wire import (
     PROTOCOL_VERSION,
     PeerClaim,
@@ -193,7 +192,7 @@ def test_no_frame_passes_before_every_peer_has_given_its_verdict() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
         one = Member(
-            1, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S, keepalive_s=0.02, dead_after_s=1.0)
+            1, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S, keepalive_s=0.02, dead_after_s=1.0)
         )
         caller = await settling(one, answerer)
         caller.writer.write(encode_frame(FrameType.DATA, b"early"))
@@ -217,7 +216,7 @@ def test_a_member_that_one_peer_refuses_has_not_spoken_to_the_other() -> None:
         seen_by_then: list[list[int]] = []
         one = Member(
             1,
-            options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S),
+            options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S),
             on_refused=lambda _member, _refusal: seen_by_then.append(list(one.connected)),
         )
         await settling(one, answerer)
@@ -229,7 +228,7 @@ def test_a_member_that_one_peer_refuses_has_not_spoken_to_the_other() -> None:
 
 def test_a_peer_that_is_silent_is_not_waited_for_longer_than_agreed() -> None:
     async def main() -> None:
-        one = Member(1, options=PeerOptions(settle_s=0.05))
+        one = Member(1, options=steady_options(settle_s=0.05))
         caller = await settling(one, Answerer(welcome=False))
         caller.writer.write(encode_frame(FrameType.DATA, b"x"))
         await wait_until_async(lambda: one.connected == [2] and one.frames == [(4, b"x")])
@@ -241,7 +240,7 @@ def test_a_peer_that_is_down_is_not_waited_for() -> None:
     async def main() -> None:
         two = await started(2)
         one = (
-            Member(1, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
+            Member(1, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
             .knows(2, two.port)
             .knows(3, free_ports(1)[0])
         )
@@ -254,7 +253,7 @@ def test_a_peer_that_is_down_is_not_waited_for() -> None:
 def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() -> None:
     async def main() -> None:
         ports = free_ports(3)
-        members = [Member(n, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S)) for n in (1, 2, 3)]
+        members = [Member(n, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S)) for n in (1, 2, 3)]
         for n, member in enumerate(members):
             for other in range(3):
                 if other != n:
@@ -270,7 +269,7 @@ def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() ->
 def test_a_peer_lost_or_removed_before_admission_is_not_reported() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
-        one = Member(1, options=PeerOptions(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
+        one = Member(1, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
         caller = await settling(one, answerer)
         await wait_until_async(lambda: len(one.transport._admission._held) == 2)
         one.transport.remove_peer(2)

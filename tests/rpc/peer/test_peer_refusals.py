@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, hello, pair, run
+from peer_members import Answerer, Caller, Member, fully_connected, hello, pair, run, steady_options
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.rpc.peer.frames import MAGIC, FrameType
-from plasmacloud.rpc.peer.transport import PeerOptions, PeerTransport
+from plasmacloud.rpc.peer.transport import PeerTransport
 from plasmacloud.rpc.peer.wire import Hello, PeerClaim, RefusalCode, decode_refusal, encode_frame, encode_hello
 from support.wait import wait_until_async
 
@@ -86,7 +86,7 @@ def test_a_handshake_that_was_under_way_when_the_version_rose_leads_nowhere() ->
 
 def test_a_refused_member_says_so_once_and_tries_again_slowly() -> None:
     async def main() -> None:
-        retry = PeerOptions(refused_retry_min_s=0.01, refused_retry_max_s=0.02)
+        retry = steady_options(refused_retry_min_s=0.01, refused_retry_max_s=0.02)
         with kept_events() as logs:
             one = await Member(1, cluster_id=0xC2).start()
             two = await Member(2, options=retry).start()
@@ -167,7 +167,7 @@ def test_garbage_closes_only_its_own_connection() -> None:
 @pytest.mark.parametrize("sent", [b"", encode_hello(hello())[:20]])
 def test_a_caller_that_never_finishes_its_greeting_is_sent_away(sent: bytes) -> None:
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(keepalive_s=0.02, handshake_timeout_s=0.5)).start()
+        one = await Member(1, options=steady_options(keepalive_s=0.02, handshake_timeout_s=0.5)).start()
         with kept_events() as logs:
             caller = await Caller.dial(one.port)
             caller.writer.write(sent)
@@ -181,7 +181,7 @@ def test_a_listener_that_never_answers_is_dialled_again() -> None:
     async def main() -> None:
         answerer = Answerer(welcome=False)
         port = await answerer.start()
-        one = (await Member(1, options=PeerOptions(handshake_timeout_s=0.3)).start()).knows(2, port)
+        one = (await Member(1, options=steady_options(handshake_timeout_s=0.3)).start()).knows(2, port)
         await wait_until_async(lambda: len(answerer.greetings) >= 3)
         assert one.peer(2).last_error == "handshake timed out"
         assert one.connected == one.lost == []
@@ -192,7 +192,7 @@ def test_a_listener_that_never_answers_is_dialled_again() -> None:
 def test_a_listener_that_answers_for_somebody_else_is_left() -> None:
     async def main() -> None:
         two = await Member(2).start()
-        one = (await Member(1, options=PeerOptions(refused_retry_min_s=0.01)).start()).knows(3, two.port)
+        one = (await Member(1, options=steady_options(refused_retry_min_s=0.01)).start()).knows(3, two.port)
         await wait_until_async(lambda: "looked for member 0000000000000003" in (one.peer(3).last_error or ""))
         assert one.connected == []
 
@@ -201,7 +201,7 @@ def test_a_listener_that_answers_for_somebody_else_is_left() -> None:
 
 def test_unauthenticated_connections_are_bounded_by_dropping_the_oldest() -> None:
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(handshake_timeout_s=NEVER_S, max_unauthenticated=3)).start()
+        one = await Member(1, options=steady_options(handshake_timeout_s=NEVER_S, max_unauthenticated=3)).start()
         strangers = [await Caller.dial(one.port) for _ in range(4)]
         await strangers[0].closed_by_other_side()
         await Caller.accepted(one.port)
@@ -215,7 +215,7 @@ def test_a_long_frame_in_transit_keeps_its_sender_informed() -> None:
     """Its pings wait behind the frame, so the receiver speaks up by itself."""
 
     async def main() -> None:
-        one = await Member(1, options=PeerOptions(keepalive_s=0.02)).start()
+        one = await Member(1, options=steady_options(keepalive_s=0.02)).start()
         caller = await Caller.accepted(one.port)
         caller.writer.write(encode_frame(FrameType.DATA, bytes(100_000))[:50_000])
         assert await caller.read_frame() == (FrameType.PONG, bytes(8))

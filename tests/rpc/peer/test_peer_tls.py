@@ -9,18 +9,17 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from peer_members import Caller, Member, fully_connected, run
+from peer_members import Caller, Member, fully_connected, run, steady_options
 
 from plasmacloud.base import pki as pki_module
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ClientTls, ServerTls, TlsFiles
 from plasmacloud.rpc.peer.certificate import ALPN
-from plasmacloud.rpc.peer.transport import PeerOptions
 from plasmacloud.rpc.peer.wire import PeerClaim, PeerRefusal, RefusalCode, decode_refusal
 from plasmacloud.rpc.tls_listener import TlsListener
 from support.wait import DEADLINE_S, wait_until_async
 
-SOON = PeerOptions(retry_min_s=0.01, retry_max_s=0.02, refused_retry_min_s=0.01, refused_retry_max_s=0.02)
+SOON = steady_options(retry_min_s=0.01, retry_max_s=0.02, refused_retry_min_s=0.01, refused_retry_max_s=0.02)
 
 
 @pytest.fixture
@@ -225,7 +224,7 @@ def test_replaced_files_are_used_from_the_next_connection_on(pki: Path) -> None:
 
 def test_connections_that_never_begin_the_handshake_give_way(pki: Path) -> None:
     async def scene() -> None:
-        options = PeerOptions(max_unauthenticated=4, handshake_timeout_s=3600.0)
+        options = steady_options(max_unauthenticated=4, handshake_timeout_s=3600.0)
         files = TlsFiles.of(pki, "one")
         one = Member(1, name="one", server_tls=ServerTls(files, require_client=True), options=options)
         await one.start()

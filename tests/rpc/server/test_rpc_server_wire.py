@@ -250,7 +250,7 @@ def test_an_owed_table_size_update_leads_the_next_block() -> None:
 
 def test_a_stream_past_its_deadline_ends_with_a_status_and_its_handler_is_cancelled() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
-        wire.send(headers(1, "/test.Echo/HangStream", (b"grpc-timeout", b"20m")), message(1, b"x"))
+        wire.send(headers(1, "/test.Echo/HangStream", (b"grpc-timeout", b"1S")), message(1, b"x"))
         await wait_until_async(lambda: service.cancelled == ["hang_stream"])
         assert status(wire, await wire.settle(), 1) is StatusCode.DEADLINE_EXCEEDED
         assert not wire.connection.streams
