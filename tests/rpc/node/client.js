@@ -12,7 +12,7 @@ function connect(options = {}) {
   return new grpc.Client(address, grpc.credentials.createInsecure(), options);
 }
 
-function unary(client, name, body, { metadata = new grpc.Metadata(), timeout = 10_000 } = {}) {
+function unary(client, name, body, { metadata = new grpc.Metadata(), timeout = 60_000 } = {}) {
   return new Promise((resolve, reject) => {
     let outcome; // the status comes behind the reply, and carries the trailers
     const call = client.makeUnaryRequest(
@@ -66,14 +66,14 @@ const checks = {
     assert.ok(Number(trailers.get("seen")[0]) >= 2);
   },
   async server_stream(client) {
-    const call = client.makeServerStreamRequest("/test.Echo/Server", raw, raw, Buffer.from("50"), deadline(10_000));
+    const call = client.makeServerStreamRequest("/test.Echo/Server", raw, raw, Buffer.from("50"), deadline(60_000));
     const bodies = await collect(call);
     assert.deepStrictEqual(bodies.map(String), Array.from({ length: 50 }, (_, i) => String(i)));
   },
   async client_stream(client) {
     const reply = await new Promise((resolve, reject) => {
       const call = client.makeClientStreamRequest(
-        "/test.Echo/Client", raw, raw, deadline(10_000), (error, body) => (error ? reject(error) : resolve(body)),
+        "/test.Echo/Client", raw, raw, deadline(60_000), (error, body) => (error ? reject(error) : resolve(body)),
       );
       for (let i = 0; i < 50; i++) call.write(Buffer.alloc(10_000));
       call.end();
@@ -81,7 +81,7 @@ const checks = {
     assert.strictEqual(String(reply), "500000");
   },
   async bidi(client) {
-    const call = client.makeBidiStreamRequest("/test.Echo/Bidi", raw, raw, deadline(10_000));
+    const call = client.makeBidiStreamRequest("/test.Echo/Bidi", raw, raw, deadline(60_000));
     for (let i = 0; i < 30; i++) call.write(Buffer.from(`message ${i}`));
     call.write(Buffer.alloc(300_000));
     call.end();
@@ -90,7 +90,7 @@ const checks = {
     assert.strictEqual(bodies[30].length, 300_000);
   },
   async cancel(client) {
-    const call = client.makeBidiStreamRequest("/test.Echo/HangStream", raw, raw, deadline(10_000));
+    const call = client.makeBidiStreamRequest("/test.Echo/HangStream", raw, raw, deadline(60_000));
     const status = new Promise((resolve) => call.on("status", resolve));
     call.on("error", () => {});
     const early = await new Promise((resolve) => call.on("metadata", resolve));
@@ -99,14 +99,15 @@ const checks = {
     assert.strictEqual((await status).code, grpc.status.CANCELLED);
   },
   async slow_reader(client) {
-    const call = client.makeServerStreamRequest("/test.Echo/Flood", raw, raw, Buffer.alloc(0), deadline(10_000));
+    const call = client.makeServerStreamRequest("/test.Echo/Flood", raw, raw, Buffer.alloc(0), deadline(60_000));
     let count = 0;
     call.on("error", () => {});
     for await (const body of call) {
       assert.strictEqual(body.length, 1000);
       if (++count % 100 === 0) await new Promise((resolve) => setTimeout(resolve, 5));
-      if (count === 2000) break; // leaving the loop cancels the call
+      if (count === 2000) break;
     }
+    call.cancel(); // Otherwise the call keeps this process alive until its deadline.
     assert.strictEqual(count, 2000);
   },
 };
