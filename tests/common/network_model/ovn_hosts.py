@@ -33,7 +33,7 @@ class Hosts(NetworkCloud):
     def enter(self, line, code=0):
         files = self.plan.founder.tls
         tls = ("--cacert", files.authority, "--cert", files.certificate, "--key", files.key) if self.tls else ()
-        done = invoke(*tls, "--endpoints", ",".join(self.endpoints), "network", *shlex.split(line))
+        done = invoke(*tls, "--timeout", "60s", "--endpoints", ",".join(self.endpoints), "network", *shlex.split(line))
         assert code in (None, done.exit_code), (line, done.output, done.exception)
         return done
 

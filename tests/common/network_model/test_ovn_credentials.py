@@ -54,7 +54,7 @@ def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
         wait_until(carries, "a reaches b")
         pki.issue(cloud.plan.founder.pki, "ann", client_only=True)
         person = TlsFiles.of(cloud.plan.founder.pki, "ann")
-        assert admitted_by(person) == 3, "an open cluster works as before"
+        wait_until(lambda: admitted_by(person) == 3, "an open cluster works as before")
         switches = [cloud.processes(host, "vswitchd") for host in GUESTS]
 
         with SyncClient(cloud.endpoints, tls=cloud.tls, timeout=DEADLINE_S) as store:

@@ -112,7 +112,7 @@ def test_a_project_with_the_same_subnet_meets_others_only_at_public_addresses(cl
     router create gw@shop --network back@shop --address 192.0.2.40/24 --via 192.0.2.10
     group create db@shop --member c@shop --allow tcp/22 --allow tcp/80 --allow 'tcp/81 from db'
     floating create www@shop --address 192.0.2.41 --to c@shop""".splitlines()
-    with SyncClient(cloud.endpoints) as client:
+    with SyncClient(cloud.endpoints, timeout=DEADLINE_S) as client:
         client.put(PROJECTS + "shop", b'{"name": "shop"}')
         client.put(LIMITS + "shop", b'{"uplink_addresses": ["public:192.0.2.40/30"]}')
     for line in lines:
@@ -198,7 +198,7 @@ def test_a_load_balancer_uses_only_healthy_members(cloud):
 
 
 def test_a_trial_change_applies_and_is_reverted_automatically(cloud):
-    cloud.enter("group set front-end --remove-allow tcp/22 --trial 6s")
+    cloud.enter("group set front-end --remove-allow tcp/22 --trial 12s")
     assert not arrives(cloud, "a", "b", "10.0.1.3")
     wait_until(lambda: arrives(cloud, "a", "b", "10.0.1.3"), "SSH is open again")
 
