@@ -30,6 +30,7 @@ def test_a_restored_vm_keeps_its_identity_volumes_and_groups(store: Store, tmp_p
         plasma("vm", "launch", "ticker", "erp", "--cloud-init", tmp_path / "user-data", "--stopped")
         plasma("vm", "disk", "add", "erp", "8M", "--name", "data")
         plasma("vm", "start", "erp")
+        wait_until(lambda: any(read_disk(disk).state for disk in disks.glob("erp-*.raw")), "its first boot is on disk")
         before = identity("erp")
         assert "vms/erp has no recent backup" in plasma("doctor", exit_code=1)
 

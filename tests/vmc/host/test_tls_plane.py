@@ -54,9 +54,12 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
     def host(name: str, port: int) -> ManagedProcess:
         (tmp_path / name).mkdir(mode=0o700)
         (tmp_path / name / "accelerator.json").write_bytes(accelerator_proof(qemu.system))
-        return program(
-            name, "host", "run", "--name", name, "--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}"
-        )
+        options = ("--data-dir", str(tmp_path / name), "--listen", f"127.0.0.1:{port}", "--lease", "6s")
+        return program(name, "host", "run", "--name", name, *options)
+
+    def has_lease(name: str) -> bool:
+        log = (tmp_path / f"{name}.log").read_text()
+        return log.rfind("the host has its lease") > log.rfind("the host has lost its lease")
 
     def pool(name: str, port: int, *flags: str) -> ManagedProcess:
         return program(
@@ -107,14 +110,12 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
         wait_until(lambda: counter("a") > before + 5, "it ticks on")
 
         chainfire.freeze(*chainfire.nodes)
-        wait_until(lambda: "has lost its lease" in (tmp_path / f"{here}.log").read_text(), "the lease is lost")
+        wait_until(lambda: not any(map(has_lease, hosts)), "all hosts have lost their leases")
         before = counter("a")
         wait_until(lambda: counter("a") > before + 5, "it runs on grants")
         chainfire.thaw(*chainfire.nodes)
-        wait_until(
-            lambda: all((tmp_path / f"{name}.log").read_text().count("the host has its lease") > 1 for name in hosts),
-            "the hosts are back",
-        )
+        wait_until(lambda: all(map(has_lease, hosts)), "the hosts are back")
+        wait_until(lambda: plasma("host", "list").count(" ready ") == 3, "their agents are back")
         wait_until(lambda: "ticker" in plasma("pool", "list", exit_code=None), "the pool is back")
 
         plasma("vm", "migrate", "clock", "--to", "h3", exit_code=1)

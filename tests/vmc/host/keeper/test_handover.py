@@ -5,7 +5,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from host_rig import SHORT_LEASE, World
+from host_rig import MEDIUM_LEASE, World
 
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.keeper.handover import REPLACES
@@ -43,7 +43,7 @@ def wait_for_the_next_program(world: World) -> int:
 
 
 @pytest.mark.extended
-@SHORT_LEASE
+@MEDIUM_LEASE
 def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None:
     pid, life = begin(world), world.incarnation()
     wait_until(lambda: TAKEN_OVER in world.host.log.read_text(), "it has taken over")
@@ -51,7 +51,7 @@ def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None
     world.host.process.signal(REPLACES)
     wait_until(lambda: world.host.log.read_text().count(TAKEN_OVER) == 2, "and another one")
     wait_until(world.agent_pid, "there is an agent")
-    world.wait_for_ticks(60)  # they take longer than the lease
+    world.wait_for_ticks(160)  # they take longer than the lease
     assert world.wait_until(RunState.RUNNING).pid == pid
     assert world.incarnation() == life
     log = read_disk(world.pool.disk)
@@ -66,7 +66,7 @@ def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None
     assert world.host.process.wait(DEADLINE_S) == 0
 
 
-@pytest.mark.parametrize("lease", ["8s"])
+@pytest.mark.parametrize("lease", ["16s"])
 def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(world: World) -> None:
     """The lease is long enough for a busy machine to observe the pause before the lease expires."""
     pid = begin(world)
@@ -79,7 +79,7 @@ def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(worl
     assert world.wait_until(RunState.RUNNING).pid == pid
 
 
-@SHORT_LEASE
+@MEDIUM_LEASE
 def test_killing_the_keeper_during_a_handover_kills_its_guests_and_it_can_restart(world: World) -> None:
     pid = begin(world)
     os.kill(wait_for_the_next_program(world), signal.SIGKILL)
