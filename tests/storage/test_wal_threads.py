@@ -132,6 +132,7 @@ def test_what_is_larger_than_a_segment_waits_for_space_too(monkeypatch: pytest.M
         assert not wal.has_space_for(0)
         disk.free_bytes = 20_000
         await wait_until_async(lambda: acknowledged == [1, 2, 3])
+        await listener.until(lambda: listener.space[-1] is None)
         assert (wal.space_problem, listener.space[-1], listener.fatal) == (None, None, [])
         wal.close()
         assert recovered_contents(disk).last_index == 3

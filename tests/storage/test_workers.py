@@ -50,7 +50,7 @@ async def spin_until(condition: Callable[[], bool]) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_on_the_loop_everything_is_written_in_order_and_no_thread_is_started(seed: int) -> None:
     async def main() -> None:
-        before = threading.active_count()
+        before = set(threading.enumerate())  # Threads of earlier tests may end meanwhile.
         disk, acknowledged = FaultDisk(seed), list[int]()
         wal = open_on_the_loop(disk, seed)
         await fill(wal, 200, acknowledged)
@@ -62,7 +62,7 @@ def test_on_the_loop_everything_is_written_in_order_and_no_thread_is_started(see
         wal.mark(190, 1, b"conf")
         wal.close()
         assert recovered_contents(disk).mark.index == 190
-        assert threading.active_count() == before
+        assert set(threading.enumerate()) <= before
 
     run(main)
 

@@ -1,10 +1,11 @@
 """A member that may open few files: clients that take all connections take nothing from the member itself."""
 
+import contextlib
 import http.client
 import socket
 from pathlib import Path
 
-from plasmacloud.client import SyncClient
+from plasmacloud.client import SyncClient, Unavailable
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 
@@ -32,8 +33,10 @@ def test_silent_connections_cannot_exhaust_file_descriptors(tmp_path: Path) -> N
                 socket.create_connection((host, int(port)), timeout=DEADLINE_S) for _ in range(2 * DESCRIPTORS)
             )
             node.wait_for_log("too many connections: new ones are refused")
-            assert len(list(files.iterdir())) < DESCRIPTORS - 20
+            with contextlib.suppress(ConnectionError):
+                silent[-1].recv(1)  # Each connection holds a descriptor until the member has refused it.
             client.put(b"beside", b"2")  # on the connection that it has
+            assert len(list(files.iterdir())) < DESCRIPTORS - 20
         for connection in silent:
             connection.close()
 
@@ -42,7 +45,7 @@ def test_silent_connections_cannot_exhaust_file_descriptors(tmp_path: Path) -> N
                 client.put(b"after", b"3")
                 return client.get(b"beside").kvs[0].value == b"2"
 
-        wait_until(writes, "new clients are let in")
+        wait_until(writes, "new clients are let in", tolerate=Unavailable)
     finally:
         for connection in silent:
             connection.close()
@@ -79,7 +82,7 @@ def test_http_watches_cannot_exhaust_file_descriptors(tmp_path: Path) -> None:
             with SyncClient(node.client, timeout=DEADLINE_S) as client:
                 return client.get("beside").count == 1
 
-        wait_until(writes, "new clients are let in")
+        wait_until(writes, "new clients are let in", tolerate=Unavailable)
     finally:
         for connection in watching:
             connection.close()

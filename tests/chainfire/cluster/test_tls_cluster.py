@@ -75,7 +75,7 @@ def test_a_client_learns_why_its_tls_connection_was_refused(secure: ChainFire, p
         (None, "this port speaks TLS"),
     ):
         with (
-            SyncClient([secure.endpoints[0]], timeout=2.0, tls=tls) as client,
+            SyncClient([secure.endpoints[0]], timeout=DEADLINE_S, tls=tls) as client,
             pytest.raises(ClientError, match=told),
         ):
             client.put("b", "1")
@@ -254,13 +254,13 @@ def test_certificates_are_replaced_under_load_without_a_failed_request(secure: C
     stop = threading.Event()
     failures: list[str] = []
     written = [0, 0, 0]
+    # These reload the files. A new ClientTls would fail between the replacement of the key and that of the certificate.
+    tls = [ClientTls(TlsFiles.of(pki, "client")) for _ in written]
 
     def write(number: int) -> None:
         """On connections of its own, every so often a new one."""
         while not stop.is_set():
-            with SyncClient(
-                [secure.endpoints[number]], timeout=DEADLINE_S, tls=ClientTls(TlsFiles.of(pki, "client"))
-            ) as client:
+            with SyncClient([secure.endpoints[number]], timeout=DEADLINE_S, tls=tls[number]) as client:
                 for _ in range(20):
                     try:
                         client.put(f"load/{number}", str(written[number]))

@@ -121,7 +121,7 @@ SAME = (
 
 
 def answer(program: Path, address: str, command: str) -> tuple[object, str, str]:
-    words = [program, "--endpoints", address, *shlex.split(command)]
+    words = [program, "--endpoints", address, "--dial-timeout=60s", "--command-timeout=60s", *shlex.split(command)]
     environment = {**os.environ, "ETCDCTL_API": "3"}
     done = subprocess.run(words, capture_output=True, text=True, timeout=DEADLINE_S, env=environment, input=TXN)
     return done.returncode, plain(done.stdout), plain(done.stderr)

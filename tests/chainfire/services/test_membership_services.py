@@ -15,7 +15,7 @@ from membership_server import LAGS, NEVER_CAME, MembershipServer, running_member
 from plasmacloud.chainfire.services.validate import RpcRefusal, validate_peer_urls
 from plasmacloud.chainfire.state.cluster_state import MAX_LEARNERS, NOT_ENOUGH_STARTED
 from plasmacloud.chainfire.state.member_commands import CommandKind
-from plasmacloud.client import RequestRefused, SyncClient, Unavailable
+from plasmacloud.client import NO_RETRY, RequestRefused, SyncClient, Unavailable
 from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.status import StatusCode
 from reference_etcd import each_etcdctl
@@ -226,7 +226,7 @@ def test_a_learner_is_promoted_when_it_is_in_sync(three: MembershipServer) -> No
 def test_a_change_that_would_cost_the_quorum_is_refused(three: MembershipServer) -> None:
     names = {member.name: member.id for member in three.cluster.members}
     three.seen[names["n3"]] = {"last_contact_ticks": 100_000}
-    with SyncClient([three.endpoint], timeout=0.5) as client:
+    with SyncClient([three.endpoint], timeout=DEADLINE_S, retry=NO_RETRY) as client:
         with pytest.raises(Unavailable, match="unhealthy cluster"):
             client.member_remove(names["n2"])
         client.member_remove(names["n3"])

@@ -1,6 +1,5 @@
 """Watches against a real etcd: both are sent the same changes and the same watches, and have to tell the same."""
 
-import contextlib
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -95,10 +94,13 @@ def told(answers: list[WatchResponse]) -> dict[int, list[Any]]:
 def same(pair: Pair) -> dict[int, list[Any]]:
     """Wait until both have told the same; returns it."""
     etcd, chainfire = pair.streams
-    with contextlib.suppress(AssertionError):
-        chainfire.until(lambda answers: told(answers) == told(etcd.answers))
-    assert told(chainfire.answers) == told(etcd.answers)
-    return told(etcd.answers)
+
+    def agreed() -> dict[int, list[Any]]:
+        ours, theirs = told(chainfire.answers), told(etcd.answers)
+        assert ours == theirs
+        return theirs
+
+    return wait_until(agreed, "both streams have the same responses", tolerate=AssertionError)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +120,7 @@ def test_random_watches_get_the_same_events_as_on_etcd(pair: Pair, seed: int) ->
             pair.create(key, end, start_revision=max(start, 0), prev_kv=rng.random() < 0.5, filters=filters)
     pair.create(b"a")
     pair.write("Put", PutRequest(key=b"a", value=b"end").SerializeToString())
-    pair.streams[0].until(lambda answers: answers[-1].events and answers[-1].events[-1].kv.value == b"end")
+    pair.streams[0].until(lambda answers: any(event.kv.value == b"end" for each in answers for event in each.events))
     heard = same(pair)
     assert sum(map(len, heard.values())) > 300
     assert len(heard) > 10
@@ -145,8 +147,9 @@ def test_corner_cases(pair: Pair) -> None:
     for stream in pair.streams:
         stream.cancel(7)
         stream.cancel(99)  # there is none
-        stream.until(lambda answers: answers[-1].canceled)
+        stream.until(lambda answers: any(each.canceled and each.watch_id == 7 for each in answers))
     pair.write("Put", PutRequest(key=b"corner", value=b"5").SerializeToString())
+    pair.streams[0].until(lambda answers: any(event.kv.value == b"5" for each in answers for event in each.events))
     heard = same(pair)
     assert (False, True, compacted, "") in heard[0]
     assert heard[7][-1] == (False, True, 0, "")

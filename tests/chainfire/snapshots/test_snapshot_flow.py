@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from plasmacloud.chainfire.snapshots.flow import Received, SnapshotFlow
@@ -112,14 +111,14 @@ def test_a_snapshot_that_could_not_be_prepared_is_prepared_when_there_is_room(tm
 
 def test_what_was_sent_and_what_was_installed_is_removed(tmp_path: Path) -> None:
     async def main() -> None:
-        config = msgspec.structs.replace(CONFIG, silence_s=0.2)
-        sender, receiver = Side(tmp_path / "a", 1, StateStore, config), Side(tmp_path / "b", 2, StateStore, config)
+        sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, StateStore)
         sender.other, receiver.other = receiver, sender
         for _ in range(2):  # the next one that wants a snapshot gets one
             sender.flow.request(2)
             sender.reports.clear()
             async with asyncio.timeout(DEADLINE_S):
                 while not sender.reports or list((tmp_path / "a" / "snapshots").iterdir()):
+                    sender.flow._used_at -= CONFIG.silence_s  # A short `silence_s` would also time out the transfer.
                     sender.flow.tick()
                     receiver.flow.tick()
                     await asyncio.sleep(0.002)
