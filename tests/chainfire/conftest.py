@@ -6,13 +6,19 @@ from pathlib import Path
 import pytest
 from growing_cluster import Growing
 
-from support.store import ChainFire
+from support.store import SLOW_TIMERS, ChainFire
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ChainFire]:
+def timers() -> tuple[str, ...]:
+    """The timers of ``cluster``, unless the test is marked with `needs_stable_leader`."""
+    return SLOW_TIMERS
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, timers: tuple[str, ...]) -> Iterator[ChainFire]:
     """Three members that serve; a test may break them as it likes."""
-    with ChainFire(tmp_path, members=3) as running:
+    with ChainFire(tmp_path, members=3, timers=timers) as running:
         yield running
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from plasmacloud.client import Client, OutcomeUnknown
+from plasmacloud.client import Client, DeadlineNotExecuted, OutcomeUnknown
 from support.store import Store
 from support.wait import DEADLINE_S
 
@@ -30,7 +30,7 @@ async def repeat_until_known(call: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 return await call()
-            except OutcomeUnknown:
+            except (OutcomeUnknown, DeadlineNotExecuted):  # An election may outlast the timeout of one call.
                 continue
 
 

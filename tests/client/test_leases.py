@@ -101,7 +101,7 @@ def test_the_holder_gives_up_before_the_store_does(cluster: Store) -> None:
             assert boottime_s() >= lease.valid_until()
 
             async def gone() -> bool:
-                return not (await witness.get("cut-off/key")).kvs
+                return not (await witness.get("cut-off/key", timeout=DEADLINE_S)).kvs
 
             await wait_until_async(gone, "the store ends the lease")
 

@@ -145,7 +145,8 @@ def test_users_change_while_leaders_die_and_nothing_is_lost(cluster: ChainFire) 
             while len(seen) < len(kept):
                 assert not tasks[3].done()
                 await asyncio.sleep(0.01)
-            assert seen == kept
+            # The cancelled write may be committed after the read.
+            assert seen in (kept, [*kept, max(*writer.acknowledged, *writer.unknown) + 1])
             assert writer.refusals - {""} == {"etcdserver: permission denied"}
             assert not (await root.get("bob/", prefix=True)).count
             tasks[3].cancel()

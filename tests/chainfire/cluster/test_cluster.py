@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+from stable_leader import needs_stable_leader
 from write_load import Writers, load
 
 from plasmacloud.client import ClientError, NotExecuted, OutcomeUnknown, SyncClient
@@ -21,6 +22,7 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(cluster: C
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP])
+@needs_stable_leader
 def test_a_leader_that_is_told_to_stop_hands_over_and_exits_with_zero(
     cluster: ChainFire, signum: signal.Signals
 ) -> None:
@@ -36,6 +38,7 @@ def test_a_leader_that_is_told_to_stop_hands_over_and_exits_with_zero(
 
 
 @pytest.mark.extended
+@needs_stable_leader
 def test_a_killed_follower_does_not_disturb_and_catches_up(cluster: ChainFire) -> None:
     with load(cluster) as writers:
         leader = cluster.leader()

@@ -1,5 +1,6 @@
 """Invalid input and damaged disks give a clear error, lose nothing, and do not affect the other members."""
 
+import errno
 import os
 import random
 import shutil
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+from stable_leader import needs_stable_leader
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -198,8 +200,9 @@ def test_garbage_on_a_port_ends_that_connection_alone(calm_cluster: ChainFire, p
                 connection.shutdown(socket.SHUT_WR)
                 while connection.recv(65536):
                     pass
-            except (ConnectionResetError, BrokenPipeError):
-                pass
+            except OSError as error:  # After a reset, `shutdown` fails with ENOTCONN.
+                if error.errno not in (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN):
+                    raise
     assert_serves(calm_cluster, node)
     assert "Traceback" not in node.log
 
@@ -307,6 +310,7 @@ def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: ChainFire) 
 
 
 @pytest.mark.extended
+@needs_stable_leader
 def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(cluster: ChainFire) -> None:
     write_some(cluster)
     node = cluster.followers()[0]

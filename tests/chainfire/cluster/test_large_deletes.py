@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from lone_member import environment, put, run, settings, started, submit
+from stable_leader import needs_stable_leader
 
 from plasmacloud.chainfire.mvcc.slices import SLICE_KEYS
 from plasmacloud.chainfire.running_member import RunningMember
@@ -151,6 +152,7 @@ def test_a_delete_that_a_stop_interrupts_is_complete_after_the_restart(tmp_path:
 
 @pytest.mark.extended
 @pytest.mark.slow
+@needs_stable_leader
 def test_a_large_delete_under_load_needs_no_election(cluster: ChainFire) -> None:
     """On a busy machine it takes longer than a member lets a write wait. How long is not this test's matter."""
     with cluster.client() as client:

@@ -9,7 +9,7 @@ from member_certificates import make_pki
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
-from plasmacloud.client import ClusterView, RequestRefused, SyncClient
+from plasmacloud.client import ClientError, ClusterView, RequestRefused, SyncClient
 from plasmacloud.lab.targets.chainfire.previous_release import RELEASE, released_command, why_missing
 from support.cli import PLASMA
 from support.store import SLOW_TIMERS, ChainFire, Node
@@ -43,7 +43,7 @@ class Asking(Node):
     how: Sequence[str] = ()
 
     def argv(self, initial_cluster: str) -> list[str]:
-        where = ["--listen-client", self.client, "--listen-peer", self.peer, *self.how]
+        where = ["--listen-client", self.client, "--listen-peer", self.peer, *SLOW_TIMERS, *self.how]
         return [*self.program, "chainfire", "serve", "--name", self.name, "--data-dir", str(self.data_dir), *where]
 
 
@@ -141,12 +141,14 @@ def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_pa
         cluster.start(new)
         assert cluster.wait_converged()[b"written"][0] == b"before"
         wait_until(lambda: all(member.role == "voter" for member in client.cluster_view().members), "it votes")
-        leader = client.cluster_view().leader_id
         with SyncClient([new.client], timeout=DEADLINE_S) as asked:
             own = asked.status(new.client).header.member_id
-        leading = next(node for node in cluster.nodes if view(node).member_id == leader)
-        client.move_leader(own, endpoint=leading.client)
-        wait_until(lambda: view(new).leader_id == own, "it leads")
+
+        def takes_over() -> bool:
+            client.move_leader(own, endpoint=cluster.leader().client)
+            return cluster.leader() is new
+
+        wait_until(takes_over, "the new member leads", tolerate=ClientError)
         cluster.nodes.append(old)
         cluster.start(old)
         client.put("written", "when both were there")
@@ -212,7 +214,10 @@ def test_members_with_certificates_are_upgraded_as_well(tmp_path: Path, released
                 assert cluster.terminate(node) == 0
                 node.program = TODAY
                 cluster.start(node)
-            wait_until(lambda: client.cluster_view().cluster_version == 2, "the version has risen")
+            wait_until(
+                lambda: {client.cluster_view(each).cluster_version for each in cluster.endpoints} == {2},
+                "the version has risen",
+            )
             client.put("leased", "value", lease=client.lease_grant(60).id)
             assert len(cluster.wait_converged()) == 4
     finally:

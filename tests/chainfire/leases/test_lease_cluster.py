@@ -52,7 +52,8 @@ def test_leases_last_their_full_ttl_and_then_expire_after_a_failover(cluster: Ch
             assert [answer.TTL for answer in store.keep_alive(2)] == [TTL_S]
             return not is_there(store, 1)
 
-        wait_until(forgotten_is_gone, "the end of the lease that nobody renews")
+        # A member refuses renewals during an election that takes more than three election timeouts.
+        wait_until(forgotten_is_gone, "the end of the lease that nobody renews", tolerate=grpc.RpcError)
         assert time.monotonic() >= forgotten_until
         assert is_there(store, 2)
         if how is signal.SIGSTOP:
@@ -67,9 +68,10 @@ def test_leases_outlive_a_loss_of_power_of_all_members(cluster: ChainFire) -> No
     with client(cluster.nodes[0]) as store:
         hold(store, 1)
         cluster.kill(*cluster.nodes)
-    cluster.start()
+    cluster.start(*cluster.nodes[:2])  # The TTL runs once there is a quorum, however late the third member starts.
     with client(cluster.nodes[0]) as store:
         assert is_there(store, 1)
+        cluster.start(cluster.nodes[2])
         wait_until(lambda: not is_there(store, 1), "the end of the lease")
 
 

@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from stable_leader import needs_stable_leader
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.client import SyncClient
@@ -54,6 +55,7 @@ def nobody_was_refused(cluster: ChainFire) -> None:
 
 
 @pytest.mark.extended
+@needs_stable_leader
 def test_an_emptied_directory_under_the_old_name_is_refused(cluster: ChainFire) -> None:
     node = cluster.followers()[0]
     write(cluster)
@@ -63,6 +65,7 @@ def test_an_emptied_directory_under_the_old_name_is_refused(cluster: ChainFire) 
     assert_refused(cluster, node, "was replaced")
 
 
+@needs_stable_leader
 def test_a_leader_with_an_emptied_directory_is_refused_too(cluster: ChainFire) -> None:
     node = cluster.leader()
     write(cluster)
@@ -72,6 +75,7 @@ def test_a_leader_with_an_emptied_directory_is_refused_too(cluster: ChainFire) -
     assert_refused(cluster, node, "was replaced")
 
 
+@needs_stable_leader
 def test_a_directory_without_its_log_is_refused(cluster: ChainFire) -> None:
     """Its identity file says whose it is, and knows all its lives; what it promised is gone."""
     node = cluster.followers()[0]
@@ -83,6 +87,7 @@ def test_a_directory_without_its_log_is_refused(cluster: ChainFire) -> None:
 
 
 @pytest.mark.extended
+@needs_stable_leader
 def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_started(
     cluster: ChainFire, tmp_path: Path
 ) -> None:
@@ -106,6 +111,7 @@ def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_start
 
 @pytest.mark.extended
 @pytest.mark.parametrize("how", ["lost", "damaged"])
+@needs_stable_leader
 def test_a_wiped_member_is_refused_even_by_a_peer_that_lost_its_identity_file(cluster: ChainFire, how: str) -> None:
     """And the replicated state does."""
     node, forgetful, witness = *cluster.followers(), cluster.leader()
@@ -122,7 +128,7 @@ def test_a_wiped_member_is_refused_even_by_a_peer_that_lost_its_identity_file(cl
     shutil.rmtree(node.data_dir)
     assert_refused(cluster, node, "was replaced")
     for peer in (forgetful, witness):
-        assert "refused a peer" in peer.log
+        peer.wait_for_log("refused a peer")
 
 
 def test_the_refusal_outlasts_a_restart_of_everybody(cluster: ChainFire) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from growing_cluster import Growing
+from stable_leader import STABLE_TIMERS
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
@@ -94,9 +95,9 @@ def test_a_removed_member_says_so_and_ends(growing: Growing) -> None:
 
 
 def test_a_leader_that_is_removed_hands_over_first(growing: Growing) -> None:
-    first = growing.start("n1", "--bootstrap")
-    second = growing.start("n2", "--join", first.client)
-    growing.start("n3", "--join", first.client)
+    first = growing.start("n1", "--bootstrap", *STABLE_TIMERS)
+    second = growing.start("n2", "--join", first.client, *STABLE_TIMERS)
+    growing.start("n3", "--join", first.client, *STABLE_TIMERS)
     wait_for_voters(first, 3)
     leader_id = view(first).leader_id
     leader = next(
@@ -111,8 +112,8 @@ def test_a_leader_that_is_removed_hands_over_first(growing: Growing) -> None:
 
 
 def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
-    first = growing.start("n1", "--bootstrap")
-    second = growing.start("n2", "--join", first.client)
+    first = growing.start("n1", "--bootstrap", *STABLE_TIMERS)
+    second = growing.start("n2", "--join", first.client, *STABLE_TIMERS)
     wait_for_voters(first, 2)
     leader_id = view(first).leader_id
     leader = next(
@@ -122,7 +123,7 @@ def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
     heir = growing.node("n3")
     with SyncClient([other.client], timeout=DEADLINE_S) as client:
         client.add_member([f"http://{heir.peer}"], name="n3", replaces=leader_id)
-    growing.launch(heir, "--join", other.client)
+    growing.launch(heir, "--join", other.client, *STABLE_TIMERS)
     assert leader.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "transferring leadership before leaving" in leader.log
     put(other, "after")

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 from member_health import health
+from stable_leader import needs_stable_leader
 
-from plasmacloud.client import NotExecuted, RequestRefused, SyncClient, Txn, put
+from plasmacloud.client import NO_RETRY, NotExecuted, RequestRefused, SyncClient, Txn, put
 from plasmacloud.rpc.status import StatusCode
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
@@ -20,9 +21,9 @@ _VALUE = bytes(200_000)
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ChainFire]:
+def cluster(tmp_path: Path, timers: tuple[str, ...]) -> Iterator[ChainFire]:
     """Three members, each with a volume of its own."""
-    members = ChainFire(tmp_path, members=3)
+    members = ChainFire(tmp_path, members=3, timers=timers)
     mounted = []
     try:
         for node in members.nodes:
@@ -80,10 +81,8 @@ def test_writes_are_refused_on_full_disks_and_resume_when_space_is_freed(cluster
         with pytest.raises(RequestRefused, match="space exceeded"):
             client.txn(Txn().then(put("k", "v")))
         client.delete(acknowledged.pop())
-        assert {node.name: health(node)["reason"] for node in cluster.nodes} == dict.fromkeys(
-            ("n1", "n2", "n3"), "ALARM NOSPACE"
-        )
-        assert health(cluster.nodes[0], "?exclude=NOSPACE")["health"] == "true"
+        wait_until(lambda: all(health(node)["reason"] == "ALARM NOSPACE" for node in cluster.nodes), "three alarms")
+        wait_until(lambda: health(cluster.nodes[0], "?exclude=NOSPACE")["health"] == "true", "no other problem")
         assert len(client.alarms()) >= 2
 
         # Elections, and linearizable reads with the new leader; and the old one comes back.
@@ -113,6 +112,7 @@ def _is_taken(client: SyncClient) -> bool:
 
 
 @pytest.mark.extended
+@needs_stable_leader
 def test_a_leader_with_a_full_disk_hands_over_and_writes_continue(cluster: ChainFire) -> None:
     leader = cluster.leader()
     fill(leader)
@@ -121,7 +121,7 @@ def test_a_leader_with_a_full_disk_hands_over_and_writes_continue(cluster: Chain
             client.put(f"k{number % 20}", _VALUE)
         assert cluster.leader() is not leader
         assert "transferring leadership: the local disk is full" in leader.log
-        with SyncClient([leader.client], timeout=2.0) as alone, pytest.raises(NotExecuted):
+        with cluster.client(leader, retry=NO_RETRY) as alone, pytest.raises(NotExecuted):
             alone.put("k", "v")
         (leader.data_dir / "ballast").unlink()
     with SyncClient([leader.client], timeout=DEADLINE_S) as alone:

@@ -85,7 +85,7 @@ def test_deleting_and_compacting_clears_the_quota_alarm(tmp_path: Path) -> None:
         assert client.alarms() == ()
         wait_until(lambda: client.status(node.client).db_size_in_use < _MIB, "the compaction is through")
         assert client.status(node.client).db_size > 4 * _MIB, "the file keeps its size, for what comes next"
-        assert fill(client) > keys // 2
+        assert fill(client) * len(_VALUE) > 4 * _MIB, "at least half of the quota is free again"
 
 
 def test_one_member_over_its_quota_does_not_stop_writes(tmp_path: Path) -> None:

@@ -13,11 +13,19 @@ import pytest
 from differential import GrpcExecutor, run
 from differential_requests import RequestSource
 from etcd_server import running_etcd
+from stable_leader import STABLE_TIMERS
 
 from plasmacloud.rpc.proto import health_pb2, rpc_pb2
 from reference_etcd import each_etcdctl
 from support.store import ChainFire
 from support.wait import DEADLINE_S, wait_until
+
+
+@pytest.fixture(scope="module")
+def calm_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
+    """Three shared members with a stable leader, because several tests look the leader up or count elections."""
+    with ChainFire(tmp_path_factory.mktemp("calm"), members=3, timers=STABLE_TIMERS) as running:
+        yield running
 
 
 @pytest.fixture(params=each_etcdctl())
@@ -51,7 +59,7 @@ class Etcdctl:
         return json.loads(self(*arguments, "-w", "json", **more))
 
 
-def test_put_get_delete(etcdctl: Etcdctl) -> None:
+def test_put_get_delete(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     assert etcdctl("put", "a", "1") == "OK\n"
     assert etcdctl("put", "a", "2", "--prev-kv") == "OK\na\n1\n"
     assert etcdctl("get", "a") == "a\n2\n"
@@ -61,6 +69,7 @@ def test_put_get_delete(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "list/", "--prefix", "--keys-only", "--limit", "2").split() == ["list/0", "list/1"]
     descending = etcdctl("get", "list/", "--prefix", "--print-value-only", "--order", "DESCEND", "--sort-by", "KEY")
     assert descending.split() == ["4", "3", "2", "1", "0"]
+    calm_cluster.wait_serving()  # Any member may answer the serializable read, so all must have caught up.
     assert etcdctl("get", "list/", "--prefix", "--consistency", "s", "--print-value-only").split() == list("01234")
     assert etcdctl.json("get", "list/", "--prefix", "--limit", "1")["count"] == 5
     assert etcdctl("del", "list/", "--prefix") == "5\n"
@@ -186,6 +195,7 @@ def test_make_mirror_from_etcd_and_to_it(etcdctl: Etcdctl, calm_cluster: ChainFi
 
 
 def test_cluster_commands(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
+    calm_cluster.wait_serving()
     members = etcdctl.json("member", "list")["members"]
     assert sorted(m["name"] for m in members) == ["n1", "n2", "n3"]
     assert sorted(m["clientURLs"][0].removeprefix("http://") for m in members) == sorted(calm_cluster.endpoints)
@@ -214,7 +224,7 @@ def test_maintenance_commands(etcdctl: Etcdctl) -> None:
     assert etcdctl("alarm", "disarm") == ""
     for n in range(3):
         etcdctl("put", "k", str(n))
-    revision = etcdctl.json("endpoint", "status")[0]["Status"]["header"]["revision"]
+    revision = etcdctl.json("get", "k")["header"]["revision"]
     assert f"compacted revision {revision}" in etcdctl("compaction", str(revision), "--physical")
     assert "compacted" in etcdctl("get", "k", f"--rev={revision - 1}", status=1)
 

@@ -90,6 +90,7 @@ def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path
             left = {kv.key for kv in told[0][-1] if kv.lease != 7} | {b"new"}
             assert {kv.key for kv in client.scan()} == left
             client.compact(told[2], physical=True)
+            cluster.wait_serving()  # Each member hashes its local state, so all must have applied the compaction.
             hashes = {client.hash_kv(node.client, revision=told[2] + 1).hash for node in cluster.nodes}
             assert len(hashes) == 1
         for node in cluster.nodes:  # what they have written by themselves they read again

@@ -84,7 +84,7 @@ def test_the_database_of_a_stopped_member_has_all_of_its_data(tmp_path: Path) ->
 def test_an_altered_or_shortened_snapshot_is_refused(saved: Saved, tmp_path: Path) -> None:
     whole = saved[0].read_bytes()
     broken = tmp_path / "broken.db"
-    for data in (whole[:-10_000], whole[:20_000], whole[:100_000] + b"?" + whole[100_001:]):
+    for data in (whole[:-10_000], whole[:20_000], whole[:100_000] + bytes([whole[100_000] ^ 1]) + whole[100_001:]):
         broken.write_bytes(data)
         with pytest.raises(DamagedBbolt), EtcdFile(broken):
             pass

@@ -233,7 +233,7 @@ def test_writes_after_the_cutover_are_detected(etcd: SyncClient, chainfire: Sync
 def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient) -> None:
     """Short ones, renewed in etcd only, outlive the time until their owners come."""
     stop = threading.Event()
-    etcd.lease_grant(4, 300)
+    etcd.lease_grant(6, 300)
     etcd.put("leader", "me", lease=300)
 
     def renew() -> None:
@@ -243,7 +243,7 @@ def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient)
     owner = threading.Thread(target=renew, daemon=True)
     owner.start()
     process = followed(etcd, chainfire)
-    time.sleep(5.0)  # longer than the TTL
+    time.sleep(7.0)  # longer than the TTL
     assert chainfire.get("leader").first is not None
     _, err = process.communicate("\n", timeout=DEADLINE_S)
     stop.set()
