@@ -108,7 +108,7 @@ def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(clo
     plasma.ok("iam", "user", "add", "dan", "--new-password-file", str(tmp_path / "password"))
     plasma.ok("pki", "issue", "dan", "--client", "--dir", str(own))
     assert admitted(address, own, "dan") == []
-    as_dan = ("--cacert", f"{own}/ca.crt", "--cert", f"{own}/dan.crt", "--key", f"{own}/dan.key", "--timeout", "2s")
+    as_dan = ("--cacert", f"{own}/ca.crt", "--cert", f"{own}/dan.crt", "--key", f"{own}/dan.key")
     assert "admits only its machines" in plasma("--endpoints", f"{address}:2379", *as_dan, "kv", "get", "x").stderr
     readable = [(7380, "/v1/vms/t1"), (7350, "/metrics"), (7400, "/metrics")]
 
@@ -119,7 +119,7 @@ def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(clo
     dan_gets(403, 403, 403)
     plasma.ok("iam", "bind", "dan", "viewer", "*")
     dan_gets(404, 200, 200)
-    plasma.ok("--endpoints", f"{address}:2379", *as_dan[:-2], "vm", "list")  # The command turns to the API.
+    plasma.ok("--endpoints", f"{address}:2379", *as_dan, "vm", "list")  # The command turns to the API.
     assert get(address, own, 7380, "/v1/vms/t1", "dan", method="DELETE") == 403
     assert get(address, own, 7350, "/v1/certificate", "dan", method="POST") == 401
     token = plasma.ok("token", "create", "--user", "dan").strip()
@@ -132,7 +132,7 @@ def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(clo
     former = shutil.copytree(cloud.machines["h2"].pki, tmp_path / "former")
     assert admitted(address, former, "h2") == MACHINE_PORTS
     assert get(address, former, 7380, "/v1/vms", "h2") == 200
-    store = http.client.HTTPSConnection(address, 2379, context=context(former, "h2"), timeout=100)
+    store = http.client.HTTPSConnection(address, 2379, context=context(former, "h2"), timeout=DEADLINE_S)
     with contextlib.closing(store):
         store.request("POST", "/v3/watch", json.dumps({"create_request": {"key": "eA=="}}))
         watch = store.getresponse()
@@ -142,7 +142,7 @@ def test_a_new_cluster_admits_only_its_current_machines_and_authorized_users(clo
         plasma.ok("kv", "put", "x", "secret")
         with pytest.raises((ConnectionError, ssl.SSLError, http.client.IncompleteRead)):
             watch.read(1)
-    assert get(address, former, 7380, "/v1/vms", "h2") == 401
+    cloud.wait_until(lambda: get(address, former, 7380, "/v1/vms", "h2") == 401, "the API has read the new roster")
     assert not list((tmp_path / "h2").rglob("ca.key"))
 
     def is_scraped():

@@ -42,8 +42,15 @@ def test_a_bad_release_is_rolled_back_and_a_good_one_survives_a_drill(cloud, tmp
     (other,) = {"h1", "h2"} - {here}
 
     def run_expecting(code, host, *command):
-        cloud.wait_until_protected(host)
-        result = cloud.on(host)(*command)
+        def run_if_healthy():
+            """Return None if the command has changed nothing, because a stall made a machine look unhealthy."""
+            cloud.wait_until_protected(host)
+            result = cloud.on(host)(*command)
+            print(result.output)
+            is_postponed = "cannot be taken down now" in result.output or "cannot run a drill now" in result.output
+            return None if is_postponed and result.exit_code == ExitCode.NOT_EXECUTED else result
+
+        result = cloud.wait_until(run_if_healthy, f"{host} is healthy")
         assert result.exit_code == code, result.output + cloud.explain()
         return result.output
 

@@ -9,11 +9,11 @@ from itertools import cycle
 from pathlib import Path
 
 import pytest
-from client_calls import repeat_until_known, run_with_client
+from client_calls import run_with_client
 from toy_controller import ToyController
 
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, mod_revision, put
+from plasmacloud.client import Client, OutcomeUnknown, Txn, TxnResult, Unavailable, mod_revision, put
 from plasmacloud.control.loop import ElectedLoop
 from plasmacloud.control.reconciler import Decision, Reconciler, View, Write
 from support.store import Store
@@ -60,7 +60,7 @@ def controllers(request: pytest.FixtureRequest, cluster: Store, tmp_path: Path) 
 
 async def wish(client: Client, prefix: str, names: range) -> None:
     for name in names:
-        await repeat_until_known(partial(client.put, f"{prefix}/wish/{name:04}"))
+        await wait_until_async(partial(client.put, f"{prefix}/wish/{name:04}"), tolerate=(OutcomeUnknown, Unavailable))
 
 
 async def all_granted(client: Client, prefix: str, count: int) -> None:
@@ -68,7 +68,7 @@ async def all_granted(client: Client, prefix: str, count: int) -> None:
         return (await client.get(f"{prefix}/done/", prefix=True, count_only=True, timeout=DEADLINE_S)).count >= count
 
     await wait_until_async(granted, "all wishes are granted")
-    versions = {kv.key: kv.version for kv in await client.get(f"{prefix}/done/", prefix=True)}
+    versions = {kv.key: kv.version for kv in await client.get(f"{prefix}/done/", prefix=True, timeout=DEADLINE_S)}
     assert len(versions) == count
     assert {key: version for key, version in versions.items() if version != 1} == {}, "granted more than once"
 
