@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from components import common, surface
-from user_machine import OPEN_S, PLASMA, Machine, Postgres, Wrong, free_port, request, wait_for
+from user_machine import OPEN_S, PLASMA, STEADY_ELECTION, Machine, Postgres, Wrong, free_port, request, wait_for
 
 from plasmacloud import __version__
 
@@ -367,6 +367,7 @@ def collect(machine, known):
             *PLASMA,
             "election",
             "serve",
+            *STEADY_ELECTION,
             "--id",
             "n1",
             "--listen",
@@ -392,9 +393,9 @@ def collect(machine, known):
     python = [sys.executable, __file__, "--introspect", client]
     found.update(json.loads(subprocess.run(python, stdout=subprocess.PIPE, check=True, timeout=4 * OPEN_S).stdout))
 
-    def told(*words):
+    def told(*words, codes=(0,)):
         with contextlib.suppress(Wrong, ValueError):  # a command that no longer works so has no output to rely on
-            return shape(json.loads(machine.plasma(*words, "-o", "json")))
+            return shape(json.loads(machine.plasma(*words, "-o", "json", codes=codes)))
 
     at, backend = ("--endpoints", client), ("--backend", postgres.url())
     found["JSON output"] = {
@@ -405,8 +406,8 @@ def collect(machine, known):
         "chainfire members": told("chainfire", "members", *at),
         "chainfire snapshot save": told("chainfire", "snapshot", "save", folder / "s", *at),
         "chainfire snapshot status": told("chainfire", "snapshot", "status", folder / "s"),
-        "ha status": told("ha", "status", "--server", http),
-        "ha quorum status": told("ha", "quorum", "status", "--server", http),
+        "ha status": told("ha", "status", "--server", http, codes=(0, 1)),  # A slow probe degrades the quorum.
+        "ha quorum status": told("ha", "quorum", "status", "--server", http, codes=(0, 1)),
         "ha split-brain detect": told("ha", "split-brain", "detect", "--server", http),
         "ha backup create": told("ha", "backup", "create", folder / "b", *backend),
     }

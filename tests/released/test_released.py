@@ -22,6 +22,7 @@ from user_machine import Machine
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.postgres import find_binaries
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from plasmacloud.vmc.host.firmware.ovmf import DESCRIPTOR_DIRECTORIES
 from plasmacloud.vmc.qemu_programs import find_qemu
 from support.wait import DEADLINE_S, wait_until
@@ -69,6 +70,8 @@ def test_stored_data_opens_whole(archive):
     with contextlib.ExitStack() as stack:
         top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="released-")))
         forget_settings(top / "home")
+        if name in ("cluster-killed", "cluster-stopped", "up-tls", "machine"):  # These have elections or a host lease.
+            os.environ.update(LONG_TIMERS)
         if name in COMPONENTS:
             machine, check = Cloud(top, CHECKOUT, release), importlib.import_module(f"components.{name}").check
         else:
@@ -93,6 +96,7 @@ def test_stored_data_opens_whole(archive):
 @pytest.mark.parametrize("program", ["program.py", "program_0_2.py"])
 def test_a_program_written_for_a_release_still_runs(program):
     require_programs(program)
+    os.environ.update(LONG_TIMERS, PLASMA_TIMEOUT="25s", PLASMA_UP_READY_TIMEOUT=f"{DEADLINE_S:g}s")
     command = [sys.executable, Path(__file__).with_name(program), "run"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
     assert result.returncode == 0, result.stdout[-4000:] + result.stderr[-4000:]

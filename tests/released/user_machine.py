@@ -19,6 +19,8 @@ from support.cli import PLASMA, run_process
 from support.wait import DEADLINE_S, wait_until
 
 OPEN_S = DEADLINE_S
+STEADY_ELECTION = ("--demote-after", "200s", "--session-timeout", "300s", "--quorum-lost-after", "200s")
+"""Flags with which an election server keeps its role and its epoch however slow the machine is."""
 
 
 class Wrong(Exception):

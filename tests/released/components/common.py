@@ -142,7 +142,14 @@ class Cloud(Machine):
     def store(self, folder=None, name="n1", peer=None):
         self.endpoint = address()
         places = ["--listen-client", self.endpoint, "--listen-peer", peer or address()]
-        member = self.serve(name, "--data-dir", folder or self.data / "store", *places)
+        folder = folder or self.data / "store"
+        # A long election timeout lengthens the servers' leases. It would delay only the first start of a member.
+        timers = ["--election-timeout", "5s", "--heartbeat-interval", "200ms"]
+        if not folder.exists():
+            founder = self.serve(name, "--data-dir", folder, *places)
+            self.ready(founder, f"http://{self.endpoint}", "/health")
+            self.stop(founder)
+        member = self.serve(name, "--data-dir", folder, *places, *timers)
         self.url = self.ready(member, f"http://{self.endpoint}", "/health")
         return member
 

@@ -7,6 +7,7 @@ import urllib.request
 
 from user_machine import (
     PLASMA,
+    STEADY_ELECTION,
     Postgres,
     Wrong,
     free_port,
@@ -38,6 +39,7 @@ def open_tables(machine, expected):
             *PLASMA,
             "election",
             "serve",
+            *STEADY_ELECTION,
             "--id",
             "later",
             "--listen",
