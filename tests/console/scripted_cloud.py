@@ -35,7 +35,7 @@ class ScriptedCloud:
 
     def plasma(self, *argv: str, stdin: str | None = None) -> str:
         """Run a command that must succeed, and return its output."""
-        return Cli("--endpoints", self.store.address).ok(*argv, input=stdin)
+        return Cli("--endpoints", self.store.address, "--timeout", "60s").ok(*argv, input=stdin)
 
     def serve(self, *command: str) -> str:
         """Start a server that runs until the cloud ends, and return its URL."""

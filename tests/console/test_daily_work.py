@@ -138,6 +138,7 @@ def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
     assert problems_of(page, "overview-after-failover") == []
     page.locator("#incidents a").first.click()
     expect(page.locator("#race")).to_contain_text("web")
+    page.wait_for_load_state()
     assert problems_of(page, "incident") == []
     cloud.servers[host].start()
     cloud.wait_until(lambda: not cloud.servers[host].problems(), "the host is back")
@@ -229,6 +230,7 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
         bearer = {"Authorization": f"Bearer {bobs.locator('#secret').input_value()}"}
         with bobs.expect_request_finished(lambda request: request.url.endswith("/forms/plan")):
             bobs.locator("#secret").dispatch_event("input")  # A command preview that arrives after the token.
+        cloud.wait_until(lambda: page.request.get(cloud.url + "/v1/vms", headers=bearer).ok, "the token is accepted")
         assert [vm["name"] for vm in page.request.get(cloud.url + "/v1/vms", headers=bearer).json()] == ["till@shop"]
 
         bobs.goto(cloud.url + "/vms/till@shop")
@@ -243,8 +245,10 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
     page.keyboard.press("Escape")
     page.locator("#project").select_option("shop")
     expect(page.locator("#vms tbody th")).to_have_text(["till@shop"])
+    page.wait_for_load_state()  # The table appears before the script that handles the project switcher.
     page.locator("#project").select_option("")
     expect(row(page, "vms", idle)).to_be_visible()
+    page.wait_for_load_state()
     page.get_by_role("searchbox").fill("spare")
     page.keyboard.press("Enter")
     expect(page.locator("#vms tbody th")).to_have_text([idle])

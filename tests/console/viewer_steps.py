@@ -113,9 +113,13 @@ def consoles_need_the_operator_role(cloud: BrowserCloud, vm: str) -> None:
         cloud.plasma("iam", "unbind", OPERATOR, project_of(vm))
         assert [_close_code(each) for each in (serial, screen)] == [4403, 4403]
     cloud.plasma("iam", "bind", OPERATOR, "operator", project_of(vm))
-    audited = [json.loads(line) for line in cloud.plasma("audit", "export").splitlines()]
-    sessions = {(each["who"], each["outcome"]) for each in audited if each["what"].startswith("vm.console")}
-    assert {(OPERATOR, "done"), (READER, "refused")} <= sessions
+
+    def sessions() -> set[tuple[str, str]]:
+        audited = [json.loads(line) for line in cloud.plasma("audit", "export").splitlines()]
+        return {(each["who"], each["outcome"]) for each in audited if each["what"].startswith("vm.console")}
+
+    # Refusals are collected for a second before they are written.
+    wait_until(lambda: {(OPERATOR, "done"), (READER, "refused")} <= sessions(), "both are audited", explain=sessions)
 
 
 def _close_code(socket: ClientConnection) -> int:
@@ -143,7 +147,7 @@ def graphs_show_usage_to_the_project_only(cloud: BrowserCloud, vm: str) -> None:
         wait_for_shell(page)
         before = wait_until(lambda: sent in (usage := _usage(page, cloud.url)) and usage, "the VM's counters")
         run(page, "ping -I eth0 -c 200 -i 0.01 -s 1000 -W 1 -q 255.255.255.255")
-        wait_until(lambda: _usage(page, cloud.url)[sent] >= before[sent] + 200_000, "200 kB more")
+        wait_until(lambda: _usage(page, cloud.url).get(sent, 0) >= before[sent] + 200_000, "200 kB more")
         assert before["plasma_vmc_vm_cpu_seconds_total"] > 0
         assert before["plasma_vmc_vm_memory_used_bytes"] > 16 << 20
         assert "plasma_vmc_vm_disk_read_bytes_total" in before
