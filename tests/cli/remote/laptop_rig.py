@@ -13,7 +13,7 @@ from iam_server import IamServer
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.process import ManagedProcess, free_ports, launch
 from support.cli import PLASMA, Cli
-from support.store import ChainFire
+from support.store import STEADY_TIMERS, ChainFire
 from support.wait import wait_until
 
 PASSWORD = "tundra-violin-harbour-93"
@@ -63,6 +63,11 @@ class Rig:
         self._tls = ["--tls-cert", str(self.pki / "server.crt"), "--tls-key", str(self.pki / "server.key")]
 
     def start(self) -> None:
+        self.store.start()
+        # Steady timers lengthen the storage server's lease. Only a member that restarts leads without waiting for them.
+        (member,) = self.store.nodes
+        self.store.terminate(member)
+        member.flags += STEADY_TIMERS
         self.store.start()
         self.root = Shell(self.directory / "root", PLASMA_ENDPOINTS=self.store.address)
         self.root.ok("iam", "init", "admin", "--new-password-file", "-", input=PASSWORD)
