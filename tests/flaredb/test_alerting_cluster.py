@@ -48,7 +48,7 @@ def test_alerts_hold_through_a_storm_and_a_failover(tmp_path):
         alerts = json.loads(body)["data"]["alerts"] if status == 200 else []
         return [each["activeAt"] for each in alerts if each["state"] == "pending"]
 
-    with FlareCluster(tmp_path, "--no-monitoring", "--alert-url", url) as cluster:
+    with FlareCluster(tmp_path, "--no-monitoring", "--alert-url", url, long_leases=True) as cluster:
         try:
             cluster.start("n1", "n2", "n3")
             cluster.run("flaredb", "tenant", "create", "quiet")
@@ -64,13 +64,14 @@ def test_alerts_hold_through_a_storm_and_a_failover(tmp_path):
                 "quiet", {"alert": "Watchdog", "expr": "vector(1)"}, {"alert": "Slow", "expr": "vector(1)", "for": "1h"}
             )
             wait_until(
-                lambda: "cannot be delivered" in problems() and "rule broken" in problems(),
+                lambda: all(text in problems() for text in ("cannot be delivered", "rule broken", "many-to-many")),
                 "status shows both problems",
             )
             assert "many-to-many" in cluster.run("flaredb", "status", code=1).output
             leader = next(each["name"] for each in cluster.status()["stores"] if each["places"])
             other = next(name for name in cluster.servers if name != leader)
-            assert b'plasma_flaredb_rules_failing{tenant="default"} 1.0' in http(f"{cluster.url(leader)}/metrics")[1]
+            failing = b'plasma_flaredb_rules_failing{tenant="default"} 1.0'
+            wait_until(lambda: failing in http(f"{cluster.url(leader)}/metrics")[1], "only the broken rule fails")
             wait_until(
                 lambda: [each["health"] for each in cluster.get("rules", other)["groups"][0]["rules"]] == ["err", "ok"],
                 "the rule after the broken one has been evaluated too",

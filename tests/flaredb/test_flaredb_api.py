@@ -36,7 +36,7 @@ def flare(tmp_path_factory):
     with HTTPServer(("127.0.0.1", 0), Receiver) as receiver:
         threading.Thread(target=receiver.serve_forever, daemon=True).start()
         flags = "--copies", "1", "--alert-url", f"http://127.0.0.1:{receiver.server_port}/"
-        with FlareCluster(tmp_path_factory.mktemp("flare"), *flags) as cluster:
+        with FlareCluster(tmp_path_factory.mktemp("flare"), *flags, long_leases=True) as cluster:
             cluster.start("n1")
             yield cluster
         receiver.shutdown()

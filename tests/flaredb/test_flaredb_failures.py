@@ -98,6 +98,8 @@ def test_samples_survive_splits_merges_disk_loss_corruption_and_salvage(tmp_path
         cluster.start("n1", "n5", "n6")
         cluster.run("flaredb", "import", tmp_path / "saved")
         assert cluster.samples("load") == written
+        cluster.wait_safe()
+        assert cluster.samples("load", name="n5") == written  # The import needed only a quorum, but n5 is salvaged.
 
         cluster.run("kv", "del", "/plasmacloud/flaredb/v1/tenants/default")  # A missing record deletes nothing.
         wait_until(

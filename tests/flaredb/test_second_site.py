@@ -17,7 +17,9 @@ HISTORY = {(str(n), 1000 * second): float(second) for n in range(4) for second i
 
 @pytest.fixture(scope="module")
 def flare(tmp_path_factory):
-    with FlareCluster(tmp_path_factory.mktemp("sites"), "--copies", "1", "--no-monitoring") as cluster:
+    with FlareCluster(
+        tmp_path_factory.mktemp("sites"), "--copies", "1", "--no-monitoring", long_leases=True
+    ) as cluster:
         cluster.start("n1")
         yield cluster
 
@@ -123,8 +125,8 @@ def test_prometheus_is_filled_from_two_regions_and_again_after_losing_its_disk(f
     repeated, corrected, new = {("0", end_ms - 300_000): 1.0}, {("1", end_ms): -1.0}, {("2", end_ms + 1): 1.0}
     assert first.write(repeated | corrected | new) == 204
     first.wait_for("refusals", "duplicate sample")
+    wait_until(lambda: prometheus.samples("load") == written | new, "the changes of both regions have arrived")
     assert [each["samples"] for each in first.ask("replication")["refusals"]] == [1]
-    assert prometheus.samples("load") == written | new
     assert differences(first) == [0, 1, 0]
 
     prometheus.stop()

@@ -9,7 +9,7 @@ from s3_cluster import S3Cluster
 
 @pytest.fixture(scope="module")
 def objects(tmp_path_factory):
-    with S3Cluster(tmp_path_factory.mktemp("s3"), "--domain", "s3.test") as cluster:
+    with S3Cluster(tmp_path_factory.mktemp("s3"), "--domain", "s3.test", long_leases=True) as cluster:
         cluster.start("n1", "n2", "n3")
         yield cluster
 

@@ -29,7 +29,8 @@ from support.wait import wait_until
 def objects(tmp_path_factory):
     directory = tmp_path_factory.mktemp("s3")
     (directory / "key").write_bytes(b64encode(bytes(32)))
-    with S3Cluster(directory, "--copies", "1", "--encryption-key-file", str(directory / "key")) as cluster:
+    flags = "--copies", "1", "--encryption-key-file", str(directory / "key")
+    with S3Cluster(directory, *flags, long_leases=True) as cluster:
         cluster.start("n1")
         yield cluster
 

@@ -17,7 +17,7 @@ from support.wait import DEADLINE_S, wait_until
 
 @pytest.fixture(scope="module")
 def objects(tmp_path_factory):
-    with S3Cluster(tmp_path_factory.mktemp("s3"), "--copies", "1") as cluster:
+    with S3Cluster(tmp_path_factory.mktemp("s3"), "--copies", "1", long_leases=True) as cluster:
         cluster.start("n1")
         yield cluster
 
@@ -35,7 +35,7 @@ class SiteBucket:
 
     def on_catalog(self, work):
         async def main():
-            async with Client([self.cluster.endpoint]) as client:
+            async with Client([self.cluster.endpoint], timeout=DEADLINE_S) as client:
                 return await work(Catalog(client, records.OPERATOR))
 
         return asyncio.run(main())

@@ -83,7 +83,7 @@ def test_three_replicas_survive_crashes_disk_loss_and_corruption(tmp_path):
 @pytest.mark.extended
 def test_erasure_coded_objects_survive_a_removal_and_two_crashes(tmp_path):
     names = [f"n{number}" for number in range(1, 8)]
-    with S3Cluster(tmp_path, "--heal-after", "1s") as cluster:
+    with S3Cluster(tmp_path, "--heal-after", "1s", long_leases=True) as cluster:
         s3 = begin(cluster, *names)
         cluster.wait_safe()
         written = fill(s3, "a", [100] * 20 + [MIB, 2 * MIB + 1, 5 * MIB])

@@ -38,7 +38,7 @@ def objects(tmp_path_factory):
     directory = tmp_path_factory.mktemp("s3")
     (directory / "key").write_bytes(base64.b64encode(bytes(range(32))))
     flags = "--copies", "1", "--encryption-key-file", str(directory / "key"), "--trusted-proxy", "127.0.0.1"
-    with S3Cluster(directory, *flags) as cluster:
+    with S3Cluster(directory, *flags, long_leases=True) as cluster:
         cluster.start("n1")
         yield cluster
 

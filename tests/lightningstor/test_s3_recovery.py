@@ -148,8 +148,10 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
         expected, used = contents(s3), usage(cluster)
         assert cluster.ask("rebuild")["changed"] == 0
 
+        starts = cluster.log("n1").count("serving S3")
         replace_store(cluster, tmp_path / "backup")  # while the servers keep running
         says(cluster, "older than the disks")
+        wait_until(lambda: cluster.log("n1").count("serving S3") > starts, "n1 has reopened its listener")
         wait_until(lambda: cluster.is_ready("n1"), "it serves reads")
         with refused("ServiceUnavailable"):
             s3.put_object(Bucket="plain", Key="too early")
@@ -171,6 +173,7 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
         with refused("ServiceUnavailable"):
             cluster.client("n3").list_buckets()
         cluster.launch("n1")
+        wait_until(lambda: len(cluster.status()["servers"]) == 2, "n1 is registered")
         assert rebuilt(cluster, s3)[1] == expected
         assert usage(cluster) == used
         assert read(ann, "locked", "k") == b"kept"
@@ -185,7 +188,9 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    with S3Cluster(tmp_path_factory.mktemp("s3"), "--copies", "1", "--quarantine-for", "1s") as cluster:
+    with S3Cluster(
+        tmp_path_factory.mktemp("s3"), "--copies", "1", "--quarantine-for", "1s", long_leases=True
+    ) as cluster:
         cluster.start("n1")
         cluster.client().create_bucket(Bucket="data")
         yield cluster
