@@ -72,6 +72,7 @@ class Ec2Cluster:
         self.keys = json.loads(self.plasma("s3", "user", "add", "deploy", "--iam", "-o", "json"))
         self.endpoint = f"http://{api}/ec2/{PROJECT}"
         self.wait("the API answers", lambda: _answers(f"http://{api}/readyz"))
+        self.wait("the hosts are ready", lambda: self.plasma("host", "list").count(" ready ") == len(self._hosts))
 
     def _launch(self, name: str, *words: str, data: bool = True) -> None:
         argv = [*PLASMA, *words, *(["--data-dir", str(self._directory / name)] if data else [])]

@@ -136,7 +136,7 @@ def test_guest_traffic_survives_crashes_of_the_hosts_processes(world: World, oth
     for fault in (signal.SIGKILL, signal.SIGSTOP):  # a frozen one is killed by the agent
         before = here()
         os.kill(switch_pid(world), fault)
-        wait_until(lambda before=before: here() != before, "another switch")
+        wait_until(lambda before=before: here() not in (None, before), "another switch")
         after = here()
         assert after is not None
         other.connect(after.address)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import msgspec
 
@@ -44,8 +45,11 @@ async def rbd_servers(client, config, directory, hosts=("h1", "h2")):
             name=name, data_dir=str(directory / name), store=store, console="127.0.0.1:1", cpus=1, memory_mib=1
         )
         tasks.append(asyncio.create_task(pool_process.run(host, client, key, "127.0.0.1")))
+    lease = client.lease
     try:
-        yield
+        # The tests make blocking calls to Ceph on the servers' event loop, which then cannot renew a short lease.
+        with mock.patch.object(client, "lease", lambda _ttl_s, **options: lease(int(DEADLINE_S), **options)):
+            yield
     finally:
         await cancel_all(*tasks)
         for task in tasks:

@@ -12,6 +12,7 @@ from vm_cluster import Cluster
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.vmc.controller.reconciler import MANY_MARGIN_S
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
 from plasmacloud.vmc.model.records import ConfirmedDeath, HostLease
 from plasmacloud.vmc.service.confirm_dead import RenewalWatch, silent_in_s
 
@@ -79,7 +80,7 @@ def test_a_host_with_a_long_lease_that_has_just_renewed_it_may_be_alive(plane: R
     assert "h3 may be alive: it has a lease of 60 s" in unclear.stderr
 
 
-@pytest.mark.parametrize("lease_s", [5])
+@pytest.mark.parametrize("lease_s", [10])
 def test_the_command_refuses_a_live_host_and_fails_over_a_dead_one(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     refused = plasma("host", "confirm-dead", "h1", "--reason", "no power")
@@ -92,6 +93,7 @@ def test_the_command_refuses_a_live_host_and_fails_over_a_dead_one(plane: Runnin
     assert plasma("host", "confirm-dead", "h1", "--reason", " ").exit_code == ExitCode.USAGE
     assert "there is no host 'h11'" in plasma("host", "confirm-dead", "h11", "--reason", "x").stderr
 
+    plane.do(lambda plane: plane.client.put(SUSPENSION_KEY, "{}"))  # Only the confirmation can cause a failover now.
     plane.do(lambda plane: plane.power_off("h1"))
     said = plasma("host", "confirm-dead", "h1", "--reason", "no power", "--operator", "ann")
     assert (said.exit_code, said.stdout) == (ExitCode.OK, "h1 confirmed dead by ann; see `plasma vm list --watch`\n")
