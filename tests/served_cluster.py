@@ -7,7 +7,7 @@ import urllib.request
 
 from plasmacloud.base.process import ManagedProcess, free_ports
 from support.cli import PLASMA, invoke
-from support.store import ChainFire
+from support.store import STEADY_TIMERS, ChainFire
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -26,16 +26,23 @@ def http(url, body=None, headers=None, method=None):
 
 
 class ServedCluster:
-    """A ``with`` block starts the store, and finally checks the logs for tracebacks. Every server gets ``flags``."""
+    """A ``with`` block starts the store, and finally checks the logs for tracebacks. Every server gets ``flags``.
 
-    def __init__(self, service, directory, *flags, env=None, store_flags=()):
+    With ``long_leases``, servers stay registered and keep their leadership through a stall of several seconds.
+    """
+
+    def __init__(self, service, directory, *flags, env=None, store_flags=(), long_leases=False):
         self.service, self.directory, self.flags = service, directory, flags
         self.env = os.environ | (env or {})
         self.servers, self.ports = {}, {}
         self.store = ChainFire(directory / "store", flags=store_flags)
         self.endpoint = self.store.address
+        self._long_leases = long_leases
 
     def __enter__(self):
+        if self._long_leases:  # Only a store that was founded earlier starts without waiting for an election timeout.
+            with self.store:
+                self.store.nodes[0].flags += STEADY_TIMERS
         self.store.start()
         return self
 

@@ -9,7 +9,6 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from plasmacloud.flaredb.storage.native import load_kernels
 from served_cluster import ServedCluster, http
-from support.store import STEADY_TIMERS
 from support.wait import wait_until
 
 MESSAGES = {
@@ -58,18 +57,9 @@ def wire(samples, second=False):
 
 
 class FlareCluster(ServedCluster):
-    """With ``long_leases``, servers stay registered and keep their leadership through a stall of several seconds."""
-
     def __init__(self, directory, *flags, long_leases=False):
         load_kernels()  # A first compilation must not count against the deadline for a server's start.
-        super().__init__("flaredb", directory, *flags)
-        self._long_leases = long_leases
-
-    def __enter__(self):
-        if self._long_leases:  # Only a store that was founded earlier starts without waiting for an election timeout.
-            with self.store:
-                self.store.nodes[0].flags += STEADY_TIMERS
-        return super().__enter__()
+        super().__init__("flaredb", directory, *flags, long_leases=long_leases)
 
     def write(self, samples, name="n1", tenant="default", second=False):
         return self.send(wire(samples, second), name, tenant, second)

@@ -9,7 +9,6 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from served_cluster import ServedCluster
-from support.store import STEADY_TIMERS
 from support.wait import DEADLINE_S
 
 ROOT = "root-key", "a secret of the tests"
@@ -17,8 +16,6 @@ MIB = 1 << 20
 
 
 class S3Cluster(ServedCluster):
-    """With ``long_leases``, servers stay registered and keep their leadership through a stall of several seconds."""
-
     def __init__(self, directory, *flags, store_flags=(), long_leases=False):
         super().__init__(
             "s3",
@@ -26,15 +23,9 @@ class S3Cluster(ServedCluster):
             *flags,
             env={"MINIO_ROOT_USER": ROOT[0], "MINIO_ROOT_PASSWORD": ROOT[1]},
             store_flags=store_flags,
+            long_leases=long_leases,
         )
         self._clients = []
-        self._long_leases = long_leases
-
-    def __enter__(self):
-        if self._long_leases:  # Only a store that was founded earlier starts without waiting for an election timeout.
-            with self.store:
-                self.store.nodes[0].flags += STEADY_TIMERS
-        return super().__enter__()
 
     def __exit__(self, *failure):
         for client in self._clients:
