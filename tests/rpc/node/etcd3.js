@@ -33,7 +33,7 @@ const checks = {
     await watcher.cancel();
   },
   async leases() {
-    const lease = client.lease(2);
+    const lease = client.lease(6);
     await lease.put("js/alive").value("here");
     await once(lease, "keepaliveSucceeded");
     const lost = once(lease, "lost");
@@ -42,14 +42,14 @@ const checks = {
     await lost;
   },
   async locks() {
-    const lock = client.lock("js/lock").ttl(5);
+    const lock = client.lock("js/lock").ttl(60);
     await lock.acquire();
     await assert.rejects(other.lock("js/lock").acquire(), EtcdLockFailedError);
     await lock.release();
     assert.strictEqual(await other.lock("js/lock").do(() => "done"), "done");
   },
   async elections() {
-    const [one, two] = [client, other].map((each) => each.election("js", 5));
+    const [one, two] = [client, other].map((each) => each.election("js", 60));
     const first = one.campaign("first");
     await first.wait();
     const observer = await two.observe();
