@@ -48,7 +48,8 @@ class RetryPolicy(msgspec.Struct, frozen=True):
 
     If ``enabled`` is False, each request makes one attempt at one endpoint. ``unreachable_rounds`` is the number of
     rounds without a reachable endpoint after which a request fails; 0 retries until the deadline. The pause between
-    rounds grows slowly, so that a leader election of a few tens of milliseconds adds little extra delay.
+    rounds grows slowly, so that a leader election of a few tens of milliseconds adds little extra delay. Once members
+    have rejected a request, no round starts in the last 0.25 s (at most a quarter) of its timeout.
     """
 
     enabled: bool = True
