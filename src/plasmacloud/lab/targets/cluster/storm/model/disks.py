@@ -129,6 +129,8 @@ class Disk:
     uuid: str
     volumes: dict[str, Volume]
     snapshots: dict[str, Capture] = field(default_factory=dict)
+    snapshot_root_bytes: dict[str, int] = field(default_factory=dict, kw_only=True)
+    """The size of the root volume in each snapshot."""
     _first_logs: dict[int, dict[str, Log]] = field(default_factory=dict)
 
     def capture(self) -> Capture:

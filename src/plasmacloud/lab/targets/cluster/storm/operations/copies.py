@@ -46,6 +46,7 @@ async def snapshot(storm: Storm, step: Step) -> None:
     capture, listed = between(before, storm.capture(step.vm)), (await storm.get(f"{path}/{name}"))["disks"]
     # A volume that was only just added may not exist yet.
     disk.snapshots[name] = {volume: it for volume, it in capture.items() if volume in listed or it != {Span()}}
+    disk.snapshot_root_bytes[name] = listed[ROOT]
 
 
 @operation("POST /v1/vms/{name}/snapshots/{snapshot}/rollback")
@@ -72,6 +73,8 @@ async def clone(storm: Storm, step: Step) -> None:
         name = ""  # The model does not predict the settings of a data disk that was replaced since the snapshot.
     body = {"name": step.other_vm, "snapshot": name, "running": state == RUNNING}
     effects = copy_effects(storm.facts.below(f"vm/{step.vm}"), step.other_vm, state)
+    if name:  # The VM's disk may have grown since the snapshot.
+        effects[f"vm/{step.other_vm}/disk/{ROOT}"] = disk.snapshot_root_bytes[name]
     before = storm.capture(step.vm)
     await change(storm, f"POST /v1/vms/{step.vm}/clone?{WAIT}", body, effects)
     await adopt_vm(storm, step.other_vm, disk.snapshots[name] if name else between(before, storm.capture(step.vm)))
