@@ -20,6 +20,7 @@ from plasmacloud.vmc.model.records import (
     Owner,
     Phase,
     VmSpec,
+    Volume,
     decode_record,
     encode_record,
 )
@@ -29,7 +30,7 @@ from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from support.cli import PLASMA
-from support.wait import wait_until_async
+from support.wait import DEADLINE_S, wait_until_async
 
 SIZE = VOLUME_BYTES
 pytestmark = pytest.mark.extended
@@ -278,5 +279,32 @@ def test_with_reflinks_a_snapshot_takes_no_space_and_a_rollback_without_space_ch
             with pytest.raises(ImageRefused, match=r"the rollback needs 16.0 MiB on .*; .* is free"):
                 await rollback.request_rollback(first.client, "web", "one", None)
             assert (await operations.read_spec(first.client, "web"))[0].rollback == ""
+
+    asyncio.run(main())
+
+
+def test_a_snapshot_waits_a_limited_time_for_requested_disk_changes(store, tmp_path, monkeypatch):
+    limit = "plasmacloud.vmc.service.disk_reader._FAILOVER_S"
+
+    async def sizes_in_snapshot(client, spec):
+        async with operations.snapshot_or_now(client, spec, "", "", None, operations.no_progress) as snapshot:
+            return snapshot.sizes
+
+    async def main():
+        async with replicated(store, tmp_path) as (first, _):
+            client = first.client
+            spec, _ = await operations.read_spec(client, "web")
+            grown = msgspec.structs.replace(spec, disk_bytes=2 * SIZE)
+            added = msgspec.structs.replace(grown, volumes=(*spec.volumes, Volume(name="logs", size_bytes=SIZE)))
+            monkeypatch.setattr(limit, DEADLINE_S)
+            for changed, further in ((grown, {}), (added, {"logs": SIZE})):
+                taking = asyncio.create_task(sizes_in_snapshot(client, changed))
+                await asyncio.wait({taking}, timeout=1)  # The primary learns of the change late, as after a failover.
+                await client.put(VMS + "web", encode_record(changed))
+                assert await taking == {"": 2 * SIZE, "data": SIZE, **further}
+
+            monkeypatch.setattr(limit, 3)
+            never_applied = msgspec.structs.replace(added, disk_bytes=3 * SIZE)
+            assert (await sizes_in_snapshot(client, never_applied))[""] == 2 * SIZE
 
     asyncio.run(main())

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
@@ -92,6 +93,19 @@ async def refuse_during_rollback(client: "Client", spec: VmSpec) -> None:
     _, copies = await find_copies(client, spec)
     if copies.restoring or is_rollback_pending(spec.rollback, copies.restored):
         raise ImageRefused(f"{spec.name} is being rolled back to a snapshot", hint="try again when that has finished")
+
+
+async def wait_for_volume_changes(client: "Client", spec: VmSpec) -> None:
+    """Wait until the volumes that ``spec`` adds or grows exist in that size, so that a copy includes the change.
+
+    The wait ends without an error after the time of a failover, because a change that fails must not prevent a copy.
+    """
+    wanted = {volume.name: volume.size_bytes for volume in spec.volumes if not volume.deleted}
+    async for _ in Polling(_FAILOVER_S, _RETRY_S):
+        copies = (await find_copies(client, spec))[1]
+        has_volumes = all(copies.volumes.get(name, -1) >= size_bytes for name, size_bytes in wanted.items())
+        if has_volumes and copies.size_bytes >= spec.disk_bytes:
+            return
 
 
 async def on_primary(

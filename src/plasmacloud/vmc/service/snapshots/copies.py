@@ -21,7 +21,7 @@ from plasmacloud.vmc.model.snapshots import Snapshot, snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.disk_reader import find_holder, open_disk, open_snapshot
+from plasmacloud.vmc.service.disk_reader import find_holder, open_disk, open_snapshot, wait_for_volume_changes
 from plasmacloud.vmc.service.images import image_servers, list_everywhere, until_known
 from plasmacloud.vmc.service.snapshots.operations import (
     Progress,
@@ -152,6 +152,8 @@ async def open_volume(
     """Yield the volumes of a VM or of its snapshot, and the name of the one that is ``disk``. Raises `PlasmaError`."""
     spec, _ = await read_spec(client, vm)
     saved = await find_snapshot(client, spec, snapshot) if snapshot else None
+    if saved is None:
+        await wait_for_volume_changes(client, spec)
     source = open_disk(client, spec, tls, keep_checkpoint=False) if saved is None else open_snapshot(client, saved, tls)
     async with recording(client, "export", vm) as task, source as volumes:
         task.log(f"reading the disk {disk}")

@@ -18,7 +18,7 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback
+from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback, wait_for_volume_changes
 from plasmacloud.vmc.service.freeze import frozen
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
@@ -194,6 +194,7 @@ async def _take(
     counted: bool = False,
 ) -> Snapshot:
     """Take a snapshot, within the quota if it is ``counted``. If the primary fails, its successor takes a new one."""
+    await wait_for_volume_changes(client, spec)
     await refuse_during_rollback(client, spec)
     keys: list[str] = []
 
