@@ -81,6 +81,10 @@ def test_a_deletion_waits_for_an_offline_replica():
     assert settle(snapshot, files) == (None, "")
 
 
+def test_the_record_of_a_deleted_vms_snapshot_does_not_wait_for_a_lost_drive():
+    assert settle(READY, "ab", alive="a", disks=[replace(COPIES, deleted=True)]) == (None, "b")
+
+
 def test_snapshots_go_with_their_vm_but_not_with_an_unreadable_record():
     assert settle(READY, "ab", disks=[replace(COPIES, deleted=True)]) == (None, "")
     assert settle(READY, "ab", specs=[], disks=[]) == (None, "")

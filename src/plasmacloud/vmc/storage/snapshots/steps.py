@@ -108,10 +108,12 @@ def next_step(
 def _forget(snapshot: Snapshot, copies: Copies | None, server: str, alive: Collection[str]) -> Commit | None:
     """Leave the record of a deleted snapshot, and delete the record once it waits for no other server.
 
-    An offline server counts while it has a replica. Otherwise it removes the snapshot together with its old replica.
+    An offline server counts while it has a replica of a disk that still exists. Otherwise it removes the snapshot
+    together with its old replica, if it ever returns.
     """
     others = _without(snapshot.servers, server)
-    if not any(name in alive or (copies is not None and name in copies.holders) for name in others):
+    replicas = () if copies is None or copies.deleted else copies.holders
+    if not any(name in alive or name in replicas for name in others):
         return Commit(None)
     return _commit(snapshot, others, _without(snapshot.holders, server))
 
