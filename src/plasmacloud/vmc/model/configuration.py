@@ -40,8 +40,8 @@ def configuration_of(spec: VmSpec) -> Configuration:
         for name in CONFIGURATION_SETTINGS
     }
     for drive in _CD_DRIVES:
-        images = (relative_image(it.image, spec.project) for it in spec.volumes if it.name == values[drive])
-        values[drive] = next(images, "")
+        images = (it.origin or it.image for it in spec.volumes if it.name == values[drive])
+        values[drive] = relative_image(next(images, ""), spec.project)
     values.update(disks=disks_of(spec), nics=further_nics_of(spec))
     return Configuration(**values)
 
@@ -105,8 +105,9 @@ def _with_full_names(
     """Resolve images and networks in the VM's project. An existing volume keeps the image that it was created from."""
 
     def image(given: str, volume: str) -> str:
-        if volume in volumes and names_image(given, volumes[volume].image, spec.project):
-            return volumes[volume].image
+        known = volumes.get(volume)
+        if known and any(names_image(given, name, spec.project) for name in (known.image, known.origin or known.image)):
+            return known.image
         return full_image(given, spec.project, images)
 
     disks = wanted.disks and {name: replace(it, image=image(it.image, name)) for name, it in wanted.disks.items()}

@@ -50,7 +50,7 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 
 from plasmacloud.common.authorization.projects import project_of
-from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.storage_records import Copies as Copies
 from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
 from plasmacloud.vmc.model.storage_records import Export as Export
@@ -206,6 +206,12 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     image: str = ""  # the image that it is created from; empty for a blank volume
     deleted: bool = False  # only this removes the data; a volume that is merely missing from the spec is kept
     drive_class: str = ""  # the class of the drives that should hold it; empty for any
+    origin: str = ""  # for the copy of a CD: the image that was inserted into the original VM
+
+    def copied_from(self, image: str, size_bytes: int) -> "Volume":
+        """Return this volume for a cloned or restored VM, whose data comes from ``image``."""
+        origin = (self.origin or self.image) if self.name.startswith(CD_PREFIX) else ""
+        return Volume(name=self.name, size_bytes=size_bytes, image=image, drive_class=self.drive_class, origin=origin)
 
 
 class VmSpec(msgspec.Struct, frozen=True, kw_only=True):

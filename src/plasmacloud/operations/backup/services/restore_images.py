@@ -37,9 +37,9 @@ async def import_volumes(
     }
     known = {each.name: each for each in spec.volumes}
     volumes = [
-        replace(known.pop(name, records.Volume(name=name)), image=image, size_bytes=files[name].size_bytes)
-        for name, image in images.items()
-        if name != ROOT
+        volume.copied_from(images[volume.name], max(volume.size_bytes, files[volume.name].size_bytes))
+        for volume in [known.pop(name, records.Volume(name=name)) for name in images if name != ROOT]
+        if not volume.deleted
     ]
     spec = replace(spec, image=root, volumes=tuple(each for each in (*volumes, *known.values()) if not each.deleted))
     if spec.project != DEFAULT_PROJECT:  # A quota needs the size, which the pool may not have reported yet.

@@ -49,12 +49,7 @@ def clone_template(spec: VmSpec, snapshot: Snapshot) -> VmSpec:
     """
     present = {volume.name: volume for volume in spec.volumes if not volume.deleted}
     volumes = [
-        Volume(
-            name=name,
-            size_bytes=size_bytes,
-            image=snapshot_image(snapshot.id, name),
-            drive_class=spec.drive_classes.get(name, ""),
-        )
+        present.get(name, Volume(name=name)).copied_from(snapshot_image(snapshot.id, name), size_bytes)
         for name, size_bytes in snapshot.sizes.items()
         if name != ROOT and (name in present or not name.startswith(CD_PREFIX))
     ]

@@ -84,15 +84,12 @@ async def _future_primary(client: Client, spec: VmSpec, servers: Sequence[ImageE
 
 
 def _created_from(spec: VmSpec, snapshot_id: str, sizes: Mapping[str, int]) -> VmSpec:
+    """Return the spec with the uploaded volumes. One that was still to grow when it was read gets its new size."""
+    known = {volume.name: volume for volume in spec.volumes}
     uploaded = [
-        Volume(
-            name=name,
-            size_bytes=size_bytes,
-            image=snapshot_image(snapshot_id, name),
-            drive_class=spec.drive_classes.get(name, ""),
-        )
-        for name, size_bytes in sorted(sizes.items())
-        if name != ROOT
+        volume.copied_from(snapshot_image(snapshot_id, volume.name), max(volume.size_bytes, sizes[volume.name]))
+        for volume in (known.get(name, Volume(name=name)) for name in sorted(sizes.keys() - {ROOT}))
+        if not volume.deleted
     ]
     return replace(
         spec,

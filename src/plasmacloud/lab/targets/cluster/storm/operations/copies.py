@@ -69,8 +69,9 @@ async def clone(storm: Storm, step: Step) -> None:
     await delete_vm(storm, step.other_vm)
     disk, state = storm.disks[step.vm], STOPPED if is_on_ovn(storm, step.vm) else step.pick(RUNNING, RUNNING, STOPPED)
     name = _snapshot_name(step)
-    if name not in disk.snapshots or disk.volumes.keys() != {ROOT} or DATA in disk.snapshots[name]:
-        name = ""  # The model does not predict the settings of a data disk that was replaced since the snapshot.
+    has_only_root = disk.volumes.keys() == {ROOT} and f"vm/{step.vm}/cdrom" not in storm.facts
+    if name not in disk.snapshots or not has_only_root or DATA in disk.snapshots[name]:
+        name = ""  # The model does not predict the settings of a data disk or CD that was replaced since the snapshot.
     body = {"name": step.other_vm, "snapshot": name, "running": state == RUNNING}
     effects = copy_effects(storm.facts.below(f"vm/{step.vm}"), step.other_vm, state)
     if name:  # The VM's disk may have grown since the snapshot.

@@ -1,0 +1,40 @@
+"""The settings of a volume survive a clone and a restore."""
+
+import pytest
+
+from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, configuration_of, configure
+from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.snapshots import Snapshot
+from plasmacloud.vmc.service.snapshots.copies import clone_template
+from plasmacloud.vmc.service.snapshots.upload import _created_from
+
+MIB = 1 << 20
+SPEC = configure(
+    VmSpec(name="db", uuid="0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5", image="debian", hardware=3),
+    Configuration(cdrom="installer", disks={"data": WantedDisk(size_bytes=8 * MIB, drive_class="ssd")}),
+)
+SIZES = {"": MIB, "data": 8 * MIB, SPEC.devices.cdrom: MIB}
+
+
+def cloned(spec):
+    snapshot = Snapshot(id="1f", name="first", uuid=spec.uuid, disk=spec.disk, pool=spec.pool, taker="a", sizes=SIZES)
+    return clone_template(spec, snapshot)
+
+
+def restored(spec):
+    return _created_from(spec, "2f", SIZES)
+
+
+@pytest.mark.parametrize("first", [cloned, restored])
+@pytest.mark.parametrize("second", [cloned, restored])
+def test_a_copy_shows_the_name_of_its_cd_and_keeps_it_when_that_name_is_applied(first, second):
+    copy = second(first(SPEC))
+    settings = configuration_of(copy)
+    assert (settings.cdrom, settings.disks["data"].drive_class) == ("installer", "ssd")
+    assert configure(copy, settings) == copy
+    assert configuration_of(configure(copy, Configuration(cdrom="drivers"))).cdrom == "drivers"
+
+
+def test_a_disk_that_was_still_to_grow_at_the_backup_is_restored_in_its_new_size():
+    copy = _created_from(SPEC, "2f", SIZES | {"data": 4 * MIB})
+    assert configuration_of(copy).disks["data"].size_bytes == 8 * MIB
