@@ -7,15 +7,14 @@ the keeper responds again.
 
 import asyncio
 
-from qemu.qmp import QMPClient, QMPError
-
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperTimeout
 from plasmacloud.vmc.host.data_dir import DataDir, run_stem
 from plasmacloud.vmc.host.protocol import GetView, GuestState, GuestView
+from plasmacloud.vmc.host.qemu.monitor import MonitorError, connect
 
 _PAUSED_WITHIN_S = 5.0
-"""There is only one attempt, and QEMU may be slow for the same reason as the keeper."""
+"""QEMU may be slow for the same reason as the keeper."""
 
 log = get_logger("agent")
 
@@ -44,13 +43,9 @@ class KeeperWatch:
             await asyncio.sleep(min(ttl_s / 4, 1.0))  # The keeper kills an agent that is silent for long.
 
     async def _pause(self, guest: GuestView) -> None:
-        monitor = QMPClient(guest.vm)
         path = self._data_dir.socket_path(f"vms/{run_stem(guest.vm, guest.uuid, guest.generation)}.qmp")
         try:
-            async with asyncio.timeout(_PAUSED_WITHIN_S):
-                await monitor.connect(path)
+            async with asyncio.timeout(_PAUSED_WITHIN_S), connect(path, within_s=_PAUSED_WITHIN_S) as monitor:
                 await monitor.execute("stop")
-        except (QMPError, OSError) as error:  # TimeoutError is an OSError
+        except (MonitorError, TimeoutError) as error:
             log.error("a guest could not be paused", vm=guest.vm, problem=str(error) or type(error).__name__)
-        finally:
-            await monitor.disconnect()

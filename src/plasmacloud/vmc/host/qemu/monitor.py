@@ -85,11 +85,11 @@ class GuestMonitor:
 
 
 @asynccontextmanager
-async def connect(path: str) -> AsyncIterator[GuestMonitor]:
+async def connect(path: str, *, within_s: float = _CONNECT_S) -> AsyncIterator[GuestMonitor]:
     """Connect to the monitor socket at ``path``, waiting briefly for it to appear. Raises `MonitorError`."""
     problem = "no answer"
     try:
-        async with asyncio.timeout(_CONNECT_S):
+        async with asyncio.timeout(within_s):
             while True:
                 client = QMPClient("guest")
                 try:
