@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run
+from tools.run_canary import MUST_FAIL
 
 from plasmacloud.lab.engine.plan import COMPLETE
 from plasmacloud.lab.registry.scenarios import SCENARIOS
@@ -51,7 +52,7 @@ def all_steps() -> Steps:
         "package": ("./dev", "package", "test"),
     }
     steps |= {f"lab/{name}": (*lab, name) for name in (*SUITES, *SCENARIOS)}
-    canaries = (name for name, suite in SUITES.items() if suite.target == "vmc-canary")
+    canaries = (name for name, suite in SUITES.items() if suite.target in MUST_FAIL)
     steps |= {f"lab/{name}": (sys.executable, "tools/run_canary.py", *lab, name) for name in canaries}
     for target, names in COMPLETE.on_targets.items():
         general = (name for name in names if not SCENARIOS[name].only_on)

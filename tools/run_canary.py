@@ -1,9 +1,12 @@
-"""Run `plasma lab run ... --out=DIRECTORY` for a canary, and succeed only if the lab has noticed its second writer."""
+"""Run `plasma lab run ... --out=DIRECTORY` for a canary, and succeed only if the lab has noticed its defect."""
 
 import json
 import subprocess
 import sys
 from pathlib import Path
+
+MUST_FAIL = {"vmc-canary": "one-writer", "iam-canary": "let-in"}
+"""The check that exposes the defect of each deliberately broken target."""
 
 
 def main(command: list[str]) -> int:
@@ -11,7 +14,8 @@ def main(command: list[str]) -> int:
     if subprocess.run(command, check=False).returncode != 1:
         return 1
     (result,) = json.loads((out / "report.json").read_text())["results"]
-    return 0 if any((it["name"], it["verdict"]) == ("one-writer", "FAIL") for it in result["checks"]) else 1
+    failed = {check["name"] for check in result["checks"] if check["verdict"] == "FAIL"}
+    return 0 if MUST_FAIL[result["target"]] in failed else 1
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
 """`./dev release-check` covers everything that CI leaves out, and resumes only what has passed on the same sources."""
 
+import json
 import subprocess
 
 import pytest
+from tools import run_canary
 from tools.release_check import PARTS, all_steps, check, select, sources_digest
 
 from plasmacloud.lab.registry.scenarios import SCENARIOS
@@ -14,6 +16,18 @@ def test_every_marked_test_and_every_lab_scenario_has_a_step():
     steps = all_steps()
     assert {command[-1] for command in steps.values()} >= {*RELEASE_PARTS, *SUITES, *SCENARIOS}
     assert select(steps, list(PARTS)) == steps
+
+
+@pytest.mark.parametrize("name", [name for name, suite in SUITES.items() if "canary" in suite.target])
+def test_a_canary_passes_its_step_only_by_failing_the_check_for_its_defect(tmp_path, name):
+    def status(lab, failed_check):
+        result = {"target": SUITES[name].target, "checks": [{"name": failed_check, "verdict": "FAIL"}]}
+        (tmp_path / "report.json").write_text(json.dumps({"results": [result]}))
+        return run_canary.main([lab, f"--out={tmp_path}"])
+
+    assert "tools/run_canary.py" in all_steps()[f"lab/{name}"]
+    expected = run_canary.MUST_FAIL[SUITES[name].target]
+    assert (status("false", expected), status("false", "rto"), status("true", expected)) == (0, 1, 1)
 
 
 def test_parts_and_single_steps_can_be_chosen():
