@@ -3,6 +3,7 @@
 import hashlib
 import secrets
 import time
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlencode
@@ -115,12 +116,22 @@ class SampleClient(_Connected):
 
     async def read(self, key: str) -> str | None:
         """Return the key's value. A missing, altered or duplicate sample yields a value that was never written."""
-        answer = await self.send(
-            "GET", "/api/v1/query?" + urlencode({"query": f'lab_v{{key="{key}"}}[1h]', "time": 3600}), {}
-        )
+        return (await self._query(f'key="{key}"')).get(key)
+
+    async def read_many(self, *keys: str) -> list[str | None]:
+        """Return the value of each key, with one query."""
+        values = await self._query(f'key=~"{"|".join(keys)}"')
+        return [values.get(key) for key in keys]
+
+    async def _query(self, matcher: str) -> dict[str, str]:
+        query = urlencode({"query": f"lab_v{{{matcher}}}[1h]", "time": 3600})
+        answer = await self.send("GET", f"/api/v1/query?{query}", {})
         self.expect(answer, 200)
-        values = [int(float(value)) for each in answer.json()["data"]["result"] for _, value in each["values"]]
-        return b"".join(each.to_bytes(8).lstrip(b"\0") for each in values).decode(errors="replace") or None
+        values: dict[str, bytes] = defaultdict(bytes)
+        for series in answer.json()["data"]["result"]:
+            for _, sample in series["values"]:
+                values[series["metric"]["key"]] += int(float(sample)).to_bytes(8).lstrip(b"\0")
+        return {key: value.decode(errors="replace") for key, value in values.items()}
 
 
 def signer_at(ahead_s: float = 0.0) -> Signer:

@@ -150,6 +150,8 @@ class FlareDb(DataService):
 
     def __init__(self) -> None:
         super().__init__("flaredb", "three machines with FlareDB and ChainFire", SampleClient, linearizable=False)
+        # All samples have the same times, so each query opens every block. Single reads would lag the writers.
+        self.context.readers, self.context.keys_per_read = 1, 200
 
     def missing(self) -> str | None:
         return flaredb_problem()

@@ -7,7 +7,8 @@ that any client has tried to write.
 import asyncio
 import secrets
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from plasmacloud.base.tasks import cancel_all
@@ -37,12 +38,14 @@ class ServiceContext:
 
     ``client`` is the user's Python client class, if any. ``keys`` holds every key that a client has tried to write.
     ``started`` holds the PIDs of the processes started for the service. ``readers`` is the read-back concurrency.
+    If ``keys_per_read`` is more than 1, the read-back uses the client's method ``read_many``.
     """
 
     def __init__(self, definition: Definition, client: type[Any] | None) -> None:
         self.definition = definition
         self.client = client
         self.readers = 8
+        self.keys_per_read = 1
         self.keys: set[str] = set()
         self.started: set[int] = set()
         self.mark = secrets.token_hex(3)
@@ -142,22 +145,28 @@ class ServiceConnection:
         if self._client is not None:
             await self._client.close()
 
-    async def _read_some(self, keys: Iterable[str], timeout: float) -> list[KeyRecord]:
+    async def _read_some(self, keys: Iterator[str], timeout: float) -> list[KeyRecord]:
         """Read keys from the shared iterator until it is exhausted."""
         found = []
-        for key in keys:
+        while batch := list(islice(keys, self._context.keys_per_read)):
             give_up = time.monotonic() + timeout
             while True:
                 try:
-                    value = await self.holds(key, timeout=timeout)
+                    values = await self._read_batch(batch, timeout)
                     break
                 except AttemptFailed:
                     if time.monotonic() >= give_up:
                         raise
                     await asyncio.sleep(_PAUSE_S)
-            if value is not None:
-                found.append(KeyRecord(key, value, NO_REVISION, NO_REVISION, 1))
+            for key, value in zip(batch, values, strict=True):
+                if value is not None:
+                    found.append(KeyRecord(key, value, NO_REVISION, NO_REVISION, 1))
         return found
+
+    async def _read_batch(self, keys: Sequence[str], timeout: float) -> list[str | None]:
+        if self._client is not None and len(keys) > 1:
+            return await self._client.read_many([self._context.service_key(key) for key in keys], timeout)
+        return [await self.holds(key, timeout=timeout) for key in keys]
 
     async def _ask(self, section: str, timeout: float, **more: str) -> Reply:
         """Send the request that a section of the target file defines to this node."""

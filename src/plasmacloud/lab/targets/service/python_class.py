@@ -18,7 +18,7 @@ import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from typing import Any, Final
@@ -78,6 +78,10 @@ class PythonClient:
     async def read(self, key: str, timeout: float) -> str | None:
         found = await self._call("read", (key,), timeout)
         return None if found is None else str(found)
+
+    async def read_many(self, keys: Sequence[str], timeout: float) -> list[str | None]:
+        """Return the value of each key. Only the classes of built-in targets are asked for this."""
+        return list(await self._call("read_many", tuple(keys), timeout))
 
     async def leads(self, timeout: float) -> bool:
         return bool(await self._call("leads", (), timeout))
