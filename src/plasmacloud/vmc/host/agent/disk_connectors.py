@@ -20,6 +20,8 @@ class DiskConnectors:
         """Do what a migration's target can do before the guest is paused, and return its TLS parameters."""
         if export.rbd is not None:
             await load_driver(monitor)
+        else:
+            await self.tls.add_for_disk(monitor, guest, export)
         return await self.tls.add_for_target(monitor, guest, source_ca)
 
     async def open(self, monitor: GuestMonitor, guest: GuestView, export: Export) -> Connector:
