@@ -5,7 +5,7 @@ import pytest
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, configuration_of, configure
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import Snapshot
-from plasmacloud.vmc.service.snapshots.copies import clone_template
+from plasmacloud.vmc.service.snapshots.copies import clone_template, with_pending_changes
 from plasmacloud.vmc.service.snapshots.upload import _created_from
 
 MIB = 1 << 20
@@ -38,3 +38,14 @@ def test_a_copy_shows_the_name_of_its_cd_and_keeps_it_when_that_name_is_applied(
 def test_a_disk_that_was_still_to_grow_at_the_backup_is_restored_in_its_new_size():
     copy = _created_from(SPEC, "2f", SIZES | {"data": 4 * MIB})
     assert configuration_of(copy).disks["data"].size_bytes == 8 * MIB
+
+
+def test_a_clone_gets_the_disks_sizes_and_cd_that_the_pool_has_not_provided_yet():
+    disks = {"data": WantedDisk(size_bytes=9 * MIB), "logs": WantedDisk(size_bytes=MIB)}
+    changed = configure(SPEC, Configuration(cdrom="drivers", disks=disks))
+    settings = configuration_of(with_pending_changes(cloned(changed), changed))
+    assert settings.cdrom == "drivers"
+    assert {name: (disk.size_bytes, disk.image, disk.attached) for name, disk in settings.disks.items()} == {
+        "data": (9 * MIB, "snapshot:1f:data", True),
+        "logs": (MIB, "", True),
+    }

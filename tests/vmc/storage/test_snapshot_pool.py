@@ -29,6 +29,7 @@ from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.snapshots.temporary import delete_abandoned, lease_of
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -306,5 +307,29 @@ def test_a_snapshot_waits_a_limited_time_for_requested_disk_changes(store, tmp_p
             monkeypatch.setattr(limit, 3)
             never_applied = msgspec.structs.replace(added, disk_bytes=3 * SIZE)
             assert (await sizes_in_snapshot(client, never_applied))[""] == 2 * SIZE
+
+            being_cloned = Volume(name="more", image=f"snapshot:{'0' * 16}:more")
+            with pytest.raises(VmError, match="the disk more of web is still being created"):
+                await sizes_in_snapshot(client, msgspec.structs.replace(added, volumes=(*added.volumes, being_cloned)))
+
+    asyncio.run(main())
+
+
+def test_the_pool_deletes_a_temporary_snapshot_once_its_command_has_died(store, tmp_path):
+    async def main():
+        async with replicated(store, tmp_path) as (first, _):
+            client = first.client
+            spec, _ = await operations.read_spec(client, "web")
+            await operations.create_snapshot(client, "web", "temporary-1f", None)
+            async with operations.snapshot_or_now(client, spec, "", "", None, operations.no_progress) as snapshot:
+
+                async def is_gone():
+                    return (await client.get(snapshot.key)).first is None
+
+                await delete_abandoned(client, [snapshot])
+                assert (await operations.find_snapshot(client, spec, snapshot.name)).id == snapshot.id
+                await client.lease_revoke(lease_of(snapshot.name))
+                await wait_until_async(is_gone, what="the deletion of the snapshot")
+            assert (await operations.find_snapshot(client, spec, "temporary-1f")).holders
 
     asyncio.run(main())

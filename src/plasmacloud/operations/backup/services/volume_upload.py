@@ -19,9 +19,10 @@ from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.service.snapshots.operations import delete_snapshot
+from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot, delete_snapshot
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm, upload_snapshot
 from plasmacloud.vmc.storage.images.protocol import ImageRefused, WriteExtents
+from plasmacloud.vmc.storage.snapshots.temporary import LEASE_S, temporary_name
 
 Lost = Callable[[str, Range], None] | None
 """Receives the volume and range of damaged data, which is then restored as zeros. With None, damage is an error."""
@@ -82,12 +83,16 @@ class VolumeUpload:
         servers = (await image_servers(self.client, spec.pool, self.tls))[spec.pool]
         if not (primary := [each for each in servers if each.server == copies.server and each.imports_snapshots]):
             raise ImageRefused(f"the storage server {copies.server} is offline or runs an earlier release")
-        async with upload_snapshot(primary[0], spec, self._content(volumes)) as snapshot:
-            await self.client.put(snapshot.key, msgspec.json.encode(snapshot))
-        try:
-            yield snapshot
-        finally:
-            await delete_snapshot(self.client, spec.name, snapshot.name)
+        async with contextlib.AsyncExitStack() as stack:
+            async with upload_snapshot(primary[0], spec, self._content(volumes)) as uploaded:
+                lease = await stack.enter_async_context(self.client.lease(LEASE_S))
+                snapshot = msgspec.structs.replace(uploaded, name=temporary_name(lease.id))
+                await self.client.put(snapshot.key, msgspec.json.encode(snapshot))
+            try:
+                yield snapshot
+            finally:
+                with contextlib.suppress(NoSuchSnapshot):  # The lease may have expired.
+                    await delete_snapshot(self.client, spec.name, snapshot.name)
 
     def _content(self, volumes: Mapping[str, str]) -> SnapshotData:
         manifest = self.reader.manifest

@@ -63,6 +63,21 @@ def clone_template(spec: VmSpec, snapshot: Snapshot) -> VmSpec:
     )
 
 
+def with_pending_changes(template: VmSpec, spec: VmSpec) -> VmSpec:
+    """Add to a `clone_template` the disks, CDs and sizes that ``spec`` requests, but the pool has not provided yet."""
+    volumes = {volume.name: volume for volume in template.volumes}
+    for wanted in spec.volumes:
+        copied = volumes.pop(wanted.name, wanted)
+        if not wanted.deleted:
+            volumes[wanted.name] = msgspec.structs.replace(copied, size_bytes=max(copied.size_bytes, wanted.size_bytes))
+    return msgspec.structs.replace(
+        template,
+        disk_bytes=max(template.disk_bytes, spec.disk_bytes),
+        volumes=tuple(volumes.values()),
+        devices=spec.devices,
+    )
+
+
 def _attached_to(devices: Devices, volumes: set[str]) -> Devices:
     gone = {disk.volume for disk in devices.disks} - volumes
     return msgspec.structs.replace(
@@ -96,6 +111,8 @@ async def clone_vm(
     ):
         task.result = f"created {name}" if project_of(name) == spec.project else "created a VM in another project"
         template = clone_template(spec, source)
+        if not snapshot:
+            template = with_pending_changes(template, spec)
         return await vms.create_like(
             client,
             template,

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import re
-import secrets
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final
@@ -16,7 +15,7 @@ from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
-from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback, wait_for_volume_changes
 from plasmacloud.vmc.service.freeze import frozen
@@ -25,6 +24,7 @@ from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_
 from plasmacloud.vmc.service.vms.errors import staging_only
 from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
 from plasmacloud.vmc.storage.images.protocol import TakeSnapshot
+from plasmacloud.vmc.storage.snapshots.temporary import LEASE_S, temporary_name
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -169,12 +169,15 @@ async def snapshot_or_now(
     if name:
         yield await find_snapshot(client, spec, name)
         return
-    snapshot = await _take(client, spec, f"temporary-{secrets.token_hex(3)}", purpose, tls, progress)
-    try:
-        yield snapshot
-    finally:
-        with after_commit():
-            await _delete(client, snapshot.key)
+    async with client.lease(LEASE_S) as lease:
+        snapshot = await _take(client, spec, temporary_name(lease.id), purpose, tls, progress)
+        try:
+            if lease.lost.is_set():
+                raise Busy(f"the store was unreachable for too long while {spec.name} was copied", hint="try again")
+            yield snapshot
+        finally:
+            with after_commit():
+                await _delete(client, snapshot.key)
 
 
 async def delete_snapshot(client: "Client", vm: str, name: str) -> None:
@@ -196,6 +199,7 @@ async def _take(
     """Take a snapshot, within the quota if it is ``counted``. If the primary fails, its successor takes a new one."""
     await wait_for_volume_changes(client, spec)
     await refuse_during_rollback(client, spec)
+    await _refuse_while_copying(client, spec)
     keys: list[str] = []
 
     async def attempt(place: ImageEndpoint, disk: str) -> Snapshot:
@@ -219,6 +223,14 @@ async def _take(
         for key in keys[-1:]:
             await _delete(client, key)
         raise
+
+
+async def _refuse_while_copying(client: "Client", spec: VmSpec) -> None:
+    """Raise `Busy` while a cloned or restored disk is missing, because a snapshot would lack its data."""
+    _, copies = await find_copies(client, spec)
+    for volume in spec.volumes:
+        if parse_snapshot_image(volume.image) and not volume.deleted and volume.name not in copies.volumes:
+            raise Busy(f"the disk {volume.name} of {spec.name} is still being created", hint="try again later")
 
 
 async def _delete(client: "Client", key: str, *, unless_finished: bool = False) -> Snapshot | None:

@@ -14,6 +14,7 @@ import msgspec
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
 from plasmacloud.vmc.model.records import (
     EXPORTS,
@@ -68,8 +69,15 @@ async def request_rollback(
         raise vms.VmRuns(f"{vm} is running", hint=hint)
     await _check(client, spec, snapshot, tls)
     start |= runs and spec.running
-    if runs or spec.running:
-        await vms.stop(client, vm, force=True)
+    if not runs and not spec.running:
+        return await _request_once_stopped(client, spec, snapshot, start=start)
+    await vms.stop(client, vm, force=True)
+    with after_commit():
+        return await _request_once_stopped(client, spec, snapshot, start=start)
+
+
+async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapshot, *, start: bool) -> VmSpec:
+    vm, name = spec.name, snapshot.name
     deadline = time.monotonic() + _STOP_S
     while time.monotonic() < deadline:
         now, revision = await read_spec(client, vm)
@@ -87,7 +95,8 @@ async def request_rollback(
             if (await client.txn(txn)).succeeded:
                 return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
         await asyncio.sleep(_LOOK_S)
-    raise vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint="try again once it has stopped")
+    hint = f"try again once it has stopped; it stays off until `plasma vm start {vm}`"
+    raise vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint=hint)
 
 
 async def is_rolled_back(client: "Client", ordered: VmSpec) -> bool:

@@ -46,6 +46,7 @@ from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.replication.state import AmendSpec
+from plasmacloud.vmc.storage.snapshots.temporary import delete_abandoned
 
 _LOOK_S: Final = 1.0
 _REFRESH_S: Final = 15.0
@@ -163,6 +164,7 @@ class PoolContents:
                 self._start("read the pool's images", self._refresh)
             if self._library_cleanup.is_due():
                 self._start("delete unused images", self._library_cleanup.run)
+            await delete_abandoned(self._pool.client, [each for of_disk in by_disk.values() for each in of_disk])
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LOOK_S):
                     await self._usage.cleanup_due.wait()

@@ -23,6 +23,7 @@ from plasmacloud.vmc.storage.images.protocol import ImageRefused, ReadSnapshot
 from plasmacloud.vmc.storage.images.volume_io import CopyProgress, copy_volume
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.snapshots.steps import Commit, Fetch, Remove, Step, find_uses, next_step
+from plasmacloud.vmc.storage.snapshots.temporary import delete_abandoned
 
 _LOOK_S: Final = 2.0
 _PAUSE_S: Final = 0.05
@@ -116,6 +117,7 @@ class SnapshotFollower:
                         idle_with = stored if is_idle else None
                 if is_new:
                     await self._clear_rollbacks(view)
+                await delete_abandoned(self._client, (each for each in snapshots if each.pool == self._pool))
                 await asyncio.sleep(_PAUSE_S)
                 waits = [asyncio.ensure_future(each) for each in (mirror.changed(revision), self._wake.wait())]
                 try:

@@ -63,6 +63,9 @@ class _Healing:
                 return f"{vm['name']} {text}"
         for vm in vms:
             for snapshot in await api.get(f"/v1/vms/{vm['name']}/snapshots"):
+                if snapshot["name"].startswith("temporary~"):
+                    self.rule = "leftovers/temporary-snapshot"
+                    return f"the snapshot {snapshot['name']} of {vm['name']} has outlived its command"
                 if snapshot["state"] != "ready":
                     self.rule = "healing/snapshot"
                     return f"the snapshot {snapshot['name']} of {vm['name']} is {snapshot['state']}"

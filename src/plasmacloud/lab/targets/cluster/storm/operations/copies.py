@@ -61,7 +61,10 @@ async def rollback(storm: Storm, step: Step) -> None:
     storm.causes.started.add(disk.uuid)
     storm.causes.moved.add(disk.uuid)
     response = await change(storm, f"POST /v1/vms/{step.vm}/snapshots/{name}/rollback?force=true&{WAIT}")
-    disk.roll_back(disk.snapshots[name], acknowledged=response.status in (200, 202))
+    is_acknowledged = response.status in (200, 202)
+    disk.roll_back(disk.snapshots[name], acknowledged=is_acknowledged)
+    if not is_acknowledged and not (await storm.get(f"/v1/vms/{step.vm}"))["spec"]["running"]:
+        storm.facts.apply({f"vm/{step.vm}": STOPPED})  # The power-off is a step of its own, which comes first.
 
 
 @operation("POST /v1/vms/{name}/clone")
