@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec
+from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
 from plasmacloud.vmc.storage.rbd import fence
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
@@ -115,3 +115,13 @@ def test_a_stalled_guest_is_restarted_only_if_another_host_reaches_its_pool():
     cluster.put(REPORTS + "web", replace(cluster.vm("web").report, stall=DISK_STALL))
     assert reached_by() == ("h2", 1)
     assert reached_by("h3") == ("h3", 2)
+
+
+def test_a_copied_volume_becomes_blank_only_if_the_restored_record_has_it():
+    data = Volume(name="data", size_bytes=512, image=f"snapshot:{'0' * 16}:data")
+    uncreated = replace(VM, spec=replace(VM.spec, volumes=(data,)), copies=replace(VM.copies, size_bytes=0))
+    assert step(uncreated).copies == VM.copies
+    restored = replace(uncreated, copies=replace(VM.copies, volumes={"data": 512}))
+    amended = step(restored).spec
+    assert amended.volumes == (replace(data, image=""),)
+    assert step(replace(restored, spec=amended)).copies == VM.copies

@@ -1,10 +1,13 @@
 """The decisions of a storage server whose replica contradicts a restored record."""
 
+from itertools import combinations, permutations
+
 import pytest
 from msgspec.structs import replace
 
 from plasmacloud.vmc.controller import next_step as controller
 from plasmacloud.vmc.model import inventory
+from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
 from plasmacloud.vmc.model.disk_history import MAX_BRANCHES, extended, includes, spliced, supersedes
 from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.service.promotion import plan_promotion
@@ -41,6 +44,7 @@ BACKUP = Copies(
     since_ns=1,
 )
 LATER = replace(BACKUP, epoch=9, history=(*BACKUP.history, ("b", 9)))
+SUCCESSOR = replace(BACKUP, since_ns=2, history=(("", 0), ("c", 2)))
 SERVER = PoolView(name="s1", pool="default", address="a:1", incarnation="i", store_id=2)
 
 
@@ -84,6 +88,24 @@ def test_a_volume_that_was_deleted_or_replaced_does_not_return():
     assert settle(promoted, with_data(BACKUP, "old"), spec)[1] == MakeVolume("data", "", 512)
 
 
+def test_a_copied_volume_becomes_blank_only_if_it_was_deleted():
+    image = f"snapshot:{'0' * 16}:data"
+    spec = replace(SPEC, volumes=(Volume(name="data", size_bytes=512, image=image),))
+    assert settle(with_data(BACKUP, "old"), LATER, spec)[1] == MakeVolume("data", "", 512)
+    reclaimed_by_peer = replace(BACKUP, recovered=("data",))
+    assert settle(reclaimed_by_peer, LATER, spec)[1] == MakeVolume("data", "", 512)
+    assert settle(BACKUP, LATER, spec)[1] == MakeVolume("data", image, 512)
+    assert settle(with_data(BACKUP, "old"), with_data(LATER, "old"), spec)[0].spec == spec
+
+
+def test_an_ejected_cd_stays_ejected():
+    cd, drivers = (Volume(name=CD_PREFIX + name, image=f"snapshot:{'0' * 16}:{name}") for name in "ab")
+    spec = replace(SPEC, volumes=(cd, drivers), devices=Devices(cdrom=cd.name, driver_cdrom=drivers.name))
+    kept = {drivers.name: 512}
+    vm, step = settle(replace(BACKUP, volumes={cd.name: 512, **kept}), replace(LATER, volumes=kept), spec)
+    assert (step, vm.spec.devices) == (Open(3), Devices(driver_cdrom=drivers.name))
+
+
 @pytest.mark.parametrize(("restored", "expected"), [("", Restore("7:x")), ("7:x", Open(3)), ("8:y", Open(3))])
 def test_a_rollback_is_carried_out_once(restored, expected):
     spec, starting = replace(SPEC, rollback="7:x"), replace(OWNER, phase=Phase.FENCING)
@@ -98,8 +120,36 @@ def test_a_half_restored_replica_is_finished_although_the_store_has_no_request()
 def test_the_deletion_of_a_vm_spares_its_successor_from_a_backup():
     spec, stopped = replace(SPEC, deleted=True), replace(OWNER, phase=Phase.STOPPED, host="")
     assert settle(BACKUP, LATER, spec, stopped)[1] == Remove()
-    vm, step = settle(BACKUP, replace(BACKUP, since_ns=2, history=(("", 0), ("c", 2))), spec, stopped)
+    vm, step = settle(BACKUP, SUCCESSOR, spec, stopped)
     assert (step, vm.export.disk_removed) == (None, True)
+
+
+def test_only_a_successor_recommends_its_adoption():
+    assert f"plasma pool adopt {BACKUP.disk}" in settle(BACKUP, SUCCESSOR)[0].export.problem
+    assert "adopt" not in settle(replace(BACKUP, since_ns=3), SUCCESSOR)[0].export.problem
+
+
+@pytest.mark.parametrize("holders", list(combinations(("s1", "s2", "s3"), 2)))
+@pytest.mark.parametrize("order", list(permutations(("s1", "s2", "s3"))))
+def test_a_suspended_vm_is_deleted_without_touching_any_replica_of_its_successor(holders, order):
+    stored = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"))
+    own = replace(SUCCESSOR, server=holders[0], replica=holders[1], in_sync=True, holders=holders)
+    replica = ReplicaState(sizes={"": 512}, history=own.history, record=own)
+    vm = Vm(name="web", spec=SPEC, owner=replace(OWNER, phase=Phase.STOPPED, host=""), copies=stored)
+    for change in ({}, {"spec": replace(SPEC, deleted=True)}, {"spec": None, "owner": None}):
+        vm = replace(vm, **change)
+        for name in order * 10:
+            disk, copy = DiskState(), ReplicaState()
+            if name in holders:
+                disk, copy = DiskState(exists=True, generation=1), replace(replica, copied=name != own.server)
+            match step := next_step(vm, disk, copy, replace(SERVER, name=name)):
+                case Commit(copies):
+                    vm = replace(vm, copies=copies)
+                case Write(export):
+                    vm = replace(vm, export=export)
+                case _:
+                    assert step is None or name not in holders
+    assert (vm.export.disk_removed, vm.copies.holders) == (True, ())
 
 
 def test_the_wait_for_a_peer_ends_by_command_by_timeout_or_if_the_peer_cannot_answer():

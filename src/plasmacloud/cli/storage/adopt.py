@@ -24,6 +24,8 @@ def adopt(settings: CloudSettings, disk: str | None, name: str) -> None:
 
     if disk:
         adopted = settings.run(lambda cloud: cloud.adopt(disk, name))
+        for warning in adopted.warnings:
+            click.echo(safe(warning), err=True)
         if settings.output != "table":
             emit(msgspec.to_builtins(adopted), settings.output)
         else:

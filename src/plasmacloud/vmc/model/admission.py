@@ -45,11 +45,18 @@ def hosts_before_version_4(inventory: Inventory) -> list[str]:
 
 
 def refusals(
-    before: VmSpec | None, spec: VmSpec, inventory: Inventory, servers: Iterable[DiskServer], *, new_seed: bool = False
+    before: VmSpec | None,
+    spec: VmSpec,
+    inventory: Inventory,
+    servers: Iterable[DiskServer],
+    *,
+    new_seed: bool = False,
+    needs_images: bool = True,
 ) -> Iterator[Refusal]:
     """Yield the reasons against a change. ``before`` is None for a new VM. What stays as it is, is not questioned.
 
-    ``new_seed`` means that the change uses cloud-init features that hosts of release 0.2.0 lack.
+    ``new_seed`` means that the change uses cloud-init features that hosts of release 0.2.0 lack. Without
+    ``needs_images``, the pool may lack the images of the volumes, as when these already exist.
     """
     hosts, name, servers = hosts_that_count(inventory), spec.name, list(servers)
     old = before or VmSpec(name=name, uuid=spec.uuid, image=spec.image, disk_bytes=spec.disk_bytes, memory_mib=1 << 30)
@@ -84,7 +91,9 @@ def refusals(
             f"UEFI does not start with {spec.memory_mib}MiB of memory", f"give {name} at least {MIN_UEFI_MEMORY_MIB}MiB"
         )
     if (pool := inventory.pools.get(spec.pool)) is not None:
-        yield from _image_refusals(old, spec, pool)
+        if needs_images:
+            yield from _image_refusals(old, spec, pool)
+        yield from _memory_refusals(old, spec, pool)
         if before is not None or not is_copy(spec):  # A backup must be restorable in any pool.
             yield from unsupported(pool, *sorted(_pool_features(spec) - _pool_features(old)))
     yield from _mac_refusals(old, spec, inventory)
@@ -180,6 +189,9 @@ def _image_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Ref
             choices = usable_images(pool.isos if volume.name.startswith(CD_PREFIX) else pool.images, spec.project)
             hint = f"available: {', '.join(choices)}" if choices else "import it with `plasma image import`"
             yield Refusal(f"the pool {pool.name!r} has no image {volume.image!r}", hint)
+
+
+def _memory_refusals(old: VmSpec, spec: VmSpec, pool: PoolRecord) -> Iterator[Refusal]:
     if spec.memory_mib < min(old.memory_mib, needed := pool.min_memory_mib.get(spec.image, 0)):
         problem = f"the image {spec.image!r} does not boot with {spec.memory_mib}MiB of memory"
         yield Refusal(problem, f"give {spec.name} at least {needed}MiB")

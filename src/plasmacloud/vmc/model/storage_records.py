@@ -131,7 +131,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     awaited: tuple[str, ...] = ()  # after a restore of the store: the servers that may have a newer replica
     diverged: dict[str, History] = {}  # by server: replicas with writes that the primary lacks, which are kept
     volume_ids: dict[str, str] = {}  # by name: an ID that no other volume of that name has
-    recovered: tuple[str, ...] = ()  # volumes that are newer than the VM's spec, which must not delete them
+    recovered: tuple[str, ...] = ()  # volumes that were added or deleted later than the VM's spec was written
     restoring: str = ""  # the rollback that has begun to overwrite the volumes
     backend: str = ""  # see `DiskServer.backend`; the primary then only manages the disk
 

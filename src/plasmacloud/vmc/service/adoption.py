@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from plasmacloud.client import Txn, missing, put
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.vmc.model.records import COPIES, OWNERS, Owner, Phase, VmSpec, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -54,7 +55,7 @@ async def adopt_disk(client: "Client", disk: str, name: str = "") -> OrphanedDis
         after=tuple(first for first in saved.after if first in known),
     )
     await _create_missing_groups(client, definition)
-    await vms.create(
+    created = await vms.create(
         client,
         spec,
         definition.seed,
@@ -62,7 +63,17 @@ async def adopt_disk(client: "Client", disk: str, name: str = "") -> OrphanedDis
         exempt=True,
         groups=definition.groups,
     )
-    return replace(_describe(replicas), vm=name)
+    return replace(_describe(replicas), vm=name, warnings=_network_warnings(saved, created))
+
+
+def _network_warnings(saved: VmSpec, created: VmSpec) -> tuple[str, ...]:
+    if (nic := parse_nic(saved.segment)) is None or parse_nic(created.segment) is not None:
+        return ()
+    return (
+        f"the network {nic.network} does not exist, so {created.name} is on an implicit network of that name, without "
+        f"its address {nic.address}; run `plasma vm set {created.name} --network none`, create the network, "
+        "and connect the VM again",
+    )
 
 
 async def _read_orphans(client: "Client") -> list[list[Orphan]]:

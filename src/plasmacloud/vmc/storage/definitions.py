@@ -16,12 +16,13 @@ from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.vmc.model.cloud_init import stored_seed
-from plasmacloud.vmc.model.records import COPIES, VmSpec
+from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.storage.disk import Disk
 from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.engine.workers import in_thread
 from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.replication.recovery_steps import is_another_disk
 
 _INTERVAL_S: Final = 1.0
 _REREAD_S: Final = 30.0
@@ -60,15 +61,17 @@ class Definitions:
                 await self._report({name: disk for name, disk in replicas.items() if COPIES + name not in view})
             for name, disk in replicas.items():
                 with contextlib.suppress(PlasmaError, ClientError, OSError):
-                    await self._save(disk, specs.get(name))
+                    await self._save(disk, specs.get(name), placement.places.copies.get(name))
 
-    async def _save(self, disk: DiskHandle, spec: VmSpec | None) -> None:
+    async def _save(self, disk: DiskHandle, spec: VmSpec | None, copies: Copies | None = None) -> None:
         if disk.file_status().has_unsaved_record:
             await disk.run(_save_record)
         if spec is None or spec.deleted:
             return
+        if copies is not None and is_another_disk(copies, disk.replica_state()):
+            return  # The replica needs its own definition to be adopted.
         saved = disk.file_status().definition
-        if is_on_ovn(spec.segment) and (saved is None or time.monotonic() >= self._topology_due):
+        if is_on_ovn(spec.segment) and (saved is None or saved.spec != spec or time.monotonic() >= self._topology_due):
             self._topology = (await read_state(self._client, TOPOLOGY)).confirmed
             self._topology_due = time.monotonic() + _REREAD_S
         seed = saved.seed if saved is not None and saved.spec.cloud_init == spec.cloud_init else None

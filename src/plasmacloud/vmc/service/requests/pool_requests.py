@@ -48,6 +48,7 @@ class OrphanedDisk(msgspec.Struct, frozen=True, kw_only=True):
     pool: str
     size_bytes: int
     servers: tuple[str, ...]
+    warnings: tuple[str, ...] = ()  # about its adoption
 
 
 class AdoptionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -91,7 +91,8 @@ async def admit(
     configure(spec, UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
-    for refusal in refusals(before, spec, now.inventory, now.placement.places.servers.values(), new_seed=new_seed):
+    servers = now.placement.places.servers.values()
+    for refusal in refusals(before, spec, now.inventory, servers, new_seed=new_seed, needs_images=not exempt):
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
         raise QuotaExceeded(refusal.problem, hint=refusal.hint)

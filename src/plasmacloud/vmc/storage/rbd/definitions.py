@@ -61,7 +61,7 @@ class Definitions:
     async def _save(self, spec: VmSpec) -> None:
         client, saved, groups = self._pool.client, self._saved.get(spec.disk), {}
         if is_on_ovn(spec.segment):
-            if saved is None or self._topology is None:
+            if saved is None or saved.spec != spec or self._topology is None:
                 self._topology = (await read_state(client, TOPOLOGY)).confirmed
             groups = self._topology.groups_of(spec.name)
         if saved is None or (saved.spec, saved.groups) != (spec, groups):

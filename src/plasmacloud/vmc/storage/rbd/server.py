@@ -21,6 +21,7 @@ from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.primary import Primary
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.record_view import RecordView, vm_of
+from plasmacloud.vmc.storage.replication.state import AmendSpec
 from plasmacloud.vmc.storage.steps import Vm, Write, report_problem
 
 _LOOK_S: Final = 1.0
@@ -129,7 +130,7 @@ class RbdServer:
         await primary.execute(step, vm)
         return True
 
-    async def _store(self, vm: Vm, step: steps.Commit | Write | None) -> bool:
+    async def _store(self, vm: Vm, step: steps.Commit | AmendSpec | Write | None) -> bool:
         """Write a record, provided that the disk's primary and the VM's owner are still as they were read."""
         if step is None:
             return False
@@ -137,6 +138,8 @@ class RbdServer:
         seen = map(self._records.as_seen, (key, OWNERS + vm.name))
         if isinstance(step, steps.Commit):
             await self._records.put(key, step.copies, *seen)
+        elif isinstance(step, AmendSpec):
+            await self._records.put(VMS + vm.name, step.spec, self._records.as_seen(VMS + vm.name), *seen)
         elif await self._records.put(EXPORTS + vm.name, step.export, *seen) and step.export.name:
             log.info("opened a disk in Ceph", export=step.export.name, fenced=",".join(step.export.closed))
         return True

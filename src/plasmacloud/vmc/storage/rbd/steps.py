@@ -17,6 +17,8 @@ from plasmacloud.vmc.model.snapshots import is_copy, is_rollback_pending
 from plasmacloud.vmc.model.storage_records import ROOT, RbdAccess
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
 from plasmacloud.vmc.storage.rbd.guest_users import user_name
+from plasmacloud.vmc.storage.replication.state import AmendSpec
+from plasmacloud.vmc.storage.replication.volume_steps import after_deletion_of
 from plasmacloud.vmc.storage.steps import Vm, Write, report_problem
 
 BACKEND: Final = "Ceph"
@@ -64,7 +66,7 @@ class Commit(msgspec.Struct, frozen=True):
     copies: Copies | None
 
 
-Step = Action | Commit | Write
+Step = Action | AmendSpec | Commit | Write
 
 
 def claim(vm: Vm, server: ServerView) -> Commit | None:
@@ -127,7 +129,9 @@ def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
     if copies.size_bytes and ROOT not in record.volumes:
         return report_problem(vm, f"the Ceph pool {server.ceph_pool} has no record of the disk", data_missing=True)
     if not spec.deleted and (described := with_contents(copies, record)) != copies:
-        return Commit(described)
+        # The spec comes first: only the restored record tells a deleted volume from one that is yet to be created.
+        amended = after_deletion_of(spec, copies.volumes.keys() - record.volumes.keys())
+        return Commit(described) if amended == spec else AmendSpec(amended)
     return _serve(vm, spec, owner, disk, server)
 
 

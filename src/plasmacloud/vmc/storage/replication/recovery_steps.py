@@ -73,7 +73,13 @@ def suspend(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server:
         return None
     if copies.awaited:
         return report_problem(vm, "the store was restored; waiting for the disk's other replicas")
-    return report_problem(vm, f"the replica on {server.name} does not match the store's record", data_missing=True)
+    problem = f"the replica on {server.name} does not match the store's record"
+    if copy.record is not None and copy.record.since_ns > copies.since_ns and is_another_disk(copies, copy):
+        problem += (
+            "; it belongs to a later restore of this VM, so delete the VM, which keeps that disk, "
+            f"and run: plasma pool adopt {copies.disk}"
+        )
+    return report_problem(vm, problem, data_missing=True)
 
 
 def is_another_disk(copies: Copies, copy: ReplicaState) -> bool:

@@ -6,11 +6,14 @@ it. A primary that takes over earlier starts again. Only `Volume.deleted` delete
 A rollback is recorded before its first write, so that whichever replica is used next finishes it before a guest starts.
 """
 
+from collections.abc import Collection
+
 import msgspec
 
+from plasmacloud.vmc.model.adopted_images import ADOPTED
 from plasmacloud.vmc.model.devices import CD_PREFIX
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
-from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
+from plasmacloud.vmc.model.snapshots import is_rollback_pending, parse_snapshot_image, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.replication.state import (
     AmendSpec,
@@ -58,13 +61,15 @@ def with_volumes_of(copy: ReplicaState, copies: Copies, spec: VmSpec | None) -> 
     volumes = {name: size for name, size in copy.sizes.items() if name in own.volumes}
     same = {name for name in copies.volumes if own.volume_ids.get(name, "") == copies.volume_ids.get(name)}
     described = same.intersection(volume.name for volume in spec.volumes) if spec else set()
+    added = {name for name in volumes if name not in described or name in copies.recovered}
+    deleted = {*copies.volumes, *copies.recovered} - own.volumes.keys()
     return msgspec.structs.replace(
         copies,
         since_ns=own.since_ns,
         size_bytes=copy.sizes[ROOT],
         volumes=volumes,
         volume_ids=own.volume_ids,
-        recovered=tuple(name for name in sorted(volumes) if name not in described or name in copies.recovered),
+        recovered=tuple(sorted(added | deleted)),
         restored=own.restored,
         restoring=own.restoring,
     )
@@ -87,6 +92,22 @@ def _wanted_rollback(spec: VmSpec | None, copies: Copies) -> str:
     return max(spec.rollback, copies.restoring, key=rollback_number) if spec and is_requested else copies.restoring
 
 
+def after_deletion_of(spec: VmSpec, names: Collection[str]) -> VmSpec:
+    """Return a restored spec that does not need the sources of the volumes that were deleted after its backup.
+
+    A CD is ejected again. A copied disk becomes blank, because its source is kept only until the disk is created.
+    """
+    volumes, devices = {volume.name: volume for volume in spec.volumes}, spec.devices
+    for volume in (it for it in spec.volumes if it.name in names and not it.deleted):
+        if volume.name.startswith(CD_PREFIX):
+            volumes[volume.name] = msgspec.structs.replace(volume, deleted=True)
+            cdrom, drivers = ("" if it == volume.name else it for it in (devices.cdrom, devices.driver_cdrom))
+            devices = msgspec.structs.replace(devices, cdrom=cdrom, driver_cdrom=drivers)
+        elif volume.size_bytes and (parse_snapshot_image(volume.image) or volume.image.startswith(ADOPTED)):
+            volumes[volume.name] = msgspec.structs.replace(volume, image="")
+    return msgspec.structs.replace(spec, volumes=tuple(volumes.values()), devices=devices)
+
+
 def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
     """Add the recovered volumes to the spec as detached disks. A CD is only a copy of an image, so it is deleted."""
     volumes = {volume.name: volume for volume in spec.volumes}
@@ -94,6 +115,7 @@ def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
         if name not in volumes or volumes[name].deleted:
             volumes[name] = Volume(name=name, size_bytes=copies.volumes[name], deleted=name.startswith(CD_PREFIX))
     amended = msgspec.structs.replace(spec, volumes=tuple(volumes.values()))
+    amended = after_deletion_of(amended, set(copies.recovered) - copies.volumes.keys())
     return AmendSpec(amended) if amended != spec else Commit(msgspec.structs.replace(copies, recovered=()))
 
 
