@@ -3,6 +3,7 @@
 import pytest
 
 from plasmacloud.guests.scribe import Report
+from plasmacloud.lab.targets.cluster.storm.inventory import Replicas, with_replaced_disks
 from plasmacloud.lab.targets.cluster.storm.model.causes import Causes, Harm
 from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Disk, History, Volume, between, mismatch
 from plasmacloud.lab.targets.cluster.storm.model.facts import Facts
@@ -112,3 +113,10 @@ def test_only_a_sufficient_cause_justifies_a_restart_or_a_full_copy(causes, rest
 
 def test_starvation_does_not_excuse_a_crash():
     assert not Causes(starved=True).justify_restart("uuid", ["h1"], "ended by itself")
+
+
+def test_a_disk_is_replaced_by_a_move_or_by_a_restore_under_its_name():
+    old = Replicas("web-1", 1, ("h1",), {}, False, since_ns=1)
+    assert with_replaced_disks({"u": old}, {"u": old._replace(epoch=2)}) == set()
+    for latest in (old._replace(disk="web-move-1"), old._replace(since_ns=2)):
+        assert with_replaced_disks({"u": old}, {"u": latest}) == {"u"}

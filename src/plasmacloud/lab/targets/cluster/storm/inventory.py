@@ -20,6 +20,8 @@ class Replicas(NamedTuple):
     machines: tuple[str, ...]
     sizes: dict[str, int]
     is_resyncing: bool
+    since_ns: int = 0
+    """Tells a restored VM's disk from its predecessor. It is 0 in Ceph, where a VM continues with the later disk."""
 
     def file(self, volume: str) -> str:
         """Return the path of a volume within a pool's directory."""
@@ -45,8 +47,15 @@ async def read_replicas(api: Api) -> dict[str, Replicas]:
             sizes = {ROOT: record["size_bytes"], **record["volumes"]}
             joining = record["newcomer" if record["in_sync"] else "replica"]
             machines = machines_in_sync(record)
-            replicas[record["uuid"]] = Replicas(disk, record["epoch"], machines, sizes, bool(joining))
+            since_ns = 0 if record.get("backend") else record.get("since_ns", 0)
+            replicas[record["uuid"]] = Replicas(disk, record["epoch"], machines, sizes, bool(joining), since_ns)
     return replicas
+
+
+def with_replaced_disks(restored: dict[str, Replicas], latest: dict[str, Replicas]) -> set[str]:
+    """Return the UUIDs of the VMs in a restored store whose disks no longer exist."""
+    disks = {(each.disk, each.since_ns) for each in latest.values()}
+    return {uuid for uuid, each in restored.items() if (each.disk, each.since_ns) not in disks}
 
 
 def wanted_state(vm: Any) -> str:

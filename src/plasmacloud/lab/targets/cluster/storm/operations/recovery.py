@@ -3,13 +3,16 @@
 import os
 import shutil
 from functools import partial
+from typing import Any
 
 from plasmacloud.guests.scribe import LOG_BYTES
 from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
+    Replicas,
     read_facts,
     read_replicas,
+    with_replaced_disks,
 )
 from plasmacloud.lab.targets.cluster.storm.model.causes import Harm
 from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT, Disk
@@ -108,6 +111,7 @@ async def restore_store(storm: Storm, step: Step) -> None:
     deployment, first = storm.deployment, step.pick("h1", "h2", "h3")
     storm.store_was_restored = True
     replicas = await storm.read(lambda: read_replicas(storm.api))
+    networks = await _read_networks(storm)
     storm.causes.faults.append((Harm.POWER_CUT, deployment.names, storm.deadline_s))
     await deployment.power_off(deployment.names)
     for server in deployment.servers.values():
@@ -133,16 +137,21 @@ async def restore_store(storm: Storm, step: Step) -> None:
     if deployment.with_role("objects"):
         await follow_manual(storm, "s3", "rebuild")
     await storm.plasma("backup", "resume", "--yes")
-    await _accept_restored_settings(storm, {each.disk for each in replicas.values()})
+    await _accept_restored_settings(storm, replicas, networks)
 
 
-async def _accept_restored_settings(storm: Storm, disk_names: set[str]) -> None:
+async def _read_networks(storm: Storm) -> dict[str, Any]:
+    return dict((await storm.get("/v1/topology")).get("network", {}))
+
+
+async def _accept_restored_settings(storm: Storm, latest: dict[str, Replicas], networks: dict[str, Any]) -> None:
     """Delete again what was deleted after the backup, and keep the disks' model for all that still exists.
 
-    A VM whose disk is not among ``disk_names`` has moved since the backup. It is deleted, and its new disk is adopted.
+    A VM whose disk is not among ``latest`` was moved or restored after the backup. It is deleted, and its new disk is
+    adopted once the ``networks`` exist again.
     """
     restored = await storm.read(lambda: read_replicas(storm.api))
-    moved = {uuid for uuid, replicas in restored.items() if replicas.disk not in disk_names}
+    moved = with_replaced_disks(restored, latest)
     for vm in storm.disks:
         storm.capture(vm)
     disks = {disk.uuid: disk for disk in storm.disks.values()}
@@ -156,6 +165,8 @@ async def _accept_restored_settings(storm: Storm, disk_names: set[str]) -> None:
         for snapshot in await storm.get(f"{path}/snapshots"):
             await insist(storm, f"DELETE {path}/snapshots/{snapshot['name']}")
     await heal(storm)
+    for name in sorted(networks.keys() - await _read_networks(storm)):
+        await insist(storm, f"PUT /v1/networks/{name}?trial=0", networks[name])
     await _adopt_orphans(storm, list(disks.values()))
     storm.facts = Facts()
     storm.facts.apply(await storm.read(lambda: read_facts(storm.api)))
