@@ -191,7 +191,8 @@ async def create(
     """Store a complete spec, whose references are full names, as a new VM, and return it. Raises `VmError`.
 
     The root disk's image need not exist, and the caller authorises any snapshot. If the spec has an address on a
-    network, the VM keeps it if it is free. ``exempt`` lifts the project's limits, for disaster recovery.
+    network, the VM keeps it if it is free. For disaster recovery, ``exempt`` lifts the project's limits
+    and accepts volumes whose images are gone.
     The VM joins ``groups`` in the transaction that creates it. Without an address, it tries ``preferred_address``.
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
