@@ -4,8 +4,8 @@ import json
 import subprocess
 
 import pytest
-from tools import run_canary
 from tools.release_check import PARTS, all_steps, check, select, sources_digest
+from tools.run_canary import MUST_FAIL, main
 
 from plasmacloud.lab.registry.scenarios import SCENARIOS
 from plasmacloud.lab.registry.suites import SUITES
@@ -23,10 +23,10 @@ def test_a_canary_passes_its_step_only_by_failing_the_check_for_its_defect(tmp_p
     def status(lab, failed_check):
         result = {"target": SUITES[name].target, "checks": [{"name": failed_check, "verdict": "FAIL"}]}
         (tmp_path / "report.json").write_text(json.dumps({"results": [result]}))
-        return run_canary.main([lab, f"--out={tmp_path}"])
+        return main([lab, f"--out={tmp_path}"])
 
     assert "tools/run_canary.py" in all_steps()[f"lab/{name}"]
-    expected = run_canary.MUST_FAIL[SUITES[name].target]
+    expected = MUST_FAIL[SUITES[name].target]
     assert (status("false", expected), status("false", "rto"), status("true", expected)) == (0, 1, 1)
 
 
