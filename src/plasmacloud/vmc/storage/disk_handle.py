@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import DataDamage
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.directory import DiskMetadata
 from plasmacloud.vmc.storage.replication.state import MirrorState, ReplicaState, Step
@@ -95,3 +95,9 @@ class DiskHandle(Protocol):
         **keywords: P.kwargs,
     ) -> AsyncGenerator[T, None]:
         """Yield the items of a generator. The caller must close the result."""
+
+
+def read_states(disk: DiskHandle) -> tuple[DiskState, ReplicaState]:
+    """Return two states that agree on the root volume, which another thread may add or remove between the reads."""
+    replica = disk.replica_state()
+    return msgspec.structs.replace(disk.state(), exists=ROOT in replica.sizes), replica

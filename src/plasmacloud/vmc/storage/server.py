@@ -45,7 +45,7 @@ from plasmacloud.vmc.storage import placement
 from plasmacloud.vmc.storage.definitions import Definitions
 from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.disk_handle import DiskHandle, read_states
 from plasmacloud.vmc.storage.drives.manager import DriveManager
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.listener import NbdListener
@@ -440,11 +440,11 @@ class PoolServer:
         return self._choose_step(vm, disk)
 
     def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
-        copies, copy = vm.copies, disk.replica_state()
+        copies, (state, copy) = vm.copies, read_states(disk)
         view = msgspec.structs.replace(self._pool_view, incarnation=disk.incarnation)
         is_member = copies is not None and self._server in members(copies)
         if copies is not None and not is_member and self._server not in copies.holders and not copy.epoch:
-            return next_step(vm, disk.state(), copy, view)
+            return next_step(vm, state, copy, view)
         wanted = self._placement.wanted(vm.name)
         serves = copies is not None and copies.server == self._server
         is_short = copies is not None and len(copies.complete) < wanted
@@ -466,7 +466,7 @@ class PoolServer:
             due = self._discard_at.setdefault(disk.name, time.monotonic() + _QUARANTINE_S)
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
             view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or is_full)
-        return next_step(vm, disk.state(), copy, view)
+        return next_step(vm, state, copy, view)
 
     def _may_get_back(self, copies: Copies) -> bool:
         """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""

@@ -9,7 +9,7 @@ import msgspec
 from plasmacloud.vmc.model.scrubs import DataDamage
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.disk_handle import FileStatus, MirrorStatus
+from plasmacloud.vmc.storage.disk_handle import FileStatus, MirrorStatus, read_states
 from plasmacloud.vmc.storage.engine.export import guest_volumes
 from plasmacloud.vmc.storage.engine.pacing import GUEST_LOAD
 from plasmacloud.vmc.storage.pool import Pool
@@ -53,7 +53,7 @@ class StepBasis(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, disk: Disk) -> Self:
-        return cls(disk.incarnation, disk.state(), disk.replica_state())
+        return cls(disk.incarnation, *read_states(disk))
 
 
 class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
