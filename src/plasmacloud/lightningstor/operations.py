@@ -13,6 +13,7 @@ from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, mod
 from plasmacloud.common.authorization.records import USERS, User, check_name
 from plasmacloud.common.s3_protocol.access_keys import SERVICES
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.data.stripes import SHARDS
 from plasmacloud.lightningstor.health import describe_healing
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.metadata.catalog import Catalog
@@ -22,6 +23,7 @@ from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk, Rebuild
 from plasmacloud.lightningstor.rules.policies import needs_upgrade
 
+_SAMPLED_BLOBS = 5000
 _SERVERS_S = 10.0
 """How long a rebuild waits for servers that are still registering."""
 
@@ -117,6 +119,14 @@ async def list_lost_objects(client: Client) -> list[tuple[str, str, str]]:
     return found
 
 
+async def _machines_needed(client: Client, layout: DiskLayout) -> int:
+    """Return the width of the widest stripe. The last healing pass can be hours old, so a sample is checked too."""
+    sample = await client.get(records.BLOBS, prefix=True, limit=_SAMPLED_BLOBS)
+    has_coded = any(records.decode_blob(kv.value).coded for kv in sample)
+    counted = layout.healing.last.widest if layout.healing.last else 0
+    return max(layout.healing.copies, counted, SHARDS if has_coded else 0)
+
+
 async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[ObjectDisk]:
     """Start or cancel draining one disk, by ID, or all disks of a machine. Raises `ConfigError`."""
     layout = await read_layout(client)
@@ -124,8 +134,7 @@ async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[Objec
     if not meant:
         raise ConfigError(f"no disk or machine is named {name}", hint="see plasma s3 status")
     left = {disk.server for disk in layout.disks.values() if disk not in meant and not disk.leaving}
-    needed = max(layout.healing.copies, layout.healing.last.widest if layout.healing.last else 0)
-    if leaving and len(left) < needed:
+    if leaving and len(left) < (needed := await _machines_needed(client, layout)):
         raise ConfigError(
             f"objects need {needed} machines, but only {len(left)} would be left", hint="add a machine first"
         )
