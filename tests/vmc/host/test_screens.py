@@ -46,7 +46,7 @@ def test_vnc_viewers_connect_and_screenshots_are_saved(world: World, tmp_path: P
     file = tmp_path / "clock.png"
     assert plasma(world).ok("--screenshot", file) == ""
     assert file.read_bytes().startswith(PNG)
-    assert not list((world.host.data_dir / "vms").glob("*.png"))
+    wait_until(lambda: not list((world.host.data_dir / "vms").glob("*.png")), "the host has deleted its copy")
 
 
 def test_a_vm_without_a_screen_has_no_video_card(world: World) -> None:
