@@ -1,5 +1,8 @@
 """From the consoles' output and the flush probe to the verdict of an acceptance test."""
 
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from plasmacloud.base.errors import ConfigError
@@ -14,6 +17,7 @@ from plasmacloud.lab.targets.cluster.acceptance.observations import FlushResult,
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
 from plasmacloud.operations.acceptance.consoles import RemoteCommits
 from plasmacloud.operations.acceptance.plan import Options, Plan
+from plasmacloud.operations.acceptance.power_cut import FlushWriter
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import encode_lines
 
@@ -76,3 +80,21 @@ def test_the_flush_probe_finds_the_drive_that_went_back_in_time(tmp_path, monkey
 )
 def test_flushes_pass_only_if_every_power_cut_has_lost_nothing(lost, planned_cuts, verdict):
     assert check_flushes([FlushResult(1, "h2", "/pool", 50, lost)], planned_cuts).verdict is verdict
+
+
+def probe_flushes(directories, intact):
+    """Judge a machine that probes ``directories``, and has the blocks ``intact`` after the power cut."""
+    rig = Mock(trial=1)
+    rig.members.urls, rig.members.client.call = {"h2": ""}, AsyncMock(side_effect=[directories, intact])
+    writer = FlushWriter(rig, "h2")
+    asyncio.run(writer.write())
+    return check_flushes(asyncio.run(writer.read_back()), 1)
+
+
+def test_a_machine_without_data_drives_is_not_reported_to_lie_about_flushes():
+    check = probe_flushes([], {})
+    assert (check.verdict, check.measured) == (Verdict.PASS, "0 of 0 flushed blocks lost; h2 has no data drive")
+
+
+def test_a_machine_that_has_lost_its_list_of_probed_drives_fails():
+    assert probe_flushes(["/pool"], {}).verdict is Verdict.FAIL

@@ -60,6 +60,8 @@ class FlushWriter:
             await asyncio.sleep(_PAUSE_S)
 
     async def read_back(self) -> list[FlushResult]:
+        if not self._directories:
+            return [FlushResult(self._rig.trial, self._machine, "", 0, 0)]
         intact = await self._rig.members.client.call(dict[str, list[int]], "GET", f"{self._url}?probe={self._id}")
         due = set(must_survive(self._acknowledged))
         if not intact:  # The machine's list of the probed drives was flushed too.

@@ -95,13 +95,14 @@ def check_flushes(results: Sequence[FlushResult], planned_cuts: int) -> Check:
     """Check that every drive has kept every block that it had flushed before its power was cut."""
     advice = "it does not honour flushes, so turn off its volatile write cache or replace it"
     verdict, findings = bad_if(f"trial {each.trial}: {each}; {advice}" for each in results if each.lost)
-    probed = len({each.trial for each in results if each.flushed})
+    probed = len({each.trial for each in results if each.flushed or not each.directory})
     if verdict is Verdict.PASS and probed < planned_cuts:
         verdict, findings = (
             Verdict.INCONCLUSIVE,
             (f"drives were read back after {probed} of {planned_cuts} power cuts",),
         )
     measured = f"{sum(each.lost for each in results)} of {sum(each.flushed for each in results)} flushed blocks lost"
+    measured += "".join(f"; {each}" for each in results if not each.directory)
     return Check("flushes", verdict, measured, "0 lost, on every drive", findings)
 
 

@@ -49,7 +49,10 @@ class Speed(msgspec.Struct, frozen=True):
 
 
 class FlushResult(msgspec.Struct, frozen=True):
-    """How many of the blocks that a drive had flushed before a power cut were missing afterwards."""
+    """How many of the blocks that a drive had flushed before a power cut were missing afterwards.
+
+    ``directory`` is empty for a machine that has no data drive, such as one that only runs guests.
+    """
 
     trial: int
     machine: str
@@ -58,4 +61,6 @@ class FlushResult(msgspec.Struct, frozen=True):
     lost: int
 
     def __str__(self) -> str:
+        if not self.directory:
+            return f"{self.machine} has no data drive"
         return f"the drive of {self.directory} on {self.machine} lost {self.lost} of {self.flushed} flushed blocks"
