@@ -18,6 +18,8 @@ _PATTERNS: Final = tuple(
         r"(https?://[^\s/?\"']+[/?])(?!(?:metrics|livez|readyz|health)(?![^\s\"':]))[^\s\"'\\]+",  # As of a webhook.
         r"((?:Bearer|Basic|with the password|cluster join) )[^\s\"'\\]{12,}",
         rf'(?i)({_NAME}"? ?[=:] ?")(?:[^"\\\n]|\\.)+',
+        rf'(?i)({_NAME}(?:\\")? ?[=:] ?\\")(?:[^"\\\n]|\\\\\\"|\\[^"\n])+',  # The same inside a quoted string.
+        rf"(?i)({_NAME}': ?')(?:[^'\\\n]|\\.)+",  # A Python dictionary.
         rf"(?i)(?!token=\d+\s)({_NAME}(?:=| = |: ))(?:'[^'\n]*'|[^\s\"&\\]+)",  # A fencing token is no secret.
         rf"(-{_NAME} )(?:'[^'\n]*'|[^\s\"\\]+)",
         r"(--user '?[^\s:]+:)[^\n]*?(?= --|\n|\Z)",
