@@ -7,11 +7,15 @@ import pytest
 
 from plasmacloud.base.files.durable_file import durable_file
 from plasmacloud.base.pki import init_authority
+from plasmacloud.cli.cluster.from_backup import write_files
 from plasmacloud.cluster.endpoint_list import write_endpoints
 from plasmacloud.cluster.machine_file import write_machine
+from plasmacloud.operations.backup.encryption import make_key
 
 WRITERS = {
     "keys": lambda root: init_authority(root / "etc" / "pki"),
+    "restored keys": lambda root: write_files(root / "etc" / "server.toml", {"pki/ca.key": b"key"}, authority=True),
+    "backup key": lambda root: make_key(root / "backup.key"),
     "configuration": lambda root: write_machine(root / "etc" / "plasma" / "server.toml", 'name = "n1"'),
     "endpoints": lambda root: write_endpoints(root / "endpoints", ["10.0.0.1:2379"]),
 }

@@ -13,7 +13,7 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.cli.cluster.roles import read_server
@@ -107,7 +107,7 @@ def write_files(config: Path, files: dict[str, bytes], *, authority: bool) -> No
         target = config.parent / name
         if name != CONFIG and (authority or name not in AUTHORITY) and not target.exists():
             try:
-                target.parent.mkdir(parents=True, exist_ok=True)
+                create_directory_durably(target.parent)
                 write_durably(target, data)
             except OSError as error:
                 raise ConfigError(f"cannot write {target}: {error.strerror}") from error

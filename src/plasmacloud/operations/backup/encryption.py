@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from plasmacloud.base.errors import ConfigError, StorageError
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.files.text_file import decode_text
 
 _MAGIC: Final = b"PLASMSEA"
@@ -37,10 +38,14 @@ class SealBroken(StorageError):
 
 
 def make_key(path: Path) -> None:
-    """Create a key file that only its owner can read. Raises `ConfigError` on failure or if the file exists."""
+    """Durably create a key file that only its owner can read. Raises `ConfigError` on failure or if it exists."""
     try:
+        # `write_durably` would replace an existing key.
         with open(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(f"{secrets.token_hex(_KEY_BYTES)}\n")
+            file.flush()
+            os.fdatasync(file.fileno())
+        sync_directory(path.parent)
     except OSError as error:
         raise ConfigError(f"cannot create the key file {path}: {error.strerror}") from error
 
