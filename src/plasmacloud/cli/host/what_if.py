@@ -59,7 +59,7 @@ def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, 
     subject = "any one of the hosts may die"
     if name is not None:
         alive = outlook.hosts[0].alive
-        subject = f"{safe(name)} may die" if alive else f"{safe(name)} is lost, and its VMs can run elsewhere"
+        subject = f"{safe(name)} is safe to lose" if alive else f"{safe(name)} is lost, and its VMs can run elsewhere"
     click.echo(f"{subject}: {'yes' if outlook.may_die else f'no, {_why_not(outlook)}'}")
     return code
 
