@@ -202,6 +202,13 @@ def test_the_text_names_what_went_wrong(tmp_path: Path) -> None:
     assert lost.key in text
 
 
+@pytest.mark.parametrize("is_read_back", [True, False])
+def test_the_verdict_box_says_when_no_write_was_read_back(is_read_back: bool, tmp_path: Path) -> None:
+    record = good_record() if is_read_back else msgspec.structs.replace(good_record(), readings=[])
+    text = report_text(seal(tmp_path, {ONE: record}))
+    assert (f"{ONE} could not count lost writes" in text) is not is_read_back
+
+
 def test_a_reference_that_fails_is_shown_and_does_not_decide(tmp_path: Path) -> None:
     bad = good_record()
     bad.readings[0].nodes["n3"].pop()

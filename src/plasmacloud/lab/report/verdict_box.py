@@ -17,12 +17,17 @@ def passed_scenarios(run: RunInfo, results: Sequence[ScenarioResult]) -> str:
 
 
 def untested(run: RunInfo, results: Sequence[ScenarioResult]) -> list[str]:
-    """Return a line with the cause and the remedy for each omitted scenario and each incomplete power cut."""
+    """Return a line for each omitted scenario, each incomplete power cut, and each loss count without evidence."""
     lines = [str(omission) for omission in run.coverage.omitted]
     lines += [
         f"{result.target}/{result.scenario} did not test the loss of unsynced data: {check.findings[0]}."
         for result in results
         for check in result.checks
         if check.name == TRACKING_CHECK
+    ]
+    lines += [
+        f"{result.target}/{result.scenario} could not count lost writes, because none were read back from every node."
+        for result in results
+        if result.verdict is not Verdict.PASS and result.acknowledged and not (result.read_back or result.lost)
     ]
     return [without_commands(line) for line in lines]

@@ -1,11 +1,13 @@
 """Target files are parsed and validated before anything starts, with line numbers in the errors."""
 
 import asyncio
+import importlib
 import os
 import pty
 import re
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -22,6 +24,7 @@ from plasmacloud.lab.engine.etcd_connection import AttemptFailed, AttemptOutcome
 from plasmacloud.lab.engine.plan import FULL
 from plasmacloud.lab.engine.run_request import RunRequest
 from plasmacloud.lab.engine.server_logs import last_log_line, shorten
+from plasmacloud.lab.engine.status_poller import StatusPoller
 from plasmacloud.lab.engine.target import NodeSpec
 from plasmacloud.lab.planner import make_plans
 from plasmacloud.lab.targets.service.definition import Read, Write
@@ -30,6 +33,7 @@ from plasmacloud.lab.targets.service.replies import Reply, check_written, value_
 from plasmacloud.lab.targets.service.target_file import BadTargetFile, described_target, make_target, open_target
 from plasmacloud.lab.targets.service.template import TRANSPORT_SECTIONS, Answers, render
 from plasmacloud.sandbox import process_tree
+from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.process_tree import ServiceProcess, family
 from support.cli import PLASMA
 from support.wait import DEADLINE_S
@@ -325,6 +329,15 @@ def test_a_class_that_cannot_be_used_is_a_mistake_in_the_file(text: str, said: s
     assert said in found
 
 
+def test_a_missing_driver_is_found_where_the_error_says_to_install_it(tmp_path: Path) -> None:
+    (tmp_path / "client.py").write_text("from driver_beside_the_client import Client")
+    with pytest.raises(ConfigError, match=re.escape(f"pip install --target {tmp_path} PACKAGE")):
+        load_class("client.py:Client", tmp_path)
+    (tmp_path / "driver_beside_the_client.py").write_text("class Client: write = read = print")
+    importlib.invalidate_caches()
+    assert load_class("client.py:Client", tmp_path).__module__ == "driver_beside_the_client"
+
+
 def test_the_commands_of_the_manual_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (Path(__file__).parents[4] / "docs/reference/target-file.md").read_text()
     lines = re.findall(r"plasma lab ((?:init|check|run)\b[^#&`\n]*)", page)
@@ -432,3 +445,17 @@ files = { "conf/node.cfg" = "id={number} ${home} é\n{members}" }
 def test_errors_in_ports_and_templates_are_explained(setting, message):
     (mistake,) = mistakes(f"{setting}\n{GOOD}")
     assert message in mistake
+
+
+def test_a_node_that_stays_down_after_a_power_cut_is_reported_with_its_damaged_files(tmp_path):
+    async def power_off(node):
+        return SimpleNamespace(dropped=Dropped(9, 1, rolled_back=("snapshot.0 (now empty)",)))
+
+    cluster = Cluster(
+        make_target(f"nodes = 2\n{GOOD}", tmp_path, "target.toml"), 2, tmp_path / "data", tmp_path / "logs"
+    )
+    cluster.power_cuts.supervisor = SimpleNamespace(power_off=power_off)
+    asyncio.run(cluster.power_cuts.drop_unsynced("n2"))
+    description = StatusPoller(cluster, recorder=None).describe()
+    assert "n2 is not running after a power cut that rolled back snapshot.0 (now empty)" in description
+    assert description.count("power cut") == 1

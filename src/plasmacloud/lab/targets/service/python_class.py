@@ -15,6 +15,7 @@ executed. Methods may be ``async``. Synchronous methods run on their own threads
 
 import asyncio
 import inspect
+import shlex
 import sys
 import threading
 import traceback
@@ -48,7 +49,10 @@ def load_class(where: str, here: Path) -> type[Any]:
         spec.loader.exec_module(module)
     except Exception as error:
         last = traceback.extract_tb(error.__traceback__)[-1]
-        raise ConfigError(f"{path} cannot be imported: {type(error).__name__}: {error} (line {last.lineno})") from error
+        message = f"{path} cannot be imported: {type(error).__name__}: {error} (line {last.lineno})"
+        if isinstance(error, ModuleNotFoundError):
+            message += f"; install it beside the file: pip install --target {shlex.quote(str(path.parent))} PACKAGE"
+        raise ConfigError(message) from error
     finally:
         sys.path.remove(str(path.parent))
     found = getattr(module, name, None)
