@@ -18,8 +18,8 @@ from plasmacloud.cluster.certificate_renewal import check_replacement, renew_if_
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.roles import KINDS
-from plasmacloud.common.http_api.data_server import serve_data
 from plasmacloud.common.http_api.http_client import client_tls
+from plasmacloud.flaredb.api.data_server import serve_data
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, run_checks
 
 HOSTS = ("n1.example", "127.0.0.1", "10.9.0.1")

@@ -22,7 +22,6 @@ from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, Leadership, Txn, missing, put
 from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
-from plasmacloud.common.http_api.data_server import serve_data
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
@@ -30,6 +29,7 @@ from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hou
 from plasmacloud.control.loop import reconcile
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.flaredb import records
+from plasmacloud.flaredb.api.data_server import serve_data
 from plasmacloud.flaredb.api.gateway import MetricsGateway
 from plasmacloud.flaredb.api.request import MetricsBackend
 from plasmacloud.flaredb.health import judge_metrics
