@@ -43,19 +43,14 @@ def test_a_damaged_primary_is_repaired_from_its_secondary(store, tmp_path, damag
     async def main():
         async with replicated(store, tmp_path) as (first, second):
             serials, generation = SERIALS + first.server_name(), 1 if damage == "older serial" else 2
-
-            async def serial_revision():
-                return max((record.mod_revision for record in await first.client.get(serials)), default=0)
-
-            if damage == "older serial":
-                await wait_until_async(serial_revision)
             shutil.copytree(first.disk("web").parent, tmp_path / "older", ignore=shutil.ignore_patterns("*.new"))
             copied = json.loads((tmp_path / "older" / first.disk("web").name).with_suffix(".json").read_text())
             await first.owner("web", generation)
             await write_last_sectors(first, generation)
 
             async def has_newer_serial():
-                return max(json.loads((await first.client.get(serials)).first.value).values()) > copied["serial"]
+                reported = [json.loads(record.value) for record in await first.client.get(serials)]
+                return any(serial > copied["serial"] for each in reported for serial in each.values())
 
             if damage == "older serial":
                 await wait_until_async(has_newer_serial)

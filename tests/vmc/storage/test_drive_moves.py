@@ -181,6 +181,16 @@ def test_an_unmounted_drive_is_not_written_and_its_volume_returns_as_after_a_pow
     assert server.files.notes.unflushed == ("", 1)
 
 
+@pytest.mark.parametrize("drive", ["home", "a"])
+def test_a_new_replica_has_a_serial_number_from_its_first_write(tmp_path, drive):
+    files = Server(tmp_path, drive).files
+    for _ in ("the first replica", "its successor"):
+        files.create("", SIZE)
+        files.write_note(generation=1)
+        assert Server(tmp_path).files.notes.serial == files.notes.serial > 1
+        files.remove()
+
+
 def test_a_drive_that_has_gone_back_in_time_is_noticed(tmp_path):
     files = Server(tmp_path).fill().files
     files.write_note(marks=(("mark", 1),), shared=True)

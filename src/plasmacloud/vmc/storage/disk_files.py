@@ -59,6 +59,8 @@ class DiskFiles:
         self._saved_record = self.record
         self._writing = threading.RLock()
         self._saving = threading.RLock()  # for the other two files, which a fence does not wait for; taken first
+        if not (sizes or self.linked or notes.serial):
+            self.notes = msgspec.structs.replace(notes, serial=_first_serial())
         for volume, size_bytes in sizes.items():
             self.group.add(volume, directory.path(self.name, volume), size_bytes)
             if volume in self.linked:
@@ -233,7 +235,7 @@ class DiskFiles:
             self.history = ()
             self.linked = {}
             self.record = self._saved_record = self.definition = None
-            self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid)
+            self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid, serial=_first_serial())
 
     # -- volumes on further drives ----------------------------------------------------------------------------------
 
@@ -313,6 +315,14 @@ class DiskFiles:
         except (OSError, ValueError):
             serial = 0  # The drive may have gone back to a time when the file was still a draft.
         return min(self.notes.serial, max(1, serial))  # A replica with the number 0 would not be checked.
+
+
+def _first_serial() -> int:
+    """Return the serial number of a new replica, which is at least that of any earlier replica of the disk.
+
+    The number 0 would exempt a copy of its first files from the check, because it marks files of earlier releases.
+    """
+    return int(time.time()) + 1
 
 
 def _stamp(file: Path, serial: int) -> None:

@@ -85,7 +85,8 @@ class Serials:
                 self._reported = serials
 
     def _local(self) -> dict[str, int]:
-        return {name: serial for name, disk in self._disks.items() if (serial := disk.file_status().notes.serial)}
+        serials = {name: disk.file_status().notes.serial for name, disk in self._disks.items() if not disk.is_blank}
+        return {name: serial for name, serial in serials.items() if serial}
 
 
 async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:
