@@ -19,6 +19,8 @@ from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.process_tree import send
 
 OLD_DIRECTORY: Final = "old-directory"
+_YOUNGEST_COPY_S: Final = 12.0
+"""Servers cannot recognize files as older if those lack only the last ten seconds before a crash."""
 
 
 @asynccontextmanager
@@ -58,6 +60,7 @@ async def save_directories(storm: Storm) -> None:
                 await asyncio.to_thread(
                     shutil.copytree, pool, _saved(pool), symlinks=True, ignore=shutil.ignore_patterns("*.sock*")
                 )
+    await asyncio.sleep(_YOUNGEST_COPY_S)
 
 
 def _saved(pool: Path) -> Path:
