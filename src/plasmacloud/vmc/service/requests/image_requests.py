@@ -12,6 +12,7 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
+from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.storage.images.formats import image_of_file
 from plasmacloud.vmc.storage.images.ova import Appliance
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 
 DEFAULT_MAX_BYTES: Final = 100 << 30
 _UNLISTED_S: Final = 5.0
-_LOOK_S: Final = 0.05
 
 
 class ImageUpload(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,8 +129,8 @@ async def delete_image(
 async def _until_unlisted(client: "Client", pool: str, name: str) -> None:
     """Wait until the pool's record has no file of this name. An import that follows would trust the outdated entry."""
     with contextlib.suppress(TimeoutError, ClientError):  # The image is deleted even if the wait fails.
-        async with asyncio.timeout(_UNLISTED_S):
+        async with asyncio.timeout(_UNLISTED_S), watching(client, POOLS + pool) as changed:
             while (record := (await client.get(POOLS + pool)).first) is not None:
                 if name not in decode_record(record.value, PoolRecord).image_bytes:
                     return
-                await asyncio.sleep(_LOOK_S)
+                await changed()

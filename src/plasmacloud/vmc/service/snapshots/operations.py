@@ -14,11 +14,12 @@ from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.devices import ROOT_DISK
-from plasmacloud.vmc.model.records import VMS, VmSpec, decode_record
+from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback, wait_for_volume_changes
 from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
 from plasmacloud.vmc.service.vms.errors import staging_only
@@ -36,7 +37,6 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _ATTEMPTS: Final = 10
 _SECONDARIES_S: Final = 10.0
 """How much longer than the primary the secondaries may take, before a snapshot is reported without them."""
-_LOOK_S: Final = 0.05
 
 Progress = Callable[[int, int], None]
 """A callback that receives the bytes that are done and their total."""
@@ -151,14 +151,16 @@ async def create_snapshot(
     began_s = time.monotonic()
     async with recording(client, "snapshot", vm) as task:
         task.log(f"taking the snapshot {name}")
-        snapshot = await _take(client, spec, name, description, tls, task.tee_bytes(progress), counted=True)
+        await _take(client, spec, name, description, tls, task.tee_bytes(progress), counted=True)
         task.result = f"took the snapshot {name}"
     deadline = time.monotonic() + (time.monotonic() - began_s) + _SECONDARIES_S
     with after_commit():
-        while (status := await status_of(client, spec, snapshot)).state != "ready" and time.monotonic() < deadline:
-            await asyncio.sleep(_LOOK_S)
-            snapshot = await find_snapshot(client, spec, name)
-    return status
+        async with watching(client, f"{SNAPSHOTS}{spec.uuid}/", COPIES + spec.disk) as changed:
+            while True:
+                status = await status_of(client, spec, await find_snapshot(client, spec, name))
+                if status.state == "ready" or time.monotonic() >= deadline:
+                    return status
+                await changed()
 
 
 @contextlib.asynccontextmanager

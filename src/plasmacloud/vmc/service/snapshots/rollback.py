@@ -4,7 +4,6 @@ The request is one write of `VmSpec.rollback`. From then on the pool finishes it
 cannot start before that. Everything that could make it fail is checked before the VM is touched.
 """
 
-import asyncio
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
@@ -17,6 +16,7 @@ from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
 from plasmacloud.vmc.model.records import (
+    COPIES,
     EXPORTS,
     OWNERS,
     SERVERS,
@@ -35,6 +35,7 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
 from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
 from plasmacloud.vmc.storage.images.connection import ImageEndpoint, ask
 from plasmacloud.vmc.storage.images.protocol import CheckRollback
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _STOP_S: Final = 60.0
-_LOOK_S: Final = 0.1
 
 
 class RollbackPending(PlasmaError):
@@ -79,22 +79,25 @@ async def request_rollback(
 async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapshot, *, start: bool) -> VmSpec:
     vm, name = spec.name, snapshot.name
     deadline = time.monotonic() + _STOP_S
-    while time.monotonic() < deadline:
-        now, revision = await read_spec(client, vm)
-        if now.uuid != spec.uuid or now.running:
-            raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
-        if await _is_stopped(client, vm):
-            _, copies = await find_copies(client, now)
-            latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
-            rollback = next_rollback(latest, snapshot.id, time.time_ns() // 10**6)
-            wanted = msgspec.structs.replace(now, rollback=rollback, last_rollback=rollback)
-            if start:
-                wanted = msgspec.structs.replace(wanted, running=True, force=False, paused=False, starts=now.starts + 1)
-            await find_snapshot(client, spec, name)
-            txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, encode_record(wanted)))
-            if (await client.txn(txn)).succeeded:
-                return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
-        await asyncio.sleep(_LOOK_S)
+    async with watching(client, VMS + vm, OWNERS + vm) as changed:
+        while time.monotonic() < deadline:
+            now, revision = await read_spec(client, vm)
+            if now.uuid != spec.uuid or now.running:
+                raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
+            if await _is_stopped(client, vm):
+                _, copies = await find_copies(client, now)
+                latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
+                rollback = next_rollback(latest, snapshot.id, time.time_ns() // 10**6)
+                wanted = msgspec.structs.replace(now, rollback=rollback, last_rollback=rollback)
+                if start:
+                    wanted = msgspec.structs.replace(
+                        wanted, running=True, force=False, paused=False, starts=now.starts + 1
+                    )
+                await find_snapshot(client, spec, name)
+                txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, encode_record(wanted)))
+                if (await client.txn(txn)).succeeded:
+                    return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
+            await changed()
     hint = f"try again once it has stopped; it stays off until `plasma vm start {vm}`"
     raise vms.Busy(f"{vm} is still stopping, and has not been rolled back", hint=hint)
 
@@ -109,19 +112,20 @@ async def await_rollback(
 ) -> None:
     """Wait for a rollback, passing the pool's messages to ``tell``. Each new message restarts the timeout."""
     deadline, told = time.monotonic() + within_s, {""}
-    while not await is_rolled_back(client, ordered):
-        stored = (await client.get(EXPORTS + ordered.name)).first
-        message = "" if stored is None else decode_record(stored.value, Export).problem
-        if message not in told:
-            told.add(message)
-            deadline = time.monotonic() + within_s
-            tell(message)
-        if time.monotonic() > deadline:
-            raise RollbackPending(
-                f"the rollback of {ordered.name} has made no progress for {format_duration(within_s)}",
-                hint=f"it continues, and the VM cannot start before it ends; see `plasma vm show {ordered.name}`",
-            )
-        await asyncio.sleep(_LOOK_S)
+    async with watching(client, COPIES + ordered.disk, EXPORTS + ordered.name) as changed:
+        while not await is_rolled_back(client, ordered):
+            stored = (await client.get(EXPORTS + ordered.name)).first
+            message = "" if stored is None else decode_record(stored.value, Export).problem
+            if message not in told:
+                told.add(message)
+                deadline = time.monotonic() + within_s
+                tell(message)
+            if time.monotonic() > deadline:
+                raise RollbackPending(
+                    f"the rollback of {ordered.name} has made no progress for {format_duration(within_s)}",
+                    hint=f"it continues, and the VM cannot start before it ends; see `plasma vm show {ordered.name}`",
+                )
+            await changed()
 
 
 def check_volumes(spec: VmSpec, snapshot: Snapshot, copies: Copies) -> None:
