@@ -72,7 +72,7 @@ def serve_variables(guest: socket.socket, volume: StateVolume, template: Path) -
     if volume.is_exported:  # Otherwise the content arrives with the migration, and QEMU then writes all of it.
         content = volume.persistently(lambda _: _load(volume, content))
     flash = Flash(content, volume)
-    guest.sendall(_GREETING.pack(b"NBDMAGIC", _OLD_STYLE, len(content), _HAS_FLAGS | _CAN_FLUSH))
+    guest.sendall(_GREETING.pack(wire.SERVER_MAGIC, _OLD_STYLE, len(content), _HAS_FLAGS | _CAN_FLUSH))
     while True:
         if not flash.is_durable and not select.select([guest], [], [], _FLUSH_AFTER_S)[0]:
             flash.store(flush=True)
