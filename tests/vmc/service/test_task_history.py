@@ -1,10 +1,11 @@
 """The task history records results truthfully, stays bounded, and shows each user only their own part."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
-from project_scenes import DIRECTORY
+from project_scenes import DIRECTORY, seen_by, two_projects
 from unreliable_client import UnreliableClient, with_client
 from vm_cluster import Cluster
 
@@ -15,9 +16,20 @@ from plasmacloud.cluster.records import MACHINES
 from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.common.authorization.records import PROJECTS, Project
 from plasmacloud.common.tasks import store
-from plasmacloud.common.tasks.origin import Origin
+from plasmacloud.common.tasks.origin import Origin, set_origin
 from plasmacloud.common.tasks.recorder import recording
-from plasmacloud.common.tasks.records import ALIVE, LOGS, MAX_LOG_LINES, PREFIX, OpenTask, TaskState, new_task, sanitize
+from plasmacloud.common.tasks.records import (
+    ALIVE,
+    DONE,
+    LOGS,
+    MAX_LOG_LINES,
+    PREFIX,
+    OpenTask,
+    TaskState,
+    new_task,
+    sanitize,
+)
+from plasmacloud.console.web.task_pages import tasks_panel
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove, drain_key
 from plasmacloud.vmc.model.replica_status import REBALANCES
@@ -30,6 +42,7 @@ from plasmacloud.vmc.model.scrubs import (
     ScrubStatus,
     ScrubSubject,
 )
+from plasmacloud.vmc.service import vm_devices
 from plasmacloud.vmc.service.task_history import TaskFilter, history_in, read_history, read_task, visible_tasks
 from plasmacloud.vmc.tasks import goals
 from plasmacloud.vmc.tasks.tracker import Tracker
@@ -166,6 +179,64 @@ def test_a_drive_drain_ends_when_its_volume_has_moved():
     assert cluster.results() == []
     cluster.report(drives=(DriveStatus(path="/a", draining=True), DriveStatus(path="/b", volumes={"web-0": ("",)})))
     assert cluster.results() == ["drain-drive succeeded", "move-volume succeeded"]
+
+
+@pytest.mark.parametrize(("later_class", "state"), [("ssd", "succeeded"), ("hdd", "cancelled")])
+def test_a_requested_disk_move_is_one_task_of_its_user(monkeypatch, later_class, state):
+    cluster = TrackedCluster()
+    cluster.order("web", disk_class="ssd")
+    spec = cluster.vm("web").spec
+    copies = records.Copies(vm="web", uuid=spec.uuid, pool="default", epoch=1, server="s1", size_bytes=1)
+    cluster.put(records.COPIES + spec.disk, copies)
+    monkeypatch.setattr(vm_devices.vms, "change", AsyncMock(return_value=spec))
+    monkeypatch.setattr(goals, "commit", AsyncMock(side_effect=lambda _, txn, __: cluster.store.commit(txn)))
+
+    async def request():
+        set_origin(Origin("ann", "api"))
+        await vm_devices.set_drive_class(None, "web", "root", "ssd")
+
+    asyncio.run(request())
+    slow = DriveStatus(path="/a", drive_class="hdd", volumes={spec.disk: ("",)})
+    for moving in (None, VolumeMove(disk=spec.disk, volume="", target="/b")):
+        cluster.report(drives=(slow,), moving=moving)
+        assert cluster.results() == []
+    cluster.order("web", disk_class=later_class)
+    cluster.report(drives=(msgspec.structs.replace(slow, path="/b", drive_class="ssd"),))
+    assert cluster.results() == [f"move-volume {state}"]
+    assert [(task.started_by, task.uuid) for task in history_in(cluster.store.view)] == [("ann (api)", spec.uuid)]
+
+
+def test_the_history_of_a_vm_follows_its_uuid(vm_store):
+    def finished(kind, name, uuid, at_ns):
+        task = new_task(kind, name, "vm", at_ns=1, uuid=uuid)
+        return store.saving(OpenTask(task).with_result(TaskState.SUCCEEDED, "", at_ns))
+
+    async def main(client):
+        spec = records.VmSpec(name="erp@shop", uuid="new", image="", created_ns=10)
+        await client.put(records.VMS + spec.name, records.encode_record(spec))
+        await store.commit(client, finished("before-rename", "draft@shop", "new", 11))
+        await store.commit(client, finished("predecessor", "erp@shop", "old", 11))
+        await store.commit(client, finished("early-without-uuid", "erp@shop", "", 9))
+        old_format = b'{"id":"a","kind":"without-uuid","subject":"erp@shop","subject_type":"vm","ended_ns":11}'
+        await client.put(DONE + "a", old_format[:-1] + b',"state":"succeeded"}')
+
+        async def kinds(**conditions):
+            return {task.kind for task in await read_history(client, TaskFilter(**conditions), 9)}
+
+        assert await kinds(subject="erp", project="shop") == {"before-rename", "without-uuid"}
+        assert await kinds(subject="erp@shop") == {"before-rename", "without-uuid"}
+        await client.delete(records.VMS + spec.name)
+        assert await kinds(subject="erp@shop") == {"predecessor", "early-without-uuid", "without-uuid"}
+
+    with_client(vm_store, main)
+
+
+def test_the_page_of_a_vm_has_its_tasks_under_an_earlier_name_but_not_its_predecessors():
+    story = two_projects()
+    own = new_task("migrate", "draft@shop", "vm", uuid=story.snapshot().inventory.vms["web@shop"].spec.uuid)
+    foreign = new_task("stop", "web@shop", "vm", uuid="another")
+    panel = str(tasks_panel(seen_by(story, "owner", tasks=lambda: [own, foreign]), "vm", "web@shop"))
+    assert (own.id in panel, foreign.id in panel) == (True, False)
 
 
 def test_a_scrub_ignores_the_previous_result_and_fails_on_damage():

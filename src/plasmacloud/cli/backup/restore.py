@@ -18,6 +18,7 @@ from plasmacloud.cli.common.named_file import private_file
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.server_options import FILE, FOLDER
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_if_configured
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -221,10 +222,13 @@ def restore_all(
 @click.option("--to", "target", type=FILE, required=True, help="The file to write.")
 @KEY
 @CREDENTIALS
-def fetch(place: str, name: str | None, of: str, item: str, target: Path, **files: Path | None) -> None:
+@cluster_command
+def fetch(
+    settings: Settings, place: str, name: str | None, of: str, item: str, target: Path, **files: Path | None
+) -> None:
     """Verify and decrypt BACKUP, or the newest verified backup, and write its contents to a file.
 
-    A VM's volume is written in qcow2 format.
+    A VM's volume is written in qcow2 format. The command needs no cluster, and uses one only to record its task.
     """
     from plasmacloud.operations.backup.export import export_item
     from plasmacloud.operations.backup.reading import fetched, open_chunks
@@ -244,5 +248,10 @@ def fetch(place: str, name: str | None, of: str, item: str, target: Path, **file
             with file.open("rb") as source, private_file(target) as output:
                 shutil.copyfileobj(source, output)
 
-    asyncio.run(work())
+    async def recorded() -> None:
+        async with recording_if_configured(settings, "fetch", of or "store", "backup") as task:
+            await work()
+            task.result = f"wrote {chosen.name} to a file"
+
+    asyncio.run(recorded())
     errors.say(f"wrote {chosen.name} to {target}")

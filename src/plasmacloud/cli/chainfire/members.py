@@ -17,6 +17,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, hex_id, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, ClusterView, Member, MemberList, MemberProgress, RequestRefused
@@ -355,7 +356,9 @@ def rebuild(settings: Settings, who: str) -> None:
         found = await _find(client, who)
         if not found.client_urls:
             raise click.UsageError(f"member {who} has never started, so it has no data to rebuild")
-        await client.rebuild_member(found.client_urls[0])
+        async with recording_in_cloud(client, "start-rebuild", found.name, "cluster") as task:
+            await client.rebuild_member(found.client_urls[0])
+            task.result = "the rebuild has begun; follow it with `plasma chainfire members`"
         return found
 
     _done(settings, settings.run(work), "is being rebuilt from the leader; see `plasma chainfire members`")

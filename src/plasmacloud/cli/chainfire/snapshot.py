@@ -15,8 +15,10 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import is_standard_output, private_file
 from plasmacloud.cli.common.output import emit, hex_id, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
+    from plasmacloud.client import Client
     from plasmacloud.storage.snapshot import SnapshotInfo
 
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -50,8 +52,15 @@ def save(settings: Settings, file: Path, endpoint: str | None) -> None:
     from plasmacloud.client.transfer.snapshot_file import receive_snapshot
 
     source = endpoint or settings.endpoint_list[0]
+
+    async def work(client: "Client") -> int:
+        async with recording_in_cloud(client, "save-snapshot", "store", "cluster") as task:
+            size_bytes = await receive_snapshot(client, source, output)
+            task.result = f"received {format_size(size_bytes)} from {source}"
+        return size_bytes
+
     with private_file(file) as output:
-        size_bytes = settings.run(lambda client: receive_snapshot(client, source, output))
+        size_bytes = settings.run(work)
         details = _describe_saved(Path(output.name))
     body = {"file": str(file), "endpoint": source, "size_bytes": size_bytes, **details}
     to_itself = is_standard_output(file)

@@ -12,6 +12,7 @@ from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -203,7 +204,11 @@ def drain(settings: Settings, name: str, *, undo: bool) -> None:
         needed = max((tenant.copies for tenant in now.tenants.values()), default=0)
         if not undo and len(names - now.drained - {name}) < needed:
             raise ConfigError(f"cannot drain {name}: regions need {needed} stores", hint="add a store first")
-        await (client.delete(DRAINED + name) if undo else client.put(DRAINED + name))
+        async with recording_in_cloud(client, "cancel-drain" if undo else "start-drain", name, "tenant") as task:
+            await (client.delete(DRAINED + name) if undo else client.put(DRAINED + name))
+            task.result = (
+                "it stays in service" if undo else "the drain has begun; follow it with `plasma flaredb status`"
+            )
 
     settings.run(work)
     click.echo(f"{name} can hold regions again" if undo else f"{name} is being drained")
@@ -241,7 +246,10 @@ def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, uncl
             return [member for each in regions for member in (*each.members, *each.leaving) if member in present]
 
         what = "unclaimed replica" if unclaimed else f"region of tenant {tenant}"
-        with private_file(file) as output:
-            return await export_file(read_store(data_dir, choose, what), output)
+        async with recording_in_cloud(client, "salvage", "unclaimed" if unclaimed else tenant, "tenant") as task:
+            with private_file(file) as output:
+                count = await export_file(read_store(data_dir, choose, what), output)
+            task.result = f"exported {count} samples"
+        return count
 
     click.echo(f"{file}: {settings.run(work)} samples", err=True)

@@ -12,10 +12,12 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, on_terminal, printable, raw, readable
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.common.task_recording import recording_in_cloud
 from plasmacloud.cli.kv.formatting import KEY, header_fields, key_value_fields, kv_table, parse_lease
 
 if TYPE_CHECKING:
-    from plasmacloud.client.types import KeyValue, OpResult, RangeResult, TxnResult
+    from plasmacloud.client import Client
+    from plasmacloud.client.types import Header, KeyValue, OpResult, RangeResult, TxnResult
 
 REVISION = click.IntRange(min=1)
 
@@ -250,9 +252,17 @@ def txn(settings: Settings, file: Path | None) -> None:
 @cluster_command
 def compact(settings: Settings, revision: int, physical: bool) -> None:
     """Discard all history before REVISION. The latest value of every key is kept."""
-    result = settings.run(lambda client: client.compact(revision, physical=physical))
+
+    async def work(client: "Client") -> "Header":
+        if not physical:  # The command does not wait, so it is no long operation.
+            return (await client.compact(revision, physical=False)).header
+        async with recording_in_cloud(client, "compact", "store", "cluster") as task:
+            task.result = f"compacted to revision {revision}"
+            return (await client.compact(revision, physical=True)).header
+
+    header = settings.run(work)
     if settings.output != "table":
-        emit({"header": header_fields(result.header), "compacted": revision}, settings.output)
+        emit({"header": header_fields(header), "compacted": revision}, settings.output)
     else:
         click.echo(f"compacted to revision {revision}")
 

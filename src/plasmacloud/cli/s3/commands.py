@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.common.tasks.recorder import TaskRecorder
     from plasmacloud.lightningstor.layout import DiskLayout
-    from plasmacloud.lightningstor.records import Rebuild
+    from plasmacloud.lightningstor.records import ObjectDisk, Rebuild
 
 _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
 
@@ -285,7 +285,11 @@ def remove(settings: Settings, name: str, *, undo: bool) -> None:
     """
     from plasmacloud.lightningstor.operations import set_leaving
 
-    for disk in on_metadata(settings, lambda client: set_leaving(client, name, leaving=not undo)):
+    async def work(client: "Client", task: "TaskRecorder") -> "list[ObjectDisk]":
+        task.result = "it stays in service" if undo else "the drain has begun; follow it with `plasma s3 status`"
+        return await set_leaving(client, name, leaving=not undo)
+
+    for disk in as_task(settings, "cancel-drain" if undo else "start-drain", name, work):
         click.echo(f"{disk.path} of {disk.server} {'stays in service' if undo else 'is being drained'}")
 
 

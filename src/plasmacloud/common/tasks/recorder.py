@@ -48,6 +48,10 @@ class TaskRecorder:
         task = self._entry.task
         return replace(self._entry, task=replace(task, message=sanitize(self._progress) or task.message))
 
+    def identify(self, uuid: str) -> None:
+        """Record the UUID of the task's VM, if it was not known at the start."""
+        self._entry = replace(self._entry, task=replace(self._entry.task, uuid=uuid))
+
     def log(self, text: str) -> None:
         """Add a line to the log."""
         self._entry, self._progress = self._entry.with_line(text, time.time_ns()), ""
@@ -93,6 +97,11 @@ class TaskRecorder:
         self.log(text)
         self._outcome = TaskState.FAILED, text
 
+    def cancel(self, text: str) -> None:
+        """Record that the task was stopped, although its block raises no error."""
+        self.log(text)
+        self._outcome = TaskState.CANCELLED, text
+
     def finish(self, error: BaseException | None) -> OpenTask:
         """Return the task's final record."""
         state, message = _outcome_of(error) if error else self._outcome or (TaskState.SUCCEEDED, self.result)
@@ -114,13 +123,13 @@ def _outcome_of(error: BaseException) -> tuple[TaskState, str]:
 
 @contextlib.asynccontextmanager
 async def recording(
-    client: "Client", kind: str, subject: str, subject_type: str = "vm", *, delay_s: float = 0.0
+    client: "Client", kind: str, subject: str, subject_type: str = "vm", *, delay_s: float = 0.0, uuid: str = ""
 ) -> AsyncIterator[TaskRecorder]:
     """Record the block as a task, which is listed as running after ``delay_s``. An exception becomes its result.
 
     The members of a project see the tasks of its VMs and images, so those logs must not name other projects' objects.
     """
-    recorder = TaskRecorder(OpenTask(new_task(kind, subject, subject_type)))
+    recorder = TaskRecorder(OpenTask(new_task(kind, subject, subject_type, uuid=uuid)))
     publisher = asyncio.create_task(_publish(client, recorder, delay_s))
     published_from_s = time.monotonic() + delay_s
     failure: BaseException | None = None

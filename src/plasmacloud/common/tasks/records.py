@@ -61,7 +61,7 @@ class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     ``subject_type`` is vm, image, host, pool, bucket, tenant, backup or cluster. ``via`` is cli, api, console, ec2,
     schedule or cluster. ``message`` is the progress of a running task, and the result of a finished one. ``ended_ns``
-    is 0 while the end is unknown.
+    is 0 while the end is unknown. ``uuid`` is that of a VM, or empty if the task's writer did not record it.
     """
 
     id: str
@@ -74,6 +74,7 @@ class TaskRecord(msgspec.Struct, frozen=True, kw_only=True):
     message: str = ""
     started_ns: int = 0
     ended_ns: int = 0
+    uuid: str = ""
 
     @property
     def started_by(self) -> str:
@@ -115,7 +116,14 @@ class OpenTask(TaskDetails, frozen=True):
 
 
 def new_task(
-    kind: str, subject: str, subject_type: str, *, origin: Origin | None = None, at_ns: int = 0, identity: str = ""
+    kind: str,
+    subject: str,
+    subject_type: str,
+    *,
+    origin: Origin | None = None,
+    at_ns: int = 0,
+    identity: str = "",
+    uuid: str = "",
 ) -> TaskRecord:
     """Return a running task. Observers of one event get the same ID if they pass the same ``identity``."""
     user, via = origin or current_origin()
@@ -127,6 +135,7 @@ def new_task(
         user=sanitize(user),
         via=via,
         started_ns=at_ns or time.time_ns(),
+        uuid=uuid,
     )
 
 

@@ -8,6 +8,7 @@ from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level, format_elapsed
+from plasmacloud.vmc.service.task_history import TaskFilter, is_task_of
 
 _SHOWN: Final = 8
 _LEVELS: Final = {
@@ -34,7 +35,9 @@ def history_table(scene: PageContext) -> Markup:
 
 def tasks_panel(scene: PageContext, subject_type: str, name: str) -> Markup:
     """Render the latest tasks of a VM or host."""
-    tasks = [task for task in scene.tasks() if (task.subject_type, task.subject) == (subject_type, name)]
+    vm, wanted = scene.snapshot.inventory.vms.get(name), TaskFilter(subject=name)
+    spec = vm.spec if vm else None
+    tasks = [task for task in scene.tasks() if task.subject_type == subject_type and wanted.matches(task, spec)]
     return components.listing("Tasks", _COLUMNS, [_row(scene, task) for task in tasks[:_SHOWN]], "No tasks yet.")
 
 
@@ -54,7 +57,8 @@ def _row(scene: PageContext, task: TaskRecord) -> list[Child]:
 
 def _subject(scene: PageContext, task: TaskRecord) -> Child:
     inventory = scene.snapshot.inventory
-    if task.subject_type == "vm" and task.subject in inventory.vms:
+    vm = inventory.vms.get(task.subject) if task.subject_type == "vm" else None
+    if vm is not None and (vm.spec is None or is_task_of(task, vm.spec)):
         return components.link("vms", task.subject)
     if task.subject_type == "host" and task.subject in inventory.hosts:
         return components.host_link(scene, task.subject)

@@ -114,6 +114,7 @@ async def take_recorded_backup(
         except Busy:  # Another machine is taking this backup.
             task.discarded = True
             raise
+        task.identify(backup.identity)
         task.result = f"took {backup.name}" + (", verified by a test restore" if backup.proven else "")
         if backup.failed:
             task.fail(f"{backup.name} failed its test restore: {backup.problem}")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
-from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS, Project
 from plasmacloud.common.tasks.records import (
     ALIVE,
@@ -25,14 +25,16 @@ from plasmacloud.common.tasks.records import (
 )
 from plasmacloud.common.tasks.store import decode_all, open_tasks, read_records
 from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service.visibility import in_project, sees_cluster
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.tasks.goals import goal_of
+from plasmacloud.vmc.tasks.observation import record_at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-_BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune")
+_BACKUP_KINDS: Final = ("backup", "restore", "verify", "prune", "fetch")
 _SERVICE_ACTIONS: Final = {"bucket": ["s3.read"], "tenant": ["metrics.read"]}
 
 
@@ -51,16 +53,30 @@ class TaskFilter(msgspec.Struct, frozen=True, kw_only=True):
     user: str = ""
     state: str = ""
 
-    def matches(self, task: TaskRecord) -> bool:
-        """Return whether a task meets the conditions. The tasks of the cluster are listed with every project."""
+    def matches(self, task: TaskRecord, vm: VmSpec | None = None) -> bool:
+        """Return whether a task meets the conditions. The tasks of the cluster are listed with every project.
+
+        ``vm`` is the VM that now has the name ``subject``, if there is one.
+        """
         subjects = ("", task.subject, task.subject.removesuffix(f"@{self.project}"))
         return (
             (not task.in_project or in_project(task.subject, self.project))
-            and self.subject in subjects
+            and (is_task_of(task, vm) if vm and task.subject_type == "vm" else self.subject in subjects)
             and self.kind in ("", task.kind)
             and self.user in ("", task.user)
             and self.state in ("", task.state)
         )
+
+
+def is_task_of(task: TaskRecord, vm: VmSpec) -> bool:
+    """Return whether a task belongs to this VM, under any of its names, and not to another VM of the same name."""
+    if task.subject_type != "vm":
+        return False
+    if task.uuid:
+        return task.uuid == vm.uuid
+    # An import or a restore begins before its VM is created, so only the end of a task can rule it out.
+    is_older = task.state is not TaskState.RUNNING and max(task.started_ns, task.ended_ns) < vm.created_ns
+    return task.subject == vm.name and not is_older
 
 
 def current_tasks(view: View, now_ns: int) -> list[TaskDetails]:
@@ -114,8 +130,10 @@ async def read_history(
     client: "Client", wanted: TaskFilter, limit: int, actor: Actor = UNRESTRICTED
 ) -> list[TaskRecord]:
     """Return the first ``limit`` matching tasks in the order of `history_in`. Raises `ClientError`."""
-    view = await _read(client, actor, OPEN, ALIVE, DONE)
-    return [task for task in visible_tasks(history_in(view), actor, view) if wanted.matches(task)][:limit]
+    spec_key = VMS + qualify(wanted.subject, "" if wanted.project == EVERYWHERE else wanted.project)
+    view = await _read(client, actor, OPEN, ALIVE, DONE, *([spec_key] if wanted.subject else []))
+    vm = record_at(view, spec_key, VmSpec)
+    return [task for task in visible_tasks(history_in(view), actor, view) if wanted.matches(task, vm)][:limit]
 
 
 async def read_running(client: "Client", actor: Actor = UNRESTRICTED) -> list[TaskRecord]:

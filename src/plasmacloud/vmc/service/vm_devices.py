@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.common.tasks.records import new_task
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic, disks_of, further_nics_of
 from plasmacloud.vmc.model.devices import NIC_SLOTS, ROOT_DISK, Bus
 from plasmacloud.vmc.model.inventory import Vm
@@ -19,6 +20,7 @@ from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms import NoSuchDevice, VmError, Warn
+from plasmacloud.vmc.tasks.goals import DriveClassGoal, record_request
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -156,8 +158,14 @@ async def grow_disk(
 async def set_drive_class(client: "Client", vm: str, name: str, drive_class: str, warn: Warn = None) -> VmSpec:
     """Ask for a disk to be kept on drives of this class. The pool moves it in the background."""
     if name == ROOT_DISK:
-        return await vms.change(client, vm, configuration=Configuration(disk_class=drive_class), warn=warn)
-    return await _change_disk(client, vm, name, lambda disk: replace(disk, drive_class=drive_class), warn)
+        spec = await vms.change(client, vm, configuration=Configuration(disk_class=drive_class), warn=warn)
+    else:
+        spec = await _change_disk(client, vm, name, lambda disk: replace(disk, drive_class=drive_class), warn)
+    volume = ROOT if name == ROOT_DISK else name
+    goal = DriveClassGoal(spec.uuid, spec.disk, volume, spec.drive_classes.get(volume, ""))
+    task = new_task("move-volume", spec.name, "vm", uuid=spec.uuid)
+    await record_request(client, task, goal, f"move of the disk {name} to the class {drive_class or 'any'} requested")
+    return spec
 
 
 async def attach_disk(client: "Client", vm: str, name: str, bus: Bus | None = None) -> VmSpec:

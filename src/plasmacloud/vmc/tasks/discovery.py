@@ -8,7 +8,7 @@ from plasmacloud.common.tasks.records import OpenTask, new_task
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import COPIES, MOVES, SERVERS, Copies, DiskServer, Move
-from plasmacloud.vmc.tasks.goals import Goal, MoveGoal, ResyncGoal, ScrubGoal, VolumeMoveGoal, with_goal
+from plasmacloud.vmc.tasks.goals import DriveClassGoal, Goal, MoveGoal, ResyncGoal, ScrubGoal, VolumeMoveGoal, with_goal
 from plasmacloud.vmc.tasks.observation import record_at
 
 _KINDS: Final = {
@@ -30,7 +30,9 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
     if key.startswith(MOVES) and (move := record_at(view, key, Move)) and move.cause in _KINDS:
         if (goal := MoveGoal(move.uuid, move.generation)) not in known:
             vm, identity = key.removeprefix(MOVES).partition("/")[0], f"{goal} {move.detected_ns}"
-            task = new_task(_KINDS[move.cause], vm, "vm", origin=CLUSTER, at_ns=move.detected_ns, identity=identity)
+            task = new_task(
+                _KINDS[move.cause], vm, "vm", origin=CLUSTER, at_ns=move.detected_ns, identity=identity, uuid=move.uuid
+            )
             yield with_goal(task, goal, f"{move.cause}: {move.from_host}" if move.from_host else move.cause)
     elif key.startswith(COPIES) and (copies := record_at(view, key, Copies)) and copies.joining:
         if (
@@ -38,7 +40,7 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
             and not copies.deleted
             and (resync := ResyncGoal(copies.disk, copies.joining)) not in known
         ):
-            task = new_task("copy", copies.vm, "vm", origin=CLUSTER, at_ns=now_ns)
+            task = new_task("copy", copies.vm, "vm", origin=CLUSTER, at_ns=now_ns, uuid=copies.uuid)
             yield with_goal(task, resync, f"syncing a replica from {copies.server} to {copies.joining}")
     elif key.startswith(SERVERS) and (server := record_at(view, key, DiskServer)):
         yield from _of_server(view, server, known, now_ns)
@@ -47,8 +49,9 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
 def _of_server(view: View, server: DiskServer, known: Collection[Goal], now_ns: int) -> Iterator[OpenTask]:
     if (move := server.moving) and (copies := record_at(view, COPIES + move.disk, Copies)):
         goal = VolumeMoveGoal(server.pool, server.name, move.disk, move.volume, move.target)
-        if goal not in known:
-            task = new_task("move-volume", copies.vm, "vm", origin=CLUSTER, at_ns=now_ns)
+        requested = {(each.disk, each.volume) for each in known if isinstance(each, DriveClassGoal)}
+        if goal not in known and (move.disk, move.volume) not in requested:
+            task = new_task("move-volume", copies.vm, "vm", origin=CLUSTER, at_ns=now_ns, uuid=copies.uuid)
             yield with_goal(task, goal, f"moving the disk {move.volume or 'root'} to {move.target} on {server.name}")
     scrub = server.scrub.running if server.scrub else None
     is_known = any(isinstance(each, ScrubGoal) and server.name in each.servers for each in known)

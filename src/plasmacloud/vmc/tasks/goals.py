@@ -77,7 +77,26 @@ class VolumeMoveGoal(msgspec.Struct, frozen=True, tag="volume-move"):
     path: str
 
 
-Goal = VmGoal | MoveGoal | DrainGoal | ResyncGoal | RebalanceGoal | ScrubGoal | DriveDrainGoal | VolumeMoveGoal
+class DriveClassGoal(msgspec.Struct, frozen=True, tag="drive-class"):
+    """A user's request to keep all replicas of a volume on drives of one class, which is empty for any."""
+
+    uuid: str
+    disk: str
+    volume: str
+    drive_class: str
+
+
+Goal = (
+    VmGoal
+    | MoveGoal
+    | DrainGoal
+    | ResyncGoal
+    | RebalanceGoal
+    | ScrubGoal
+    | DriveDrainGoal
+    | VolumeMoveGoal
+    | DriveClassGoal
+)
 
 
 def with_goal(task: TaskRecord, goal: Goal, description: str) -> OpenTask:
@@ -102,5 +121,5 @@ async def record_request(client: "Client", task: TaskRecord, goal: Goal, descrip
 async def record_vm_request(client: "Client", kind: str, spec: VmSpec, description: str) -> VmSpec:
     """Record the request that has written ``spec``, and return the spec."""
     goal = VmGoal(spec.uuid, spec.running, spec.starts, spec.restarts, spec.migrations, spec.rollback)
-    await record_request(client, new_task(kind, spec.name, "vm"), goal, description)
+    await record_request(client, new_task(kind, spec.name, "vm", uuid=spec.uuid), goal, description)
     return spec

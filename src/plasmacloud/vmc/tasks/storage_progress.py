@@ -5,10 +5,18 @@ import msgspec
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.drives import drain_key
 from plasmacloud.vmc.model.inventory import View
-from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, DiskServer
+from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, format_progress
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest, describe_scrub
-from plasmacloud.vmc.tasks.goals import DriveDrainGoal, RebalanceGoal, ResyncGoal, ScrubGoal, VolumeMoveGoal
+from plasmacloud.vmc.storage.drives.classes import misplaced_volumes
+from plasmacloud.vmc.tasks.goals import (
+    DriveClassGoal,
+    DriveDrainGoal,
+    RebalanceGoal,
+    ResyncGoal,
+    ScrubGoal,
+    VolumeMoveGoal,
+)
 from plasmacloud.vmc.tasks.observation import Observation, record_at
 
 
@@ -93,3 +101,27 @@ def observe_volume_move(view: View, goal: VolumeMoveGoal) -> Observation:
     if (drive := server.drive_of(goal.disk, goal.volume)) and drive.path == goal.path:
         return Observation(f"moved to {goal.path} on {goal.server}", TaskState.SUCCEEDED)
     return Observation(server.stranded.get(goal.disk, "the volume was not moved"), TaskState.FAILED)
+
+
+def observe_drive_class(view: View, vm: str, goal: DriveClassGoal) -> Observation:
+    """Judge the move of all replicas of a volume to another class of drive. The pool retries until it succeeds."""
+    copies = record_at(view, COPIES + goal.disk, Copies)
+    spec = record_at(view, VMS + (copies.vm if copies else vm), VmSpec)
+    if spec is None or spec.uuid != goal.uuid or spec.deleted:
+        return Observation("the VM was deleted or renamed", TaskState.CANCELLED)
+    if spec.disk != goal.disk or spec.drive_classes.get(goal.volume, "") != goal.drive_class:
+        return Observation("a later request replaced it", TaskState.CANCELLED)
+    if copies is None or not goal.drive_class:
+        return Observation("nothing had to move", TaskState.SUCCEEDED)
+    for name in copies.complete:
+        if (server := _server(view, copies.pool, name)) is None:
+            return Observation(f"waiting for {name}, which is offline")
+        if (move := server.moving) and (move.disk, move.volume) == (goal.disk, goal.volume):
+            text = f"moving to {move.target} on {name}"
+            return Observation(text, progress=f"{text} ({move.percent}%)")
+        if goal.volume in misplaced_volumes(server, spec, copies):
+            reason = server.stranded.get(goal.disk)
+            return Observation(f"waiting for {name}: {reason}" if reason else f"waiting for {name}")
+    if copies.joining:
+        return Observation(f"waiting for the replica on {copies.joining}")
+    return Observation(f"all replicas are on the class {goal.drive_class}", TaskState.SUCCEEDED)

@@ -54,6 +54,8 @@ def observe(view: View, reader: InventoryReader, task: TaskRecord, goal: Goal) -
             return storage_progress.observe_drive_drain(view, task.subject, goal)
         case goals.VolumeMoveGoal():
             return storage_progress.observe_volume_move(view, goal)
+        case goals.DriveClassGoal():
+            return storage_progress.observe_drive_class(view, task.subject, goal)
 
 
 class Tracker:

@@ -28,7 +28,7 @@ async def restore_in_place(upload: VolumeUpload, vm: str, say: Callable[[str], N
         raise vm_service.VmRuns(f"{vm} has not been stopped", hint=f"run: plasma vm stop {vm}")
     planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=upload.sizes)
     check_volumes(spec, planned, (await find_copies(client, spec))[1])
-    async with recording(client, "restore", vm) as task:
+    async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
         task.result, say = "restored its disks in place", task.tee(say)
         async with upload.as_snapshot_of(spec, {volume: volume for volume in upload.sizes}) as snapshot:
@@ -46,7 +46,7 @@ async def attach_disk(upload: VolumeUpload, disk: str, vm: str, name: str, say: 
         raise ConfigError(f"{vm} already has a disk {name!r}", hint="choose another name with --name")
     blank = Configuration(disks={**disks_of(spec), name: WantedDisk(size_bytes=upload.sizes[volume])})
     await vm_service.change(client, vm, configuration=blank, dry_run=True)  # Refuse before the upload.
-    async with recording(client, "restore", vm) as task:
+    async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
         task.result = f"added the disk {name} from a backup"
         async with upload.as_snapshot_of(spec, {name: volume}) as snapshot:

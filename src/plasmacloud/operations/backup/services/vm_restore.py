@@ -75,7 +75,9 @@ class VmRestore:
             job = copy.copy(self)
             job._say, job._progress = task.tee(self._say), task.tee_bytes(self._progress)
             job._lost = warning_of_loss(task, self._lost)
-            return await job._restore(place, backup, key, vm, name, start=start)
+            spec = await job._restore(place, backup, key, vm, name, start=start)
+            task.identify(spec.uuid)
+            return spec
 
     async def _restore(
         self, place: BackupDestination, backup: Backup, key: bytes | None, vm: str, name: str, *, start: bool | None

@@ -92,14 +92,14 @@ async def import_vm(
         spec = await with_adopted_images(spec, header.adopt, (await recipients(servers))[0])
         await vms.create(client, spec, new.cloud_init, dry_run=True)
         if not dry_run:
-            async with recording(client, "import", name) as task:
+            async with recording(client, "import", name, uuid=spec.uuid) as task:
                 await vms.create(client, spec, new.cloud_init)
                 with after_commit():
                     await await_adoption(client, spec)
                 task.result = f"adopted {', '.join(header.adopt.values())} in the pool {spec.pool}"
     elif not dry_run:
         sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in disks}
-        async with recording(client, "import", name) as task:
+        async with recording(client, "import", name, uuid=spec.uuid) as task:
             content = SnapshotData(
                 sizes, header.data_bytes, _writes(stream, task), "import", "temporary, from an import"
             )

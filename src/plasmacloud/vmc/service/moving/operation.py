@@ -56,7 +56,7 @@ async def move_vm(
     spec, _ = await read_spec(client, vm)
     if spec.pool != pool and pool not in (pools := (await vms.read_inventory(client)).pools):
         raise vms.NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint=f"online: {', '.join(pools)}")
-    async with recording(client, "move", vm) as task:
+    async with recording(client, "move", vm, uuid=spec.uuid) as task:
         move = _Move(client, spec, pool, tls, task, say, progress)
         await move.run()
         task.result = f"moved from the pool {spec.pool} to {pool}" if spec.pool != pool else f"already in {pool}"
