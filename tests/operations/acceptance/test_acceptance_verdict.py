@@ -1,23 +1,29 @@
 """From the consoles' output and the flush probe to the verdict of an acceptance test."""
 
 import asyncio
+import errno
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.cluster.acceptance import flush_probe
 from plasmacloud.cluster.acceptance.flush_probe import FlushProbe, must_survive
 from plasmacloud.cluster.acceptance.messages import FlushWrite
+from plasmacloud.cluster.machine_client import MachineRefused
+from plasmacloud.common.tasks.recorder import TaskRecorder
+from plasmacloud.common.tasks.records import OpenTask, new_task
 from plasmacloud.guests.linux import DiskReport, TransactionRange
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.evaluation import judge_directory
 from plasmacloud.lab.targets.cluster.acceptance.checks import check_flushes
 from plasmacloud.lab.targets.cluster.acceptance.observations import FlushResult, Step
 from plasmacloud.lab.targets.vmc.linux.observations import INSPECTIONS, Inspection
+from plasmacloud.operations.acceptance import rig as rig_module
 from plasmacloud.operations.acceptance.consoles import RemoteCommits
 from plasmacloud.operations.acceptance.plan import Options, Plan
 from plasmacloud.operations.acceptance.power_cut import FlushWriter
+from plasmacloud.operations.acceptance.steps import run_steps
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import encode_lines
 
@@ -98,3 +104,55 @@ def test_a_machine_without_data_drives_is_not_reported_to_lie_about_flushes():
 
 def test_a_machine_that_has_lost_its_list_of_probed_drives_fails():
     assert probe_flushes(["/pool"], {}).verdict is Verdict.FAIL
+
+
+@pytest.mark.parametrize(
+    ("status", "intact", "verdict"),
+    [
+        (Mock(boot_id="before"), [1], Verdict.INCONCLUSIVE),
+        (Mock(boot_id="before"), [], Verdict.FAIL),
+        (Mock(boot_id="after"), [1], Verdict.PASS),
+        (ConfigError("no answer"), [1], Verdict.PASS),
+    ],
+    ids=["still-powered", "still-powered-and-lying", "rebooted", "lost-power"],
+)
+def test_flushes_do_not_pass_if_the_probe_stopped_while_the_machine_had_power(status, intact, verdict):
+    rig, refusal = Mock(trial=1), MachineRefused("h2", 400, b'{"detail": "Input/output error"}')
+    rig.members.urls, rig.members.status = {"h2": ""}, AsyncMock(side_effect=[status])
+    rig.members.client.call = AsyncMock(side_effect=[["/pool"], refusal, {"/pool": intact}])
+    writer = FlushWriter(rig, "h2")
+    asyncio.run(writer.keep_writing("before"))
+    check = check_flushes(asyncio.run(writer.read_back()), 1)
+    assert check.verdict is verdict
+    assert "Input/output error" in rig.say.call_args.args[0]
+    assert ("Input/output error" in str(check.findings)) == (verdict is not Verdict.PASS)
+
+
+@pytest.fixture
+def started_rig(tmp_path, monkeypatch):
+    """A rig whose test has begun, on a mock of the cluster."""
+    for name in ("Members", "ProjectManager"):
+        monkeypatch.setattr(rig_module, name, Mock(return_value=AsyncMock()))
+    monkeypatch.setattr(rig_module, "audit", AsyncMock())
+    plan = Plan(options=Options(), members=("h1",), steps={}, other_vms={}, tests_backup=True, untested=[])
+    rig = rig_module.AcceptanceRig(plan, Mock(), tmp_path, Mock(), Recorder(tmp_path, plan.for_lab()), tmp_path, Mock())
+    rig._turn, rig._task = Mock(lost=asyncio.Event()), TaskRecorder(OpenTask(new_task("acceptance", "a", "cluster")))
+    return rig
+
+
+@pytest.mark.parametrize(("verdict", "state"), [(Verdict.INCONCLUSIVE, "cancelled"), (Verdict.FAIL, "failed")])
+def test_an_interrupted_test_is_cancelled_unless_it_has_failed(started_rig, monkeypatch, verdict, state):
+    monkeypatch.setattr(rig_module, "judge_directory", lambda _: Mock(verdict=verdict))
+    started_rig.start = AsyncMock(side_effect=asyncio.CancelledError)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(run_steps(started_rig))
+    asyncio.run(started_rig.stop())
+    assert started_rig._task.finish(None).task.state == state
+
+
+def test_the_project_is_removed_although_the_evidence_cannot_be_written(started_rig):
+    started_rig.recorder._append = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    with pytest.raises(StorageError, match=r"no verdict.*No space left"):
+        asyncio.run(started_rig.stop())
+    started_rig._projects.remove.assert_awaited_once()
+    assert rig_module.audit.await_args.args[2] == "end"

@@ -36,6 +36,7 @@ class FlushWriter:
         self._url, self._id = rig.members.urls[machine] + FLUSH_ROUTE, f"{rig.project.name}-{rig.trial}"
         self._directories: list[str] = []
         self._acknowledged = 0
+        self._stopped_by = ""
         self.last_ns = 0
         self.refusal: MachineRefused | None = None
 
@@ -48,8 +49,8 @@ class FlushWriter:
         self._directories = await self._rig.members.client.call(list[str], "PUT", self._url, block)
         self._acknowledged, self.last_ns = block.number, time.monotonic_ns()
 
-    async def keep_writing(self) -> None:
-        """Write until the task is cancelled, or the machine refuses."""
+    async def keep_writing(self, boot_id: str) -> None:
+        """Write until the task is cancelled, or the machine refuses. ``boot_id`` is from before the power cut."""
         while self.refusal is None:
             try:
                 await self.write()
@@ -58,6 +59,11 @@ class FlushWriter:
             except MachineRefused as refusal:
                 self.refusal = refusal
             await asyncio.sleep(_PAUSE_S)
+        self._rig.say(f"{self._machine}: the flush probe has stopped: {self.refusal}")
+        # A machine also refuses after its reboot, and a drive may fail as it loses power. Neither spoils the probe.
+        with contextlib.suppress(PlasmaError):
+            if (await self._rig.members.status(self._machine)).boot_id == boot_id:
+                self._stopped_by = str(self.refusal)
 
     async def read_back(self) -> list[FlushResult]:
         if not self._directories:
@@ -66,9 +72,10 @@ class FlushWriter:
         due = set(must_survive(self._acknowledged))
         if not intact:  # The machine's list of the probed drives was flushed too.
             return [FlushResult(self._rig.trial, self._machine, "the machine's data-dir", 1, 1)]
+        lost = {directory: len(due - set(intact.get(directory, ()))) for directory in self._directories}
         return [
-            FlushResult(self._rig.trial, self._machine, directory, len(due), len(due - set(intact.get(directory, ()))))
-            for directory in self._directories
+            FlushResult(self._rig.trial, self._machine, directory, len(due), count, self._stopped_by)
+            for directory, count in lost.items()
         ]
 
 
@@ -79,7 +86,7 @@ async def cut_power(rig: AcceptanceRig, machine: str) -> int:
     rig.faulted = machine
     for _ in range(_WARM_UP_BLOCKS):
         await writer.write()
-    writing = asyncio.create_task(writer.keep_writing())
+    writing = asyncio.create_task(writer.keep_writing(boot_id))
     try:
         async with _switched_off(rig, machine) as has_ended:
             rig.doing(f"waiting for {machine} to lose power")

@@ -10,7 +10,7 @@ from typing import Final
 
 from websockets.exceptions import WebSocketException
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, ClientError, Turn
 from plasmacloud.cluster.acceptance.audit import audit
@@ -76,6 +76,7 @@ class AcceptanceRig(BaseRig):
         """The machine that has not yet recovered from a fault."""
         self.is_cut_off = False
         """Whether this machine is partitioned, so that the store cannot tell where the guest runs."""
+        self.is_interrupted = False
         self.show = show
         self._projects = ProjectManager(client, config, machine.tls)
         self._records = StoreWatch(client, recorder.directory / names.RECORDS, only=self.project.name)
@@ -103,25 +104,44 @@ class AcceptanceRig(BaseRig):
         await self.settle()
 
     async def stop(self) -> None:
-        """Clean up, and record the verdict in the task history and the audit log."""
+        """Clean up, even if the evidence cannot be written. Record the result in the task history and the audit log."""
         async with self._stack:
             await self.workload.stop()
-            self.save_commits()
             if self._task is None:
+                with contextlib.suppress(OSError):  # The test has not begun, so there are no commits to lose.
+                    self.save_commits()
                 return
+            outcome = "no verdict"
             try:
-                await self._clean_up()
-                self.record(Observed, what=CLEANUP, ok=True, text="the test's project was removed")
-            except PlasmaError as error:
-                self.say(text := f"the cleanup is incomplete: {error}; finish it with `plasma lab accept --clean-up`")
-                self.record(Observed, what=CLEANUP, ok=False, text=text)
-            verdict = (await asyncio.to_thread(judge_directory, self.recorder.directory)).verdict
-            result = f"{verdict.value}; the evidence is in {self.recorder.directory.absolute().parent}"
-            self._task.result = result
-            if verdict is not Verdict.PASS:
-                (self._task.fail if verdict is Verdict.FAIL else self._task.warn)(result)
-            with contextlib.suppress(ClientError):
-                await audit(self.client, self.machine.name, "end", f"{self.project.name}: {verdict.value}")
+                try:
+                    self.save_commits()
+                finally:
+                    await self._clean_up_and_record()
+                outcome = (await self._judge(self._task)).value
+            except OSError as error:
+                raise StorageError(f"the test has no verdict, because it cannot write its evidence: {error}") from error
+            finally:
+                with contextlib.suppress(ClientError):
+                    await audit(self.client, self.machine.name, "end", f"{self.project.name}: {outcome}")
+
+    async def _judge(self, task: TaskRecorder) -> Verdict:
+        verdict = (await asyncio.to_thread(judge_directory, self.recorder.directory)).verdict
+        task.result = f"{verdict.value}; the evidence is in {self.recorder.directory.absolute().parent}"
+        if verdict is Verdict.FAIL:  # An interruption does not hide a failure that was found before it.
+            task.fail(task.result)
+        elif self.is_interrupted:
+            task.cancel(task.result)
+        elif verdict is not Verdict.PASS:
+            task.warn(task.result)
+        return verdict
+
+    async def _clean_up_and_record(self) -> None:
+        try:
+            await self._clean_up()
+            self.record(Observed, what=CLEANUP, ok=True, text="the test's project was removed")
+        except PlasmaError as error:
+            self.say(text := f"the cleanup is incomplete: {error}; finish it with `plasma lab accept --clean-up`")
+            self.record(Observed, what=CLEANUP, ok=False, text=text)
 
     async def _clean_up(self) -> None:
         if self.faulted:
@@ -137,7 +157,8 @@ class AcceptanceRig(BaseRig):
     def say(self, text: str) -> None:
         """Report progress to the operator, the evidence and the task history."""
         self.show(text)
-        self.record(Note, text=text)
+        with contextlib.suppress(OSError):  # No check reads notes, and the cleanup must work on a full file system.
+            self.record(Note, text=text)
         if self._task is not None:
             self._task.log(text)
 

@@ -1,5 +1,6 @@
 """Carries out the plan. Each migration and each fault is a trial, after which all replicas are inspected."""
 
+import asyncio
 import contextlib
 import time
 
@@ -38,6 +39,9 @@ async def run_steps(rig: AcceptanceRig) -> None:
             await check_backup(rig)
         elif not rig.trial:
             await rig.inspect()
+    except asyncio.CancelledError:
+        rig.is_interrupted = True
+        raise
     except OSError as error:
         raise StorageError(f"the test cannot use its files: {error}") from error
 

@@ -101,6 +101,14 @@ def check_flushes(results: Sequence[FlushResult], planned_cuts: int) -> Check:
             Verdict.INCONCLUSIVE,
             (f"drives were read back after {probed} of {planned_cuts} power cuts",),
         )
+    stopped = {
+        f"trial {each.trial}: the probe on {each.machine} stopped before the power cut: {each.stopped_by}"
+        for each in results
+        if each.stopped_by
+    }
+    if stopped:  # A volatile cache had time to write the older blocks back, so they prove nothing.
+        verdict = Verdict.FAIL if verdict is Verdict.FAIL else Verdict.INCONCLUSIVE
+        findings = (*findings, *sorted(stopped))
     measured = f"{sum(each.lost for each in results)} of {sum(each.flushed for each in results)} flushed blocks lost"
     measured += "".join(f"; {each}" for each in results if not each.directory)
     return Check("flushes", verdict, measured, "0 lost, on every drive", findings)

@@ -51,7 +51,8 @@ class Speed(msgspec.Struct, frozen=True):
 class FlushResult(msgspec.Struct, frozen=True):
     """How many of the blocks that a drive had flushed before a power cut were missing afterwards.
 
-    ``directory`` is empty for a machine that has no data drive, such as one that only runs guests.
+    ``directory`` is empty for a machine that has no data drive, such as one that only runs guests. ``stopped_by``
+    is the error that ended the probe while the machine still had power.
     """
 
     trial: int
@@ -59,6 +60,7 @@ class FlushResult(msgspec.Struct, frozen=True):
     directory: str
     flushed: int
     lost: int
+    stopped_by: str = ""
 
     def __str__(self) -> str:
         if not self.directory:
