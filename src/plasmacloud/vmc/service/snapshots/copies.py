@@ -106,7 +106,7 @@ async def clone_vm(
         raise vms.NameTaken(f"VM {name!r} already exists", hint="choose another name")
     seed, groups = await stored_seed(client, spec), await read_groups(client, spec)
     async with (
-        recording(client, "clone", vm) as task,
+        recording(client, "clone", vm, uuid=spec.uuid) as task,
         snapshot_or_now(client, spec, snapshot, f"for the clone {name}", tls, task.tee_bytes(progress)) as source,
     ):
         task.result = f"created {name}" if project_of(name) == spec.project else "created a VM in another project"
@@ -167,7 +167,7 @@ async def open_volume(
     if saved is None:
         await wait_for_volume_changes(client, spec)
     source = open_disk(client, spec, tls, keep_checkpoint=False) if saved is None else open_snapshot(client, saved, tls)
-    async with recording(client, "export", vm) as task, source as volumes:
+    async with recording(client, "export", vm, uuid=spec.uuid) as task, source as volumes:
         task.log(f"reading the disk {disk}")
         task.result = f"exported the disk {disk}"
         yield volumes, volume_named(volumes.sizes, disk, vm)

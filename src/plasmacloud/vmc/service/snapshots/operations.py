@@ -149,7 +149,7 @@ async def create_snapshot(
         raise VmError(f"{vm} has {MAX_SNAPSHOTS} snapshots, which is the limit", hint="delete one first")
     await check_snapshot_quota(client, spec)
     began_s = time.monotonic()
-    async with recording(client, "snapshot", vm) as task:
+    async with recording(client, "snapshot", vm, uuid=spec.uuid) as task:
         task.log(f"taking the snapshot {name}")
         await _take(client, spec, name, description, tls, task.tee_bytes(progress), counted=True)
         task.result = f"took the snapshot {name}"
