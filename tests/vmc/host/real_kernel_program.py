@@ -168,7 +168,7 @@ class Guest:
         await self._read_until("the guest is ready")
 
     async def ask(self, command):
-        async with connect(f"{self.sockets}.ctl") as monitor:
+        async with connect(f"{self.sockets}.ctl", within_s=STEP_S) as monitor:
             return await monitor.execute(command)
 
     async def run(self, command):
