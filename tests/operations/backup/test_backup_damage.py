@@ -1,6 +1,7 @@
 """Damaged and incomplete backups are never called verified, and never displace good ones."""
 
 import asyncio
+import contextlib
 import random
 import tempfile
 from pathlib import Path
@@ -14,15 +15,17 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks.blobs import FolderBlobs
 from plasmacloud.operations.backup.chunks.manifest import Manifest
+from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.coverage import Coverage, describe_gaps
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.integrity import check_source, due_for_scrub
+from plasmacloud.operations.backup.integrity import check_source, due_for_scrub, verify_backup
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Report
 from plasmacloud.operations.backup.reports import with_listings
 from plasmacloud.operations.backup.restore import by_preference
+from plasmacloud.operations.backup.retention import Retention
 from plasmacloud.operations.backup.schedule import due_in_s
 from plasmacloud.operations.backup.services import images
 from plasmacloud.operations.backup.services.vms import check_complete, save_volume
@@ -240,3 +243,19 @@ def test_an_image_with_a_read_error_is_taken_from_another_server(tmp_path, monke
 
     monkeypatch.setattr(images, "download_image", download)
     assert [asyncio.run(save("bad", "good")), asyncio.run(save("bad"))] == [4, None]
+
+
+@pytest.mark.parametrize("failing", ["read", "boot"])
+def test_an_intact_monthly_backup_is_not_pruned_after_a_check_that_could_not_run(tmp_path, failing):
+    async def main(vm):
+        rules, now_ns = Retention(last=1, monthly=12), (await vm.back_up()).taken_ns
+        await vm.place.describe(old := replace((await vm.place.backups())[0], taken_ns=now_ns - 40 * DAY_NS))
+        await vm.back_up(rules)
+        step = (ChunkReader, "_fetch") if failing == "read" else (vm, "try_use")
+        with mock.patch.object(*step, side_effect=StorageError("no answer")), contextlib.suppress(StorageError):
+            assert (await verify_backup(vm.place, vm, replace(old, read_all_ns=0), KEY, mock.Mock())).failed
+        await vm.back_up(rules)
+        (kept,) = [each for each in await vm.place.backups() if each.name == old.name]
+        assert (kept.proven, await vm.restores(kept)) == (failing == "read", True)
+
+    asyncio.run(main(Vm(tmp_path)))

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.client import Client
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
@@ -26,7 +26,8 @@ async def verify_backup(
 ) -> Backup:
     """Verify a stored backup by a test restore, and record the result. Raises `PlasmaError`.
 
-    Chunks that an incremental backup shares with earlier ones are read again only once a week.
+    Chunks that an incremental backup shares with earlier ones are read again only once a week. If a repeated
+    check fails without finding damage, for example in an outage, the earlier result stays, so that it is not pruned.
     """
     began_s, problem, read_all_ns = time.monotonic(), "", 0
     try:
@@ -46,6 +47,9 @@ async def verify_backup(
                 await subject.try_restore(backup, file)
     except (PlasmaError, OSError) as error:
         problem = str(error) or repr(error)
+        is_repeated = backup.trial is not None and (backup.layout or not backup.trial.problem)
+        if is_repeated and not read_all_ns and not isinstance(error, BackupDamaged):
+            raise StorageError(f"{backup.name} could not be verified again: {problem}") from error
     trial = Trial(at_ns=time.time_ns(), took_s=round(time.monotonic() - began_s, 1), problem=problem)
     await update_metadata(place, verified := replace(backup, trial=trial, read_all_ns=read_all_ns))
     return verified

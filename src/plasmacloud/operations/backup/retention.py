@@ -44,7 +44,8 @@ def find_expired(backups: Sequence[Backup], keep: int | Retention, now_ns: int |
     The rules count only periods that have a backup, so neither an outage nor a wrong clock expires everything. Backups
     that failed their test restore do not displace others. The newest verified backup is always kept, and so are backups
     dated after ``now_ns``, and those of an earlier VM, bucket or cluster with the same name. A partly damaged
-    backup stays as long as an intact one would, because it may have the only copy of its other data.
+    backup stays as long as an intact one would, because it may have the only copy of its other data. So does one whose
+    data was read back intact, but which did not boot.
     """
     rules = Retention(last=keep) if isinstance(keep, int) else keep
     dated = [each for each in backups if now_ns is None or each.taken_ns <= now_ns + _CLOCK_NS]
@@ -54,6 +55,7 @@ def find_expired(backups: Sequence[Backup], keep: int | Retention, now_ns: int |
     kept += [each for each in own[: max(rules.last, 1)] if each.failed][:_KEPT_FAILURES]
     kept += _select([each for each in own if not each.failed], rules)
     kept += _select([each for each in own if not each.failed or each.partial], rules)
+    kept += _select([each for each in own if not each.failed or each.read_all_ns], rules)
     names = {each.name for each in kept}
     return [each for each in own if each.name not in names]
 
