@@ -1,16 +1,19 @@
 """The role protocol of two sites, explored with stale reads, and the precedence of newer data."""
 
+import asyncio
 import itertools
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
-from plasmacloud.lightningstor.records import Site, SiteRole, Version
-from plasmacloud.lightningstor.sites import roles
+from plasmacloud.lightningstor.records import Bucket, Site, SiteRole, Version
+from plasmacloud.lightningstor.sites import link, roles
 from plasmacloud.lightningstor.sites.outbox import Cause, Pending, decode_pending
 from plasmacloud.lightningstor.sites.precedence import ReplicaMark, ReplicatedWrite, is_outdated
 from plasmacloud.lightningstor.sites.roles import Mode, PeerState
 from plasmacloud.lightningstor.sites.sender import conflict_key
+from plasmacloud.lightningstor.sites.status import Backlog, Progress
 
 
 def fail_over_and_back(first, second, promotion):
@@ -90,3 +93,19 @@ def test_conflict_keys_of_the_longest_keys_are_valid_and_distinct():
 
 def test_an_outbox_entry_of_0_3_0_is_an_ordinary_change():
     assert decode_pending(b"") == Pending(Cause.CHANGE, 0)
+
+
+@pytest.mark.parametrize(("role", "resumes"), [(SiteRole.PRIMARY, True), (SiteRole.FOLLOWING, False)])
+def test_a_follower_does_not_offer_deleted_objects_again_because_of_a_stale_progress_report(role, resumes):
+    async def scans():
+        bucket = Bucket(name="a", owner="", created_ms=1, remote=mock.Mock(bucket="b", prefix=""), site=Site(role=role))
+        bucket_link = link.BucketLink(mock.AsyncMock(), None, None, bucket, None)
+        await bucket_link.step()
+        await bucket_link.close()
+        return bucket_link._backfill.scanning
+
+    with (
+        mock.patch.object(link, "S3Client", return_value=mock.AsyncMock()),
+        mock.patch.object(link, "read_backlog", return_value=Backlog(0, 0, 0, Progress(scanning=True))),
+    ):
+        assert asyncio.run(scans()) == resumes

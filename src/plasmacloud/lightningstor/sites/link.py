@@ -59,7 +59,9 @@ class BucketLink:
         began_ms, backlog = now_ms(), await read_backlog(self._client, self._bucket.name)
         if not self._resumed:
             self._resumed, self._drain.behind_ms = True, backlog.behind_ms
-            if backlog.progress.scanning:
+            # A follower has finished its scan, whatever was last published. Another one would race with the
+            # deletions that the promoted site is now sending, and could undo them.
+            if backlog.progress.scanning and self._bucket.site.role is not SiteRole.FOLLOWING:
                 self._backfill.scan()
         if self._turn is None or self._turn.done():
             if not backlog.pending:
