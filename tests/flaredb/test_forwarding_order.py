@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections import defaultdict
+from unittest import mock
 
 import msgspec
 import pytest
@@ -12,9 +13,9 @@ from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.groups.group_log import GroupLog, GroupState
 from plasmacloud.flaredb.labels import SLOTS, make_key
 from plasmacloud.flaredb.node.peers import StoreCall
-from plasmacloud.flaredb.sites import changes, transfer
+from plasmacloud.flaredb.sites import changes, tenant_forwarder, transfer
 from plasmacloud.flaredb.sites.delivery import Delivery
-from plasmacloud.flaredb.sites.roles import Term
+from plasmacloud.flaredb.sites.roles import SiteRecord, Term
 from plasmacloud.flaredb.sites.sample_sets import digest, match
 from plasmacloud.flaredb.sites.state import ForwardState, Refusal
 from plasmacloud.flaredb.storage.samples import STALE, make_batch, union
@@ -127,3 +128,11 @@ def test_any_number_of_reasons_is_counted_in_a_bounded_record():
     for length in range(100):
         state = state.with_refusal(Refusal(reason="x" * length, samples=2, first_ms=0, last_ms=0))
     assert (len(state.refusals), sum(each.samples for each in state.refusals)) == (21, 200)
+
+
+@pytest.mark.parametrize("term", [Term(), Term(5, 1)])
+def test_a_restored_tenant_is_on_hold_until_the_next_promotion_even_if_it_was_promoted_before(term):
+    link = mock.Mock(state=ForwardState(term=term, source=1, destination=2), tenant=mock.Mock(identity=3))
+    link.state = tenant_forwarder._initial_state(link, SiteRecord())  # A restore keeps no site record.
+    assert link.state.newer_destination == 2
+    assert tenant_forwarder._initial_state(link, SiteRecord(term=Term(6, 3))).newer_destination == 0
