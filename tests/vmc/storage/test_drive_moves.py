@@ -191,6 +191,17 @@ def test_a_new_replica_has_a_serial_number_from_its_first_write(tmp_path, drive)
         files.remove()
 
 
+@pytest.mark.parametrize("drive", [None, "home", "a"])
+def test_a_replica_without_a_serial_number_gets_one_with_its_history(tmp_path, drive):
+    server = Server(tmp_path, drive or "home")
+    server.files.write_note(serial=0)  # as from an earlier release, or after a loss of the metadata
+    server.fill()
+    if drive is None:
+        server.drives.all = ()
+    server.files.write_note(marks=(("mark", 1),))
+    assert Server(tmp_path).files.notes.serial == server.files.notes.serial > 0
+
+
 def test_a_drive_that_has_gone_back_in_time_is_noticed(tmp_path):
     files = Server(tmp_path).fill().files
     files.write_note(marks=(("mark", 1),), shared=True)

@@ -81,6 +81,9 @@ class DiskFiles:
                 for volume in self.group.volumes.values():
                     volume.forget_changes()
             notes = msgspec.structs.replace(self.notes, tracked=True, **changes)
+            if notes.marks and not notes.serial:
+                # A volume on a further drive counts as 1 until `write_serial` has reached that drive.
+                notes = msgspec.structs.replace(notes, serial=1 if self._drives.all else _first_serial())
             if notes != self.notes:
                 self.group.activity.call(self.directory.write_notes, self.name, notes)
                 self.notes = notes

@@ -23,6 +23,8 @@ from plasmacloud.vmc.storage.engine.workers import in_thread
 SERIALS: Final = "/plasmacloud/vmc/serials/v1/"
 """The prefix of each server's serial numbers, by disk."""
 _INTERVAL_S: Final = 10.0
+_STAMP_S: Final = 2.0
+"""How long a replica, whose drive may hang, can delay the numbers of the others."""
 
 log = get_logger("pool")
 
@@ -34,6 +36,7 @@ class Serials:
         self._client, self._key, self._disks = client, SERIALS + server, disks
         self._reported: dict[str, int] | None = None
         self._modified_ns: dict[str, int] = {}
+        self._stamping: dict[str, asyncio.Task[None]] = {}
         self.unchecked: dict[str, int] = {}
         """The reported numbers of the replicas that were not loaded in time for `check`. No step may use these."""
 
@@ -77,12 +80,21 @@ class Serials:
         for name, disk in tuple(self._disks.items()):
             if name in self.unchecked:  # A new number would hide that it has gone back.
                 continue
-            with contextlib.suppress(OSError):  # The data path and the drive's test report a failing drive.
-                self._modified_ns[name] = await disk.run(_stamp, serial, self._modified_ns.get(name, 0))
+            if name not in self._stamping:
+                task = self._stamping[name] = asyncio.create_task(self._advance_disk(name, disk, serial))
+                if (await asyncio.wait({task}, timeout=_STAMP_S))[0]:
+                    task.result()
         if (serials := self._local() | self.unchecked) != self._reported:
             with contextlib.suppress(ClientError):  # The next call reports them.
                 await self._client.put(self._key, msgspec.json.encode(serials))
                 self._reported = serials
+
+    async def _advance_disk(self, name: str, disk: DiskHandle, serial: int) -> None:
+        try:
+            with contextlib.suppress(OSError):  # The data path and the drive's test report a failing drive.
+                self._modified_ns[name] = await disk.run(_stamp, serial, self._modified_ns.get(name, 0))
+        finally:
+            del self._stamping[name]
 
     def _local(self) -> dict[str, int]:
         serials = {name: disk.file_status().notes.serial for name, disk in self._disks.items() if not disk.is_blank}
@@ -90,9 +102,13 @@ class Serials:
 
 
 async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:
-    """Record a serial number unless the replica was last modified at ``stamped_ns``, and return when it was."""
-    paths = disk.volumes().values()
-    modified_ns = await in_thread(lambda: max((path.stat().st_mtime_ns for path in paths), default=0))
-    if modified_ns != stamped_ns:
-        await in_thread(disk.copy.files.write_serial, serial)
-    return modified_ns
+    """Record a serial number unless the volumes' modification times add up to ``stamped_ns``. Return its next value.
+
+    The latest time alone would hide the writes to other volumes after the clock was set back.
+    """
+    paths, files = disk.volumes().values(), disk.copy.files
+    modified_ns = await in_thread(lambda: sum(path.stat().st_mtime_ns for path in paths))
+    if modified_ns == stamped_ns or files.notes.serial >= serial:  # It may have been created anew meanwhile.
+        return stamped_ns
+    await in_thread(files.write_serial, serial)
+    return modified_ns if files.notes.serial == serial else stamped_ns
