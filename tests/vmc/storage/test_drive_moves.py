@@ -9,6 +9,7 @@ import random
 import shutil
 import threading
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from replica_rig import checksum, write
@@ -23,8 +24,11 @@ from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
 from plasmacloud.vmc.storage.drives.manager import DriveManager
 from plasmacloud.vmc.storage.drives.move import Move
 from plasmacloud.vmc.storage.health import DiskHealth
+from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.settings import DriveSetting
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
+from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
+from plasmacloud.vmc.storage.tls import PoolTls
 from support.wait import DEADLINE_S
 
 SIZE = 3 << 20
@@ -339,3 +343,21 @@ def test_a_snapshot_is_stored_beside_its_volume_and_can_move(tmp_path):
     assert path.with_suffix(".sums").exists()
     snapshots.remove(snapshot_id)
     assert server.drives_with_data() == ["a"]
+
+
+def test_a_rollback_that_the_store_has_forgotten_waits_for_all_volumes_of_its_snapshot(tmp_path):
+    server, snapshot_id = Server(tmp_path), new_snapshot_id("01234567")
+    server.drives.request_of = lambda _, volume: VolumeRequest("b" if volume else "a")
+    files = SnapshotFiles(tmp_path / "home", server.drives)
+    files.begin(snapshot_id, "web")
+    for path in files.allocate(snapshot_id, "web", {"": 4, "data": 4}).values():
+        path.write_bytes(b"data")
+    files.publish(snapshot_id)
+    client = AsyncMock(get=AsyncMock(return_value=[]))
+    manager = SnapshotManager(client, "p", "s", tmp_path / "home", None, PoolTls(), {}, drives=server.drives)
+
+    (tmp_path / "b").rename(tmp_path / "unmounted")
+    with pytest.raises(ImageRefused, match="not available"):
+        asyncio.run(manager.source("web", f"1:{snapshot_id}"))
+    (tmp_path / "unmounted").rename(tmp_path / "b")
+    assert asyncio.run(manager.source("web", f"1:{snapshot_id}"))[0].keys() == {"", "data"}

@@ -63,6 +63,10 @@ class SnapshotFiles:
                 found[marker.parent.name] = marker.read_text(errors="replace").strip(), volumes
         return found
 
+    def volumes(self, snapshot_id: str) -> frozenset[str]:
+        """Return all volumes of a snapshot, including those on a drive that is not available."""
+        return frozenset(map(volume_of_file, self._directory_of(snapshot_id).glob("*.raw")))
+
     def begin(self, snapshot_id: str, disk: str) -> None:
         """Create an empty draft."""
         self.discard(snapshot_id)

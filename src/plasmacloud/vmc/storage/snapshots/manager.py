@@ -123,6 +123,10 @@ class SnapshotManager:
             owner, volumes = (await asyncio.to_thread(self._files.stored)).get(snapshot_id, ("", frozenset()))
             if owner != disk:
                 raise
+            if volumes != await asyncio.to_thread(self._files.volumes, snapshot_id):
+                raise ImageRefused(
+                    f"the snapshot {snapshot_id} has a volume on a drive of {self._server} that is not available"
+                ) from None
             return {volume: self._files.path(snapshot_id, volume) for volume in volumes}, ""
         if snapshot.disk != disk:
             raise ImageRefused(f"the snapshot {snapshot.name} belongs to another VM")
