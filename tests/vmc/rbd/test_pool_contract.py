@@ -5,6 +5,7 @@ import contextlib
 import functools
 
 import pytest
+from msgspec.structs import replace
 from nbd_client import SECTOR, Gone, NbdClient
 from pool_rig import UUID, Pool
 from rbd_servers import administrator, connect_as, rbd_servers
@@ -15,7 +16,7 @@ from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Phase, V
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
 from plasmacloud.vmc.service.adoption import adopt_disk
 from plasmacloud.vmc.service.vms import VmError, read_inventory
-from plasmacloud.vmc.storage.rbd.disk_record import register_guest
+from plasmacloud.vmc.storage.rbd.disk_record import register_guest, update_record
 from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.librbd import open_image
 from support.wait import DEADLINE_S, wait_until_async
@@ -91,6 +92,33 @@ def test_a_vm_that_the_store_has_lost_is_adopted_from_ceph(ceph, vm_store, tmp_p
                 await pool.owner("found", 6, "h2")
                 assert (await pool.proof("found", 6)).rbd.images == before.rbd.images
                 assert (await read_inventory(client)).vms["found"].spec.cpus == 3
+
+    with administrator(ceph) as admin:
+        asyncio.run(run(admin))
+
+
+def test_a_generation_that_a_restored_store_assigns_again_is_fenced_first(ceph, vm_store, tmp_path):
+    async def run(admin):
+        async with Client(vm_store.endpoints, timeout=DEADLINE_S) as client, contextlib.AsyncExitStack() as stack:
+            await client.delete("/", prefix=True)
+            pool = Pool(client, tmp_path)
+            pool.log = str
+            async with rbd_servers(client, admin.config, tmp_path, ["h1"]):
+                await pool.spec("twice", disk_bytes=MIB)
+                await pool.owner("twice", 2, "h1")
+                before = await pool.proof("twice", 2)
+            forgotten = await stack.enter_async_context(connect_rbd(admin, before))
+            await forgotten.write(100, b"acknowledged")
+            update_record(admin, before.rbd.disk, lambda record: replace(record, store_id=record.store_id ^ 1))
+            await client.delete(EXPORTS + "twice")
+            await pool.owner("twice", 2, "h2")
+            async with rbd_servers(client, admin.config, tmp_path, ["h2"]):
+                after = await pool.proof("twice", 2)
+                with pytest.raises(REFUSED):
+                    await forgotten.write(100, b"late")
+                async with connect_rbd(admin, after) as successor:
+                    await successor.write(101, b"successor")
+                    assert (await successor.read(100)).rstrip(b"\0") == b"acknowledged"
 
     with administrator(ceph) as admin:
         asyncio.run(run(admin))

@@ -82,6 +82,15 @@ def test_a_generation_opens_only_after_the_fence_and_the_rollback():
     assert step() is Action.OPEN
 
 
+def test_a_restored_store_fences_only_the_guests_that_it_has_forgotten():
+    running = replace(VM, owner=replace(VM.owner, phase=Phase.RUNNING))
+    assert step(store_id=1, open_generation=2) is Action.CLOSE
+    assert step(running, store_id=1, generation=3, open_generation=3) is Action.CLOSE
+    assert step(running, store_id=1, open_generation=2).export.name
+    assert step(open_generation=2).export.name
+    assert step(store_id=1) is None
+
+
 def test_a_disk_that_ceph_has_lost_is_not_created_again():
     assert next_step(VM, DiskState(record=DiskRecord(generation=2), has_work=True), SERVER).export.data_missing
 

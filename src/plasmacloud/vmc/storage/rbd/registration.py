@@ -30,7 +30,9 @@ class Registration:
 
     def __init__(self, client: Client, config: CephPool, revision: int, store_id: int, host: str, address: str) -> None:
         name = f"{config.name}.{host}"
-        self.view = ServerView(name=name, pool=config.name, ceph_pool=config.ceph_pool, address=address)
+        self.view = ServerView(
+            name=name, pool=config.name, ceph_pool=config.ceph_pool, address=address, store_id=store_id
+        )
         self.store_id = store_id
         self.health: CephHealth | None = None
         """Nothing is registered before the first result."""

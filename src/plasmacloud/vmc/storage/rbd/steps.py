@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec
+from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.snapshots import is_copy, is_rollback_pending
 from plasmacloud.vmc.model.storage_records import ROOT, RbdAccess
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
@@ -31,6 +31,7 @@ class ServerView(msgspec.Struct, frozen=True, kw_only=True):
     pool: str
     ceph_pool: str
     address: str
+    store_id: int = 0  # the cluster ID of the store that it reads
     healthy: Mapping[str, str] = {}  # by host: the live server that reaches Ceph
     settled: bool = False  # whether the other servers have had time to register
 
@@ -115,6 +116,8 @@ def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
         if spec is not None and spec.deleted and not owner.host:
             return Commit(replace(copies, deleted=True))
         return report_problem(vm, "Ceph has another disk of this name; restore the VM under a new name")
+    if _has_forgotten_guest(owner, record, server):
+        return Action.CLOSE
     if owner.generation < record.generation:  # The store was restored. The controller continues above this generation.
         return _publish(vm, disk, server)
     if owner.generation > record.generation:
@@ -146,10 +149,22 @@ def _serve(vm: Vm, spec: VmSpec, owner: Owner, disk: DiskState, server: ServerVi
         return Action.GRANT if disk.needs_grant else _publish(vm, disk, server)
     rolls_back = bool(record.restoring) or is_rollback_pending(spec.rollback, record.restored)
     boots = bool(owner.host) and owner.generation != owner.next_generation
-    if not exists or rolls_back or (boots and disk.has_work and not disk.problem):
+    is_trusted = record.store_id == server.store_id  # Until then, a new guest would count as a forgotten one.
+    if not exists or rolls_back or (owner.host and not is_trusted) or (boots and disk.has_work and not disk.problem):
         status = disk.problem or disk.progress
         return report_problem(vm, status, rollback_fails=rolls_back and bool(disk.problem)) if status else None
     return Action.OPEN if owner.host else _publish(vm, disk, server)
+
+
+def _has_forgotten_guest(owner: Owner, record: DiskRecord, server: ServerView) -> bool:
+    """Return whether the open generation was started after the backup from which the store was restored.
+
+    The controller may assign that number again, to another host, before the pool has told it the highest one.
+    """
+    if not record.open_generation or record.store_id == server.store_id:
+        return False
+    is_assigned_again = owner.generation == record.generation and owner.phase is Phase.FENCING
+    return is_assigned_again or owner.generation < record.generation
 
 
 def _is_another_disk(copies: Copies, record: DiskRecord) -> bool:
