@@ -15,6 +15,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client, SyncClient
 from plasmacloud.vmc.model.records import SEEDS, VMS
+from plasmacloud.vmc.service.importing.description import SourceError
+from plasmacloud.vmc.service.importing.disk_data import DiskData
+from plasmacloud.vmc.service.importing.disk_files import FileRange, inspect_disk
 from plasmacloud.vmc.service.importing.transfer import DiskWrite, ImportHeader, frame, import_vm
 from plasmacloud.vmc.service.requests.vm_requests import NewVm
 from support.cli import Cli, start_process
@@ -145,6 +148,23 @@ def test_a_disk_must_be_complete_and_stay_within_its_directory(cli, disks, tmp_p
     assert "which is outside" in cli.fails("vm", "import", source)
     qemu_img("create", "-f", "qcow2", "-b", disks[0], "-F", "raw", source / "root.vmdk")
     assert "which is outside" in cli.fails("vm", "import", source)
+
+
+@pytest.mark.parametrize("kind", ["qcow2", "vmdk"])
+@pytest.mark.parametrize("short", ["base", "top"])
+def test_a_truncated_layer_is_refused_although_another_layer_is_larger(tmp_path, kind, short):
+    base, top, raw = tmp_path / f"base.{kind}", tmp_path / f"top.{kind}", tmp_path / "content.raw"
+    raw.write_bytes(b"b" * (8 * MIB) + bytes(8 * MIB))
+    qemu_img("convert", "-f", "raw", "-O", kind, raw, base)
+    raw.write_bytes(b"b" * (8 * MIB) + b"t" * (8 * MIB))
+    qemu_img("create", "-f", kind, "-b", base.name, "-F", kind, top)
+    layer = {"driver": "raw", "offset": 8 * MIB, "file": {"driver": "file", "filename": str(raw)}}
+    target = {"driver": "raw", "offset": 8 * MIB, "file": {"driver": kind, "file": {"filename": str(top)}}}
+    qemu_img("convert", "-n", f"json:{json.dumps(layer)}", f"json:{json.dumps(target)}")
+    assert DiskData(inspect_disk(FileRange(top.name, top), tmp_path)).data_bytes == 16 * MIB
+    os.truncate(tmp_path / f"{short}.{kind}", 2 * MIB)
+    with pytest.raises(SourceError, match=f"{short}.{kind} ends too early"):
+        DiskData(inspect_disk(FileRange(top.name, top), tmp_path))
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ class _Mapping(msgspec.Struct):
     length: int
     zero: bool
     offset: int | None = None
+    depth: int = 0  # the layer that has the data
 
 
 class DiskData:
@@ -103,11 +104,13 @@ class DiskData:
         except subprocess.TimeoutExpired as error:
             raise self._unreadable(f"qemu-img did not finish within {_MAP_S:.0f} s") from error
         mappings = msgspec.json.decode(output, type=list[_Mapping])
-        if all(path.is_file() for path in self._files.paths):
+        for depth, (name, paths) in enumerate(self._files.layers()):
+            if not all(path.is_file() for path in paths):
+                continue
             # QEMU reads zeros beyond the end of a file. The last cluster, of at most 2 MiB, may rightly be partial.
-            end = max(path.stat().st_size for path in self._files.paths) + (2 << 20)
-            if any(it.offset is not None and it.offset + it.length > end for it in mappings):
-                raise SourceError(f"the disk {self._files.name} ends too early", hint="copy it again")
+            end = max(path.stat().st_size for path in paths) + (2 << 20)
+            if any(it.depth == depth and it.offset is not None and it.offset + it.length > end for it in mappings):
+                raise SourceError(f"the disk {name} ends too early", hint="copy it again")
         return mappings
 
     @contextlib.asynccontextmanager

@@ -54,6 +54,13 @@ class DiskFiles:
     name: str
     options: dict[str, object]
     paths: tuple[Path, ...]
+    backing: "DiskFiles | None" = None
+
+    def layers(self) -> list[tuple[str, tuple[Path, ...]]]:
+        """Return the name and the own files of each layer, from the top down. ``paths`` has the same order."""
+        if self.backing is None:
+            return [(self.name, self.paths)]
+        return [(self.name, self.paths[: -len(self.backing.paths)]), *self.backing.layers()]
 
 
 def file_within(directory: Path, path: Path) -> Path:
@@ -76,7 +83,7 @@ def inspect_disk(file: FileRange, directory: Path | None, stated_format: str = "
     if file.length is not None:  # A tar archive pads its members to whole sectors.
         node = {"driver": "raw", "offset": file.offset, "size": file.length + -file.length % _SECTOR, "file": node}
     options: dict[str, object] = {"driver": kind, "file": node}
-    paths = [file.path]
+    paths, backing = [file.path], None
     if kind in ("qcow2", "vmdk"):
         options["backing"] = None
     if extents or parent:
@@ -93,7 +100,7 @@ def inspect_disk(file: FileRange, directory: Path | None, stated_format: str = "
                 raise SourceError(f"{parent} was changed after its snapshot {file.name} was taken")
             options["backing"] = backing.options
             paths += backing.paths
-    return DiskFiles(file.name, options, tuple(paths))
+    return DiskFiles(file.name, options, tuple(paths), backing)
 
 
 def _format_of(file: FileRange, head: bytes, stated_format: str) -> str:
