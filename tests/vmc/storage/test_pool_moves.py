@@ -18,6 +18,7 @@ from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
 from plasmacloud.vmc.service.importing.transfer import END, DiskWrite, ImportHeader, frame, import_vm
 from plasmacloud.vmc.service.moving import plan
 from plasmacloud.vmc.service.moving.operation import move_vm
+from plasmacloud.vmc.service.moving.staging import cancel_move
 from plasmacloud.vmc.service.requests.rename import rename
 from plasmacloud.vmc.service.requests.vm_requests import NewVm
 from plasmacloud.vmc.service.snapshots.operations import create_snapshot
@@ -60,6 +61,20 @@ class Interrupted:
         if matches and result.succeeded and "after" in self._calls:
             await self._calls.pop("after")()
         return result
+
+
+class Restored:
+    """A client whose reads have another cluster ID, as after a restore of the store."""
+
+    def __init__(self, client):
+        self._client = client
+
+    def __getattr__(self, name):
+        return getattr(self._client, name)
+
+    async def get(self, *arguments, **options):
+        answer = await self._client.get(*arguments, **options)
+        return replace(answer, header=replace(answer.header, cluster_id=answer.header.cluster_id ^ 1))
 
 
 @pytest.fixture(scope="module")
@@ -243,6 +258,23 @@ def test_a_store_that_forgot_the_end_of_a_move_keeps_the_newer_copy(with_web):
         (staging,) = await web.until(lambda now: "web" not in now.inventory.vms and now.inventory.vms)
         assert not (await rename(web.client, staging, "web")).staging
         await web.assert_only_in("other", NEW)
+
+    with_web(test)
+
+
+def test_a_restored_store_keeps_a_copy_whose_pool_has_reported_no_use(with_web):
+    async def test(web):
+        await web.leave_unfinished_move()  # These are also the restored records until the target pool reports.
+        (staging,) = plan.staging_specs(await vms.read_inventory(web.client))
+        with pytest.raises(vms.VmError, match="the store was restored"):
+            await cancel_move(Restored(web.client), "web", None)
+        for pool in ("default", "other"):
+            with pytest.raises(vms.VmError, match="the store was restored"):
+                await move_vm(Restored(web.client), "web", pool, None)
+        assert plan.staging_specs(await vms.read_inventory(web.client)) == [staging]
+        await vms.delete(web.client, staging.name)
+        await move_vm(Restored(web.client), "web", "other", None)
+        await web.assert_only_in("other")
 
     with_web(test)
 

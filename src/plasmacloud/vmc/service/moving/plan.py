@@ -58,12 +58,13 @@ class IdleDisk(NamedTuple):
     def fingerprint(self, store_id: int) -> str:
         """Return a digest that changes with each start, rollback or change of volumes.
 
-        It also changes with the store's cluster ID, because a restored store may have forgotten any of those.
+        It ends with the store's cluster ID, because a restored store may have forgotten any of those.
         """
         spec = self.spec
         requests = spec.disk, spec.created_ns, spec.last_rollback, spec.volumes, spec.replicas
         state = store_id, requests, self.owner.generation, self.copies.contents
-        return hashlib.sha256(msgspec.json.encode(state, order="sorted")).hexdigest()[:32]
+        digest = hashlib.sha256(msgspec.json.encode(state, order="sorted")).hexdigest()[:32]
+        return f"{digest}@{store_id:x}"
 
 
 def idle_disk(placement: Placement, vm: Vm) -> IdleDisk | None:
@@ -172,6 +173,11 @@ def finished_copy(placement: Placement, staging: Vm) -> IdleDisk | None:
 def has_been_used(staging: Vm) -> bool:
     """Return whether the pool knows of an `exchange` that a restored store has forgotten."""
     return staging.highest_generation > 1
+
+
+def predates_restore(staging: VmSpec, store_id: int) -> bool:
+    """Return whether the store was restored after the copy was made, so that `has_been_used` may be outdated."""
+    return staging.staging.partition("@")[2] not in ("", f"{store_id:x}")
 
 
 def exchange(view: View, source: IdleDisk, copy: IdleDisk) -> Txn:

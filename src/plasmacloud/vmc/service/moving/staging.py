@@ -44,6 +44,13 @@ async def discard(
                 hint=f"see `plasma vm show {name}`; `plasma vm delete {staging.name}` deletes the copy regardless",
             )
         key = VMS + staging.name
+        if plan.predates_restore(staging, (await client.get(key)).header.cluster_id):
+            # A pool that has not reported since the restore has the same records as one whose copy was never used.
+            raise vms.VmError(
+                f"the store was restored during the move of {name}, so {staging.name} may have newer data and is kept",
+                hint=f"repeat the request once all servers of the pool {staging.pool!r} are online; "
+                f"if this message remains, run `plasma vm delete {staging.name}`",
+            )
         txn = txn.when(*unchanged(view, key)).then(put(key, encode_record(replace(staging, deleted=True))))
     return not txn.success or (await client.txn(txn)).succeeded
 
