@@ -13,6 +13,7 @@ from plasmacloud.client import Client, OutcomeUnknown, Txn, put
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, IMAGE_SERVERS, OWNERS, POOLS, SERVERS, VMS, encode_record
+from plasmacloud.vmc.model.vm_definitions import ORPHANS
 from plasmacloud.vmc.service import tasks, vms
 from plasmacloud.vmc.service.disk_reader import find_copies, open_disk
 from plasmacloud.vmc.service.importing.transfer import END, DiskWrite, ImportHeader, frame, import_vm
@@ -289,5 +290,32 @@ def test_only_a_stopped_vm_moves_and_one_without_a_disk_needs_no_copy(with_web):
         new = await vms.launch(web.client, "ticker", "new", running=False)
         await move_vm(web.client, "new", "other", None)
         assert (await vms.read_inventory(web.client)).vms["new"].spec == replace(new, pool="other")
+
+    with_web(test)
+
+
+def test_a_vm_whose_first_start_the_store_forgot_moves_only_with_its_disk(with_web):
+    async def test(web):
+        await vms.delete(web.client, "web")
+        await web.until(lambda now: not now.inventory.vms)
+        spec = await vms.launch(web.client, "ticker", "web", running=False)
+        report = f"{ORPHANS}server/{spec.disk}"
+        await web.client.put(report, b"{}")
+        with pytest.raises(vms.VmError, match="the store does not know") as refusal:
+            await web.move()
+        assert f"plasma pool adopt {spec.disk}" in refusal.value.hint
+        assert (await web.vm()).spec == spec
+        await web.client.delete(report)
+
+    with_web(test)
+
+
+def test_a_vm_without_a_known_disk_does_not_leave_an_offline_pool(with_web):
+    async def test(web):
+        spec = replace(await vms.launch(web.client, "ticker", "new", running=False), pool="offline")
+        await web.client.put(VMS + "new", encode_record(spec))
+        with pytest.raises(vms.VmError, match="'offline' is offline"):
+            await move_vm(web.client, "new", "other", None)
+        assert (await vms.read_inventory(web.client)).vms["new"].spec == spec
 
     with_web(test)

@@ -14,9 +14,10 @@ from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import InventoryReader, View, Vm
-from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec, disk_name, encode_record
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.model.transactions import unchanged
+from plasmacloud.vmc.model.vm_definitions import ORPHANS
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
@@ -130,6 +131,7 @@ class _Move:
 
     async def _reassign(self, view: View, placement: Placement, spec: VmSpec) -> bool:
         """Change the pool of a VM that has never been started, and so has no disk."""
+        await self._check_no_forgotten_disk(placement, spec)
         images = {spec.image, *(each.image for each in spec.volumes if not each.deleted)} - {"", BLANK}
         record = placement.inventory.pools.get(self._pool)
         if missing := sorted(images.difference(record.images if record else ())):
@@ -139,6 +141,21 @@ class _Move:
         await vms.create(self._client, plan.disks_only(moved, secrets.token_hex(3)), dry_run=True, exempt=True)
         compares = unchanged(view, VMS + spec.name, OWNERS + spec.name, EXPORTS + spec.name)
         return await self._commit(Txn().when(*compares).then(put(VMS + spec.name, encode_record(moved))))
+
+    async def _check_no_forgotten_disk(self, placement: Placement, spec: VmSpec) -> None:
+        """Raise `VmError` if the VM may have a disk from a first start that a restored store has forgotten."""
+        for report in await self._client.get(ORPHANS, prefix=True, keys_only=True):
+            disk = report.key.decode().rpartition("/")[2]
+            if disk == disk_name(disk.rpartition("-")[0], spec.uuid):  # The VM may have had another name.
+                raise vms.VmError(
+                    f"{spec.name} has a disk that the store does not know, so it has not been moved",
+                    hint=f"first run `plasma pool adopt {disk}`",
+                )
+        if spec.pool not in placement.inventory.pools:
+            raise vms.NoSuchPool(
+                f"the pool {spec.pool!r} is offline and may have a disk of {spec.name}, so it has not been moved",
+                hint="start that pool; if it will not return, delete the VM and create it in the new pool",
+            )
 
     async def _upload(self, source: IdleDisk, fingerprint: str) -> None:
         """Copy the data, and then create the staging VM. An interruption before that leaves nothing behind."""
