@@ -167,6 +167,19 @@ def test_a_truncated_layer_is_refused_although_another_layer_is_larger(tmp_path,
         DiskData(inspect_disk(FileRange(top.name, top), tmp_path))
 
 
+@pytest.mark.parametrize("short", ["a-s001.vmdk", "b-s001.vmdk"])
+def test_a_truncated_extent_is_refused_although_another_extent_is_larger(tmp_path, short):
+    raw, disk = tmp_path / "content.raw", tmp_path / "a.vmdk"
+    for name, size_bytes in (("a", 6 * MIB), ("b", 12 * MIB)):
+        raw.write_bytes(b"x" * size_bytes)
+        qemu_img("convert", "-O", "vmdk", "-o", "subformat=twoGbMaxExtentSparse", raw, tmp_path / f"{name}.vmdk")
+    disk.write_text(disk.read_text().replace('"a-s001.vmdk"', '"a-s001.vmdk"\nRW 24576 SPARSE "b-s001.vmdk"'))
+    assert DiskData(inspect_disk(FileRange(disk.name, disk), tmp_path)).data_bytes == 18 * MIB
+    os.truncate(tmp_path / short, 2 * MIB)
+    with pytest.raises(SourceError, match=f"{short} ends too early"):
+        DiskData(inspect_disk(FileRange(disk.name, disk), tmp_path))
+
+
 @pytest.mark.parametrize(
     ("name", "content", "kind"),
     [

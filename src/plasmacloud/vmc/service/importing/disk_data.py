@@ -104,12 +104,11 @@ class DiskData:
         except subprocess.TimeoutExpired as error:
             raise self._unreadable(f"qemu-img did not finish within {_MAP_S:.0f} s") from error
         mappings = msgspec.json.decode(output, type=list[_Mapping])
-        for depth, (name, paths) in enumerate(self._files.layers()):
-            if not all(path.is_file() for path in paths):
-                continue
-            # QEMU reads zeros beyond the end of a file. The last cluster, of at most 2 MiB, may rightly be partial.
-            end = max(path.stat().st_size for path in paths) + (2 << 20)
-            if any(it.depth == depth and it.offset is not None and it.offset + it.length > end for it in mappings):
+        # QEMU reads zeros beyond the end of a file. The last cluster, of at most 2 MiB, may rightly be partial.
+        ends = {path: path.stat().st_size + (2 << 20) for path in self._files.paths if path.is_file()}
+        for mapping in mappings:
+            name, path = self._files.file_at(mapping.depth, mapping.start)
+            if mapping.offset is not None and path in ends and mapping.offset + mapping.length > ends[path]:
                 raise SourceError(f"the disk {name} ends too early", hint="copy it again")
         return mappings
 

@@ -4,6 +4,8 @@ The author of a disk image chooses the names of its extents and of its parent, a
 machine into the guest. Such names must therefore stay within one directory. QEMU is told every layer explicitly.
 """
 
+import bisect
+import itertools
 import os
 import re
 import struct
@@ -55,12 +57,15 @@ class DiskFiles:
     options: dict[str, object]
     paths: tuple[Path, ...]
     backing: "DiskFiles | None" = None
+    extent_starts: tuple[int, ...] = ()
+    """The disk offset at which each extent file begins. In ``paths``, these files follow their descriptor."""
 
-    def layers(self) -> list[tuple[str, tuple[Path, ...]]]:
-        """Return the name and the own files of each layer, from the top down. ``paths`` has the same order."""
-        if self.backing is None:
-            return [(self.name, self.paths)]
-        return [(self.name, self.paths[: -len(self.backing.paths)]), *self.backing.layers()]
+    def file_at(self, depth: int, position: int) -> tuple[str, Path]:
+        """Return the name and the path of the file that holds a disk offset in the layer ``depth``."""
+        if depth and self.backing is not None:
+            return self.backing.file_at(depth - 1, position)
+        index = bisect.bisect_right(self.extent_starts, position)
+        return self.paths[index].name if index else self.name, self.paths[index]
 
 
 def file_within(directory: Path, path: Path) -> Path:
@@ -89,7 +94,7 @@ def inspect_disk(file: FileRange, directory: Path | None, stated_format: str = "
     if extents or parent:
         if directory is None or depth == _MAX_LAYERS:
             raise SourceError(f"the disk {file.name} depends on other files", hint=_MERGE_HINT)
-        for name, least_bytes in extents:
+        for name, least_bytes, _ in extents:
             paths.append(file_within(directory, file.path.parent / name))
             if paths[-1].stat().st_size < least_bytes:  # QEMU would read the missing part as zeros.
                 raise SourceError(f"{name} is shorter than {file.name} says", hint="copy it again")
@@ -100,7 +105,8 @@ def inspect_disk(file: FileRange, directory: Path | None, stated_format: str = "
                 raise SourceError(f"{parent} was changed after its snapshot {file.name} was taken")
             options["backing"] = backing.options
             paths += backing.paths
-    return DiskFiles(file.name, options, tuple(paths), backing)
+    starts = tuple(itertools.accumulate((length for _, _, length in extents), initial=0))[:-1]
+    return DiskFiles(file.name, options, tuple(paths), backing, starts)
 
 
 def _format_of(file: FileRange, head: bytes, stated_format: str) -> str:
@@ -126,8 +132,8 @@ def _format_of(file: FileRange, head: bytes, stated_format: str) -> str:
     return probed or stated_format or _FORMAT_OF_SUFFIX.get(suffix, "raw")
 
 
-def _references(file: FileRange, head: bytes, kind: str) -> tuple[list[tuple[str, int]], str]:
-    """Return the names and minimum sizes of a disk's extent files, and the name of its parent."""
+def _references(file: FileRange, head: bytes, kind: str) -> tuple[list[tuple[str, int, int]], str]:
+    """Return the name, minimum file size and virtual size of each of a disk's extents, and the name of its parent."""
     if kind == "vmdk":
         return _vmdk_extents(file, head), _vmdk_value(head, "parentFileNameHint")
     if kind == "vpc" and head.startswith(b"conectix") and head[60:64] == _VHD_DIFFERENCING:
@@ -149,7 +155,7 @@ def _vmdk_value(head: bytes, key: str) -> str:
     return setting[1] if setting else ""
 
 
-def _vmdk_extents(file: FileRange, head: bytes) -> list[tuple[str, int]]:
+def _vmdk_extents(file: FileRange, head: bytes) -> list[tuple[str, int, int]]:
     if _vmdk_value(head, r"encryption\.keySafe"):
         raise SourceError(f"the disk {file.name} is encrypted", hint="remove the encryption in VMware first")
     if head.startswith(b"KDMV") and any(head[12:20]):
@@ -165,5 +171,6 @@ def _vmdk_extents(file: FileRange, head: bytes) -> list[tuple[str, int]]:
                     f"the disk {file.name} has an unsupported extent: {line!r}", hint="export it as an OVA"
                 )
             _, sectors, kind = line.split()[:3]
-            extents.append((extent[1], (int(sectors) + int(extent[2] or 0)) * _SECTOR * (kind in ("FLAT", "VMFS"))))
+            least_bytes = (int(sectors) + int(extent[2] or 0)) * _SECTOR * (kind in ("FLAT", "VMFS"))
+            extents.append((extent[1], least_bytes, int(sectors) * _SECTOR))
     return extents
