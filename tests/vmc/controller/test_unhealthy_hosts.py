@@ -95,6 +95,21 @@ def test_a_vm_that_cannot_migrate_restarts_only_if_it_must_and_may(condition, sp
     assert cluster.where() == {"web": f"running {host}"}
 
 
+@pytest.mark.parametrize(("stall", "host"), [("", "h1"), (records.DISK_STALL, "h2")])
+def test_resuming_a_paused_vm_on_an_unhealthy_host_restarts_it_only_if_it_is_stalled(stall, host):
+    cluster = Hosts(alike=False)
+    cluster.order("web", paused=True)
+    cluster.put(records.REPORTS + "web", replace(cluster.vm("web").report, state=records.RunState.PAUSED, stall=stall))
+    cluster.report("h1", HUNG)
+    cluster.run_for(40)
+    assert cluster.where() == {"web": "running h1"}
+    cluster.order("web", paused=False)
+    cluster.settle()
+    assert cluster.where() == {"web": f"running {host}"}
+    cluster.run_for(16)  # The host never resumes the guest.
+    assert cluster.where() == {"web": "running h2"}
+
+
 def test_a_migration_is_aborted_if_the_target_waits_and_the_source_never_begins():
     cluster = Hosts()
     cluster.report("h1", HUNG)

@@ -22,7 +22,7 @@ from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.model.host_health import AGENT, affecting
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
-from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.model.records import Phase, RunState
 from plasmacloud.vmc.model.transactions import Edit
 
 MIGRATIONS_PER_HOST: Final = 2
@@ -39,6 +39,8 @@ class Evacuations:
         self._rules = rules
         self._durations: ObservedDurations[tuple[str, str, str, int]] = ObservedDurations(2 * _TICK_S)
         self._ages_s: dict[tuple[str, str, str], float] = {}
+        self._resumes: ObservedDurations[str] = ObservedDurations(2 * _TICK_S)
+        self._resuming_s: dict[str, float] = {}
 
     def observe(self, inventory: Inventory, now: Moment, *, lease_s: int, paused: bool) -> list[float]:
         """Measure how long each condition has lasted, and return the delays after which to look again.
@@ -55,7 +57,10 @@ class Evacuations:
             (name, kind, subject): age_s - (lease_s if kind == AGENT else 0)
             for (name, kind, subject, _), age_s in self._durations.look(() if paused else present, now.s).items()
         }
-        counting = any(age_s < self._rules.unmanaged_s for age_s in self._ages_s.values())
+        resuming = [name for name, vm in inventory.vms.items() if _is_resuming(vm)] if present else []
+        self._resuming_s = self._resumes.look(resuming, now.s)
+        ages_s = (*self._ages_s.values(), *self._resuming_s.values())
+        counting = any(age_s < self._rules.unmanaged_s for age_s in ages_s)
         return [_TICK_S if counting else _IDLE_TICK_S] if present else []
 
     def next_edit(
@@ -115,6 +120,8 @@ class Evacuations:
                 self._age_s(each) >= (delay_s if each.kind == AGENT else self._rules.restart_after_s)
                 for each in reasons
             )
+        if vm.name in self._resuming_s and self._resuming_s[vm.name] < self._rules.restart_after_s:
+            return False
         return not vm.matches_spec and any(self._age_s(each) >= self._rules.restart_after_s for each in reasons)
 
     def _restart_target(self, vm: Vm, inventory: Inventory, targets: list[HostCapacity]) -> Choice | None:
@@ -166,6 +173,12 @@ def _is_stuck(vm: Vm, reasons: list[Condition], age_s: float) -> bool:
     target_waits = state.arrival is not None and not (state.departure and state.departure.copied_bytes)
     urgent = any(each.effect is Effect.EVACUATE for each in reasons)
     return urgent and target_waits and age_s >= _MIGRATION_BEGINS_WITHIN_S
+
+
+def _is_resuming(vm: Vm) -> bool:
+    """Return whether a guest is paused, and only waits for its host to resume it."""
+    report = vm.current_report
+    return report is not None and report.state is RunState.PAUSED and not report.stall and not vm.matches_spec
 
 
 def _is_widespread(kind: str, inventory: Inventory) -> bool:
