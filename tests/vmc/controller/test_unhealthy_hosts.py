@@ -8,7 +8,7 @@ from plasmacloud.control.conditions import Condition, Effect, encode_report, rep
 from plasmacloud.operations.health.advice import find_remedy
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import SnapshotReader
-from plasmacloud.vmc.controller.drain import departures, plan_failover
+from plasmacloud.vmc.controller.drain import departures, plan_failover, progress
 from plasmacloud.vmc.controller.probation import STABLE_S
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.host.checks.system_disk import HUNG
@@ -108,6 +108,21 @@ def test_resuming_a_paused_vm_on_an_unhealthy_host_restarts_it_only_if_it_is_sta
     assert cluster.where() == {"web": f"running {host}"}
     cluster.run_for(16)  # The host never resumes the guest.
     assert cluster.where() == {"web": "running h2"}
+
+
+def test_a_drain_waits_until_an_evacuated_vm_runs_on_its_new_host():
+    cluster = Hosts()
+    cluster.silence("h1")
+    cluster.run_for(28)
+    cluster.drain("h1")
+    cluster.now_s += 2
+    for phase in ("fencing", "starting"):
+        cluster.decide()
+        assert cluster.where() == {"web": f"{phase} h2"}
+        assert progress(cluster.inventory, "h1", ["web"]).leaving == ("web",)
+        cluster.work()
+    cluster.decide()
+    assert progress(cluster.inventory, "h1", ["web"]).moved == {"web": "h2"}
 
 
 def test_a_migration_is_aborted_if_the_target_waits_and_the_source_never_begins():

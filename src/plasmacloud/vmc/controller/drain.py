@@ -82,7 +82,8 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
         owner = vm.owner
         if owner is None or (owner.host != host and vm.name not in began_with):
             continue
-        if _leaves(vm) or (owner.host == host and vm.name not in stuck):
+        is_evacuated = owner.phase in _STARTING and owner.cause == Cause.HOST_UNHEALTHY.value
+        if _leaves(vm) or is_evacuated or (owner.host == host and vm.name not in stuck):
             leaving.append(vm.name)
         elif owner.host == host:
             staying[vm.name] = stuck[vm.name]
