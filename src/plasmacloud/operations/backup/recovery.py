@@ -53,6 +53,7 @@ class Recovery:
         self._client, self._place, self._key, self._tls, self._say = client, place, key, tls, say
         self._metrics_token_file = metrics_token_file
         self._created: list[vm_records.VmSpec] = []
+        self._listings: dict[str, list[tuple[Backup, str]]] = {}
         self.restored: dict[str, int] = {}
         """The time of the backup from which each source was restored."""
         self.missing: dict[str, dict[str, str]] = {}
@@ -92,7 +93,8 @@ class Recovery:
             buckets = [each for each in await stored_sources(self._place) if each.startswith("buckets/")]
             await mark_lost(self._client, buckets, lost.point, self._tls)
             return
-        folder, backups = await self._find_backups(source, lost)
+        folders = await self._find_backups(source, lost)
+        backups = list(folders)
         problem = f"it has no verified backup in {self._place}{' from the chosen time' if lost.point else ''}"
         for backup in by_preference(backups):
             if not backup.proven and not (backup.partial and kind in ("buckets", "images")):
@@ -103,13 +105,13 @@ class Recovery:
                 raise PlasmaError("its service is not available yet; join all machines first")
             self._say(f"restoring {source} from {backup.name}")
             try:
-                await self._restore_from(source, lost, folder, backup)
+                await self._restore_from(source, lost, folders[backup], backup)
             except (BackupDamaged, ChunkDamaged) as error:
                 self._say(f"{source}: {(problem := str(error))}")
             else:
                 self._conclude(source, backup, backups)
                 return
-        if kind == "vms" and any(each.partial for each in (await self._find_backups(source, lost))[1]):
+        if kind == "vms" and any(each.partial for each in await self._find_backups(source, lost)):
             problem += "; `plasma backup restore-vm --allow-damaged` restores its intact data"
         raise PlasmaError(problem)
 
@@ -125,20 +127,28 @@ class Recovery:
             )
         self.restored[source] = used.taken_ns
 
-    async def _find_backups(self, source: str, lost: LostSource) -> tuple[str, list[Backup]]:
-        """Return a source's own backups and their folder, which has another name if a VM was renamed since."""
+    async def _find_backups(self, source: str, lost: LostSource) -> dict[Backup, str]:
+        """Return a source's own backups, newest first, each with its folder. A renamed VM has several folders."""
+        stored = await self._place.below(source).backups()
+        folders = {each: source for each in stored if not lost.identity or each.identity in ("", lost.identity)}
+        if source.startswith("vms/") and lost.identity:
+            everywhere = await self._backups_of_kind("vms")
+            folders |= {each: folder for each, folder in everywhere if each.identity == lost.identity}
+        own = sorted(folders, key=lambda each: each.taken_ns, reverse=True)
+        return {each: folders[each] for each in (lost.point.select(own) if lost.point else own)}
 
-        async def own_backups(folder: str, identities: tuple[str, ...]) -> list[Backup]:
-            stored = await self._place.below(folder).backups()
-            own = [each for each in stored if not lost.identity or each.identity in identities]
-            return lost.point.select(own) if lost.point else own
-
-        backups = await own_backups(source, ("", lost.identity))
-        if backups or not (source.startswith("vms/") and lost.identity):
-            return source, backups
-        folders = [each for each in await stored_sources(self._place) if each.startswith("vms/")]
-        renamed = [(each, own) for each in folders if (own := await own_backups(each, (lost.identity,)))]
-        return max(renamed, key=lambda each: each[1][0].taken_ns, default=(source, []))
+    async def _backups_of_kind(self, kind: str) -> list[tuple[Backup, str]]:
+        """Return the backups in all folders of a kind, each with its folder. A run lists them only once."""
+        if kind not in self._listings:
+            listing: list[tuple[Backup, str]] = []
+            for folder in await stored_sources(self._place):
+                if folder.startswith(f"{kind}/"):
+                    try:
+                        listing += [(each, folder) for each in await self._place.below(folder).backups()]
+                    except (PlasmaError, OSError) as error:  # This must not block the other sources.
+                        self._say(f"{folder}: skipping its backups, which cannot be listed: {error}")
+            self._listings[kind] = listing
+        return self._listings[kind]
 
     async def _restore_from(self, source: str, lost: LostSource, folder: str, backup: Backup) -> None:
         client, place = self._client, self._place.below(folder)

@@ -1,0 +1,87 @@
+"""What a disaster recovery restores, and from which backup. The store is real, and the transfer of data is mocked."""
+
+import asyncio
+from unittest import mock
+
+import msgspec
+import pytest
+
+from plasmacloud.client import Client
+from plasmacloud.operations.backup import recovery
+from plasmacloud.operations.backup.destinations import FolderDestination
+from plasmacloud.operations.backup.folder import Folder
+from plasmacloud.operations.backup.lost_disks import LostSource
+from plasmacloud.operations.backup.records import LOST, Backup, Trial, name_at
+from plasmacloud.operations.backup.restore import PointInTime
+from plasmacloud.vmc.model.records import VmSpec
+from support.cli import Cli
+from support.store import ChainFire
+
+PASSED = Trial(at_ns=0, took_s=0)
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with ChainFire(tmp_path_factory.mktemp("store")) as store:
+        yield store
+
+
+class Disaster:
+    """An empty store and a destination whose store backup has the time 100."""
+
+    def __init__(self, store, path):
+        self.store, self.path, self.plasma = store, path, Cli("--endpoints", store.address)
+        self.restored_vms = {}
+        self.call(lambda client: client.delete("/plasmacloud/", prefix=True))
+        self.add_backup("", 100)
+
+    def call(self, work):
+        async def main():
+            async with Client(self.store.endpoints, timeout=60) as client:
+                return await work(client)
+
+        return asyncio.run(main())
+
+    def add_backup(self, source, taken_ns, identity="", trial=PASSED, cluster="ours"):
+        (self.path / source).mkdir(parents=True, exist_ok=True)
+        name = name_at({"": "store", "vms": "vm", "buckets": "bucket"}[source.partition("/")[0]], taken_ns)
+        fields = {"machine": "", "release": "", "size_bytes": 0, "sha256": "", "cluster": cluster}
+        Folder(self.path / source).describe(
+            Backup(name=name, taken_ns=taken_ns, identity=identity, trial=trial, **fields)
+        )
+
+    def lose(self, source, identity, point=None):
+        record = msgspec.json.encode(LostSource(identity=identity, point=point))
+        self.call(lambda client: client.put(LOST + source, record))
+
+    def restore_all(self):
+        async def work(client):
+            await (job := recovery.Recovery(client, FolderDestination(self.path), None, None, print)).run()
+            return job
+
+        return self.call(work)
+
+    async def restore_vm(self, _place, backup, _key, folder, name, *, start):
+        self.restored_vms[name] = folder, backup.taken_ns
+        return VmSpec(name=name, uuid=backup.identity, image="", running=False)
+
+
+@pytest.fixture
+def disaster(store, tmp_path, monkeypatch):
+    disaster = Disaster(store, tmp_path)
+    monkeypatch.setattr(recovery, "VmRestore", lambda *_, **__: mock.Mock(run=disaster.restore_vm))
+    monkeypatch.setattr(recovery.Recovery, "_is_serving", mock.AsyncMock(return_value=True))
+    return disaster
+
+
+@pytest.mark.parametrize(
+    ("trial", "point", "expected"),
+    [(PASSED, None, ("b", 20)), (None, None, ("a", 10)), (PASSED, PointInTime(15, 19), ("a", 10))],
+)
+def test_a_vm_that_was_renamed_back_comes_from_its_newest_verified_backup(disaster, trial, point, expected):
+    disaster.add_backup("vms/a", 10, "1")
+    disaster.add_backup("vms/b", 20, "1", trial)
+    disaster.add_backup("vms/b", 30, "another")
+    disaster.lose("vms/a", "1", point)
+    disaster.restore_all()
+    assert disaster.restored_vms == {"a": expected}
