@@ -7,10 +7,12 @@ import msgspec
 import pytest
 
 from plasmacloud.client import Client
+from plasmacloud.flaredb.records import SITES
+from plasmacloud.flaredb.sites.roles import SiteRecord, Term
 from plasmacloud.operations.backup import recovery
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
-from plasmacloud.operations.backup.lost_disks import LostSource
+from plasmacloud.operations.backup.lost_disks import LostSource, declare_disks_lost
 from plasmacloud.operations.backup.records import LOST, Backup, Trial, name_at
 from plasmacloud.operations.backup.restore import PointInTime
 from plasmacloud.vmc.model.records import VmSpec
@@ -85,3 +87,10 @@ def test_a_vm_that_was_renamed_back_comes_from_its_newest_verified_backup(disast
     disaster.lose("vms/a", "1", point)
     disaster.restore_all()
     assert disaster.restored_vms == {"a": expected}
+
+
+def test_a_promoted_tenant_still_refuses_the_old_primary(disaster):
+    disaster.call(lambda client: client.put(SITES + "shop", msgspec.json.encode(SiteRecord(term=Term(5, 1)))))
+    disaster.call(declare_disks_lost)
+    (stored,) = disaster.call(lambda client: client.get(SITES + "shop")).kvs
+    assert not msgspec.json.decode(stored.value, type=SiteRecord).term.admits(Term())

@@ -27,6 +27,8 @@ from plasmacloud.vmc.service.vms import read_inventory
 _VMC: Final = "/plasmacloud/vmc/"
 _S3: Final = "/plasmacloud/s3/"
 _KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
+_KEPT_OF_METRICS: Final = (metrics.TENANTS.encode(), metrics.SITES.encode())
+"""A tenant's site record has the term with which it refuses the samples of an earlier primary."""
 _ANY_SERIES: Final = 1 << 31
 
 
@@ -95,8 +97,7 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     async for bucket in client.scan(objects.BUCKETS, prefix=True, page=50):
         await client.put(bucket.key, without_seeding(bucket.value))
     lost = await read_names(client, LOST)
-    tenants = metrics.TENANTS.encode()
-    await _delete_except(client, b"/plasmacloud/flaredb/", [(tenants, prefix_end(tenants))])
+    await _delete_except(client, b"/plasmacloud/flaredb/", [(each, prefix_end(each)) for each in _KEPT_OF_METRICS])
     for name, tenant in (await read_map(client)).tenants.items():
         limit = _ANY_SERIES if f"metrics/{name}" in lost else tenant.max_series
         await client.put(metrics.TENANTS + name, msgspec.json.encode(replace(tenant, regions=(), max_series=limit)))
