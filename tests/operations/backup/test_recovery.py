@@ -12,10 +12,10 @@ from plasmacloud.flaredb.sites.roles import SiteRecord, Term
 from plasmacloud.operations.backup import recovery
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
-from plasmacloud.operations.backup.lost_disks import LostSource, declare_disks_lost
-from plasmacloud.operations.backup.records import LOST, Backup, Trial, name_at
+from plasmacloud.operations.backup.lost_disks import LostSource, declare_disks_lost, read_lost
+from plasmacloud.operations.backup.records import EXCLUDED, LOST, Backup, Trial, name_at
 from plasmacloud.operations.backup.restore import PointInTime
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
 from support.cli import Cli
 from support.store import ChainFire
 
@@ -94,3 +94,54 @@ def test_a_promoted_tenant_still_refuses_the_old_primary(disaster):
     disaster.call(declare_disks_lost)
     (stored,) = disaster.call(lambda client: client.get(SITES + "shop")).kvs
     assert not msgspec.json.decode(stored.value, type=SiteRecord).term.admits(Term())
+
+
+def test_only_vms_with_a_backup_after_the_stores_are_added_and_only_once(disaster):
+    disaster.add_backup("vms/deleted", 90, "1")
+    disaster.add_backup("vms/draft", 110, "2")
+    disaster.add_backup("vms/new", 120, "2")
+    disaster.add_backup("vms/foreign", 110, "3", cluster="theirs")
+    disaster.add_backup("vms/renamed", 110, "4")
+    disaster.add_backup("vms/given-up", 110, "5")
+    disaster.lose("vms/old", "4")
+    disaster.call(lambda client: client.put(EXCLUDED + "vms/given-up"))
+    disaster.call(declare_disks_lost)
+    assert not disaster.restore_all().failed
+    assert disaster.restored_vms == {"new": ("new", 120), "old": ("renamed", 110)}
+    assert not disaster.restore_all().restored
+
+
+def test_a_bucket_that_is_newer_than_the_stores_backup_is_restored(disaster, monkeypatch):
+    monkeypatch.setattr(recovery.Recovery, "_restore_from", mock.AsyncMock())
+    disaster.add_backup("buckets/new", 110, "1")
+    disaster.call(declare_disks_lost)
+    assert disaster.restore_all().restored == {"buckets/new": 110}
+
+
+def test_a_chosen_time_leaves_out_later_sources(disaster):
+    disaster.add_backup("vms/new", 110, "1")
+    disaster.call(lambda client: declare_disks_lost(client, PointInTime(100)))
+    assert not disaster.restore_all().restored
+
+
+def test_a_vm_that_first_ran_after_the_stores_backup_stays_lost_until_its_blank_definition_is_deleted(disaster):
+    blank = VmSpec(name="db", uuid="1", image="debian", created_ns=50, running=False)
+    disaster.call(lambda client: client.put(VMS + "db", encode_record(blank)))
+    disaster.add_backup("vms/db", 110, "1")
+    disaster.call(declare_disks_lost)
+    for _ in range(2):
+        assert "`plasma vm delete db`" in disaster.restore_all().failed["vms/db"]
+        assert list(disaster.call(read_lost)) == ["vms/db"]  # This keeps it out of backups.
+    disaster.call(lambda client: client.delete(VMS + "db"))
+    assert disaster.restore_all().restored == {"vms/db": 110}
+
+
+def test_a_newer_vm_whose_name_is_taken_is_reported_with_its_command(disaster):
+    disaster.add_backup("vms/db", 90, "old")
+    disaster.add_backup("vms/db", 110, "new")
+    disaster.lose("vms/db", "old")
+    disaster.call(declare_disks_lost)
+    output = disaster.plasma("backup", "restore-all", disaster.path)
+    assert output.exit_code == 9
+    assert f"plasma backup restore-vm {disaster.path} db {name_at('vm', 110)} --as NAME" in output.stdout
+    assert disaster.restored_vms == {"db": ("db", 90)}

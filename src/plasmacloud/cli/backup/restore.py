@@ -188,7 +188,8 @@ def restore_all(
 
     done = settings.run(work)
     if settings.output != "table":
-        emit({"restored": done.restored, "failed": done.failed, "missing": done.missing}, settings.output)
+        result = {"restored": done.restored, "failed": done.failed, "missing": done.missing, "left_out": done.left_out}
+        emit(result, settings.output)
     else:
         for source, taken_ns in done.restored.items():
             click.echo(f"{source}: restored as of {format_elapsed(time.time_ns() - taken_ns)} ago")
@@ -198,13 +199,15 @@ def restore_all(
             click.echo(f"{source}: NOT restored: {why}")
             for item, reason in sorted(done.missing.get(source, {}).items()):
                 click.echo(f"  {item!r}: {reason}")
+        for source, advice in done.left_out.items():
+            click.echo(f"{source}: left out: {advice}")
     if done.failed and accept_loss:
         errors.say("the recovery is finished without the data listed above")
     elif done.failed:
         errors.say("run this command again, or pass --accept-loss to give up what is missing")
-    elif not done.restored:
+    elif not done.restored and not done.left_out:
         errors.say("nothing is waiting to be restored")
-    return ExitCode.INCOMPLETE if done.failed else ExitCode.OK
+    return ExitCode.INCOMPLETE if done.failed or done.left_out else ExitCode.OK
 
 
 @click.command(

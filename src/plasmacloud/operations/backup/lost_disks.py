@@ -18,12 +18,14 @@ from plasmacloud.flaredb.operations import read_map, update_tenant
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.operations.backup.coverage import unstarted_copies
 from plasmacloud.operations.backup.inventory import read_incarnations, read_names, read_sources
-from plasmacloud.operations.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS
+from plasmacloud.operations.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS, UNSEARCHED
 from plasmacloud.operations.backup.restore import PointInTime
 from plasmacloud.operations.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
 from plasmacloud.vmc.model import records as vm_records
 from plasmacloud.vmc.service.vms import read_inventory
 
+KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
+"""The kinds of sources, in the order in which they are restored."""
 _VMC: Final = "/plasmacloud/vmc/"
 _S3: Final = "/plasmacloud/s3/"
 _KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
@@ -41,6 +43,10 @@ class LostSource(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     point: PointInTime | None = None
     max_series: int | None = None
+    blank_ns: int | None = None
+    """The creation time of a VM that the store has as never started, although it has a backup."""
+    successor: str = ""
+    """Says how to restore another VM or bucket that took this name after the store's backup."""
 
 
 async def read_lost(client: Client) -> dict[str, LostSource]:
@@ -90,6 +96,9 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     copies = unstarted_copies(inventory)
     unused = [spec.name for spec in new if f"vms/{spec.name}" not in copies]
     await mark_lost(client, {*pools, *copies, *await read_sources(client)}, point, None)
+    await client.delete(UNSEARCHED, prefix=True)
+    if point is None:
+        await client.txn(Txn().then(*(put(UNSEARCHED + kind) for kind in KINDS if kind != "objects")))
     kept = [(prefix + name).encode() for name in unused for prefix in (vm_records.VMS, vm_records.SEEDS)]
     await _delete_except(client, _VMC.encode(), [(key, key + b"\0") for key in kept])
     await _delete_except(client, objects.PREFIX, [(each, prefix_end(each)) for each in _KEPT_OF_OBJECTS])

@@ -19,6 +19,8 @@ The value is the source's identity, or is empty if the exclusion applies to any 
 """
 LOST: Final = "/plasmacloud/backup/v1/lost/"
 """The key prefix of the sources that a disaster recovery has yet to restore. See `lost_disks.LostSource`."""
+UNSEARCHED: Final = "/plasmacloud/backup/v1/unsearched/"
+"""The key prefix of the kinds, such as ``vms``, that a recovery has yet to search for sources newer than the store."""
 FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
 """The key prefix of the remembered identities of backup folders."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")

@@ -1,13 +1,18 @@
 """Disaster recovery after all disks were lost.
 
 `Recovery` works through the list that `lost_disks` has made, so it can be repeated after an interruption, and never
-revives something that had been deleted before the disaster.
+revives something that had been deleted before the store's backup. A schedule backs up a new source at once, but the
+store only when it is due, so the list is first extended by the sources whose backups are newer than the store's.
 """
 
+import shlex
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
@@ -19,10 +24,10 @@ from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.operations.backup.chunks.reader import ChunkDamaged
 from plasmacloud.operations.backup.destinations import BackupDestination, stored_sources
-from plasmacloud.operations.backup.inventory import object_metadata, read_names
-from plasmacloud.operations.backup.lost_disks import LostSource, mark_lost, read_lost, unmark_lost
+from plasmacloud.operations.backup.inventory import object_metadata, read_incarnations, read_names
+from plasmacloud.operations.backup.lost_disks import KINDS, LostSource, mark_lost, read_lost, unmark_lost
 from plasmacloud.operations.backup.reading import BackupDamaged, fetched, open_chunks
-from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.records import EXCLUDED, LOST, UNSEARCHED, Backup
 from plasmacloud.operations.backup.restore import by_preference
 from plasmacloud.operations.backup.services.bucket_restore import restore_objects
 from plasmacloud.operations.backup.services.election_and_metrics import MetricsSource
@@ -33,7 +38,6 @@ from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records as vm_records
 from plasmacloud.vmc.service.vms import read_inventory
 
-_KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
 _READY_S: Final = 120.0
 _FIRST_START_S: Final = 120.0
 
@@ -61,20 +65,28 @@ class Recovery:
         self._unavailable: set[str] = set()
         self.failed: dict[str, str] = {}
         """The reason for each source that was not restored."""
+        self.left_out: dict[str, str] = {}
+        """How to restore each newer VM or bucket whose name is taken."""
 
     async def run(self) -> None:
         """Restore what is still missing, continuing after failures. Raises `ClientError`."""
         async with recording(self._client, "restore", "cluster", "cluster") as task:
             await self._restore_all(task)
             task.result = f"restored {len(self.restored)} sources"
-            if incomplete := [*self.failed, *self.missing]:
+            if incomplete := [*self.failed, *self.missing, *self.left_out]:
                 task.fail(f"not restored completely: {', '.join(incomplete)}")
 
     async def _restore_all(self, task: TaskRecorder) -> None:
-        for kind in _KINDS:  # Restoring the object settings adds the buckets to the list.
+        for kind in KINDS:  # Restoring the object settings adds the buckets to the list.
+            is_list_complete = kind != "buckets" or OBJECT_SETTINGS not in self.failed
+            if is_list_complete and kind in await read_names(self._client, UNSEARCHED):
+                await self._mark_newer(kind)
+                await self._client.delete(UNSEARCHED + kind)
             for name, lost in (await read_lost(self._client)).items():
                 if name.startswith(f"{kind}/"):
                     task.log(f"restoring {name}")
+                    if lost.successor:
+                        self.left_out[name] = lost.successor
                     try:
                         await self._restore(name, lost)
                     except (PlasmaError, OSError) as error:
@@ -84,6 +96,48 @@ class Recovery:
         deadline_s = time.monotonic() + _FIRST_START_S
         for spec in self._created:
             await finish_restore(self._client, spec, self._tls, deadline_s - time.monotonic())
+
+    async def _newer_backups(self, kind: str, store: Backup) -> list[tuple[Backup, str]]:
+        """Return the last backup and the folder of each source that was backed up after the store, newest first."""
+        newest: dict[str, tuple[Backup, str]] = {}
+        for backup, folder in sorted(await self._backups_of_kind(kind), key=lambda each: -each[0].taken_ns):
+            is_ours = not store.cluster or backup.cluster in ("", store.cluster)
+            if is_ours and backup.taken_ns > store.taken_ns and (backup.proven or backup.partial):
+                key = backup.identity if kind == "vms" and backup.identity else f"{folder}/{backup.identity}"
+                newest.setdefault(key, (backup, folder))
+        return list(newest.values())
+
+    async def _mark_newer(self, kind: str) -> None:
+        """Add the sources of a kind that got their data after the store's backup to the list. It may be repeated."""
+        client = self._client
+        own_id = f"{(await client.get(LOST)).header.cluster_id:x}"  # A resumed cluster backs up its own store.
+        store = next((each for each in await self._place.backups() if each.proven and each.identity != own_id), None)
+        if store is None:
+            return
+        listed, existing = await read_lost(client), await read_incarnations(client, self._tls)
+        excluded = {kv.key.decode(): kv.value.decode() for kv in await client.get(EXCLUDED, prefix=True)}
+        identities = {name: each.identity for name, each in existing.items()}
+        identities |= {name: each.identity for name, each in listed.items()}
+        vm_names = {uuid: name for name, uuid in identities.items() if uuid and name.startswith("vms/")}
+        for backup, folder in await self._newer_backups(kind, store):
+            source = vm_names.get(backup.identity, folder)
+            if excluded.get(EXCLUDED + source) in ("", backup.identity):
+                continue
+            lost, current = listed.get(source), existing.get(source)
+            if backup.identity and identities.get(source, "") not in ("", backup.identity):
+                command = ["plasma", "backup", "restore-vm" if kind == "vms" else "restore-bucket", str(self._place)]
+                command += [folder.partition("/")[2], backup.name, "--as", "NAME"]
+                command += ["--key-file", "FILE"] if backup.sealed else []
+                advice = f"another of this name is newer than the store's backup; run: {shlex.join(command)}"
+                self.left_out[source] = f"{self.left_out[source]}; {advice}" if source in self.left_out else advice
+                lost = lost and replace(lost, successor=self.left_out[source])
+            elif lost is None and current is None:
+                lost, identities[source] = LostSource(identity=backup.identity), backup.identity
+            elif lost is None and current is not None and kind == "vms" and current.created_ns <= store.taken_ns:
+                lost = LostSource(identity=current.identity, blank_ns=current.created_ns)
+            if lost is not None and lost != listed.get(source):
+                await client.put(LOST + source, msgspec.json.encode(lost))
+                listed[source] = lost
 
     async def _restore(self, source: str, lost: LostSource) -> None:
         """Restore a source from its newest suitable backup, or from an older one if that turns out to be damaged."""
@@ -155,6 +209,11 @@ class Recovery:
         kind, _, name = source.partition("/")
         if kind == "vms":
             vm = (await read_inventory(client)).vms.get(name)
+            if vm is not None and vm.spec is not None and vm.spec.created_ns == lost.blank_ns:
+                raise PlasmaError(
+                    "it first ran after the store's backup, so the cluster has its definition without its data; "
+                    f"remove that with `plasma vm delete {name}` first"
+                )
             if vm is not None and vm.spec is not None and vm.spec.uuid in (lost.identity, backup.identity):
                 self._created.append(vm.spec)  # An interrupted run has already restored it.
                 return
