@@ -133,6 +133,6 @@ def test_any_number_of_reasons_is_counted_in_a_bounded_record():
 @pytest.mark.parametrize("term", [Term(), Term(5, 1)])
 def test_a_restored_tenant_is_on_hold_until_the_next_promotion_even_if_it_was_promoted_before(term):
     link = mock.Mock(state=ForwardState(term=term, source=1, destination=2), tenant=mock.Mock(identity=3))
-    link.state = tenant_forwarder._initial_state(link, SiteRecord())  # A restore keeps no site record.
+    link.state = tenant_forwarder._initial_state(link, SiteRecord())  # The restored record predates the promotion.
     assert link.state.newer_destination == 2
     assert tenant_forwarder._initial_state(link, SiteRecord(term=Term(6, 3))).newer_destination == 0

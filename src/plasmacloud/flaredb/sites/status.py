@@ -30,7 +30,9 @@ class ReplicationStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Return what needs the operator. A short outage of the destination does not."""
         problems = []
         if self.role is Role.FENCED:
-            problems.append(f"tenant {self.tenant} is not forwarded, because another site was promoted")
+            problems.append(
+                f"tenant {self.tenant} is not forwarded, because another site was promoted or it was restored"
+            )
         if self.error and (self.lag_s or 0) > _TOLERATED_S:
             problems.append(f"tenant {self.tenant} cannot be forwarded: {self.error}")
         elif self.role is Role.PRIMARY and (self.lag_s or 0) > 60 * _TOLERATED_LAG_MINUTES:

@@ -176,7 +176,7 @@ def _initial_state(link: Link, site: SiteRecord) -> ForwardState:
     before = link.state
     newer = before.newer_destination or (before.destination if before.source != link.tenant.identity else 0)
     return ForwardState(
-        newer_destination=newer if site.term.epoch <= before.term.epoch else 0,  # A restore resets the epoch to 0.
+        newer_destination=newer if site.term.epoch <= before.term.epoch else 0,  # A restored record may be older.
         account_revision=link.account_revision,
         term=site.term,
         source=link.tenant.identity,
