@@ -2,6 +2,7 @@
 
 import asyncio
 
+from plasmacloud.client import Client
 from plasmacloud.vmc.service import record_changes
 from plasmacloud.vmc.service.record_changes import watching
 from support.wait import DEADLINE_S
@@ -9,7 +10,7 @@ from support.wait import DEADLINE_S
 
 def test_a_change_ends_one_wait_even_if_it_precedes_the_wait(vm_store, monkeypatch):
     async def main():
-        async with vm_store.client() as client, watching(client, "a", "c") as changed:
+        async with Client(vm_store.endpoints, timeout=DEADLINE_S) as client, watching(client, "a", "c") as changed:
             monkeypatch.setattr(record_changes, "_LONGEST_WAIT_S", 10 * DEADLINE_S)
             await client.put("c", "1")
             await asyncio.wait_for(changed(), DEADLINE_S)
