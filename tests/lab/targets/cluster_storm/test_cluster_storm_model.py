@@ -52,6 +52,15 @@ def test_a_new_volume_must_be_blank():
     assert guest.reports(SECOND, 10, booted_at=(10, FIRST), drive=1) == ["leftovers/inherited-data"]
 
 
+def test_a_late_report_about_a_deleted_volume_is_not_expected_of_its_successor():
+    guest = Guest()
+    guest.disk.delete_volume(DATA)
+    guest.disk.volumes[DATA] = Volume()
+    assert guest.reports(FIRST, 11, drive=1) == []
+    assert mismatch((), guest.disk.capture()[DATA]) == ""
+    assert guest.reports(SECOND, 12, booted_at=(11, FIRST), drive=1) == ["leftovers/inherited-data"]
+
+
 def test_an_acknowledged_rollback_stays_promised_until_a_guest_boots_from_it():
     guest = Guest()
     snapshot = guest.disk.capture()

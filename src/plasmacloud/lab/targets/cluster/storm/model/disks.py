@@ -132,6 +132,12 @@ class Disk:
     snapshot_root_bytes: dict[str, int] = field(default_factory=dict, kw_only=True)
     """The size of the root volume in each snapshot."""
     _first_logs: dict[int, dict[str, Log]] = field(default_factory=dict)
+    _former_writers: set[tuple[str, int]] = field(default_factory=set, init=False)
+
+    def delete_volume(self, name: str) -> None:
+        """Delete a volume of a stopped VM. A stalled console log may still report writes to it, which are ignored."""
+        self._former_writers |= {(name, boot) for volume in self.volumes.values() for boot in volume.boots}
+        del self.volumes[name]
 
     def capture(self) -> Capture:
         """Return the states that the volumes may have now."""
@@ -141,7 +147,7 @@ class Disk:
         """Advance to the guest's new reports, and yield the rule and the description of each violation."""
         for report in reports:
             name = VOLUMES[report.drive]
-            if name not in self.volumes:
+            if name not in self.volumes or (name, report.boot) in self._former_writers:
                 continue
             for rule, problem in self.volumes[name].follow(report, history):
                 yield rule, f"the {name} volume {problem}"

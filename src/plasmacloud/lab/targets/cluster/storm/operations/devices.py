@@ -80,7 +80,7 @@ async def _delete_disk(storm: Storm, step: Step) -> None:
     await change(
         storm, f"DELETE /v1/vms/{step.vm}/disks/{DATA}", None, storm.facts.removal(f"vm/{step.vm}/disk/{DATA}")
     )
-    del storm.disks[step.vm].volumes[DATA]
+    storm.disks[step.vm].delete_volume(DATA)
 
 
 @operation("POST /v1/vms/{name}/nics", "PUT /v1/vms/{name}/nics/{nic}", "DELETE /v1/vms/{name}/nics/{nic}")
