@@ -108,7 +108,7 @@ async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:
     """
     paths, files = disk.volumes().values(), disk.copy.files
     modified_ns = await in_thread(lambda: sum(path.stat().st_mtime_ns for path in paths))
-    if modified_ns == stamped_ns or files.notes.serial >= serial:  # It may have been created anew meanwhile.
+    if modified_ns == stamped_ns or files.notes.serial >= serial:  # It may have been recreated meanwhile.
         return stamped_ns
     await in_thread(files.write_serial, serial)
     return modified_ns if files.notes.serial == serial else stamped_ns
