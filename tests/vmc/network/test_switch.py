@@ -141,6 +141,22 @@ def test_a_restarted_switch_reconnects_to_its_guests(guest: MakeGuest) -> None:
     asyncio.run(test())
 
 
+def test_a_port_is_reconnected_when_the_process_at_its_other_end_restarts(guest: MakeGuest) -> None:
+    async def test() -> None:
+        one, two = guest(1), guest(2)
+        switch = Switch("h1")
+        switch.apply(SwitchSpec(guests=(one.cable, two.cable)))
+        await two.hears(b"before", lambda: one.send(EVERYBODY, b"before"))
+        one.socket.close()
+        Path(f"{one.cable.path}.nic").unlink()
+        restarted = guest(1)
+        await two.hears(b"after", lambda: restarted.send(EVERYBODY, b"after"))
+        await restarted.hears(b"reply", lambda: two.send(restarted.address, b"reply"))
+        switch.apply(SwitchSpec())
+
+    asyncio.run(test())
+
+
 def test_a_switch_that_speaks_tls_only_takes_hosts_with_certificates(
     guest: MakeGuest, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -19,6 +19,7 @@ from plasmacloud.vmc.network.wire import MAX_FRAME
 WAITING_BYTES: Final = 1 << 20
 _FRAMES_AT_ONCE: Final = 64
 _CONNECT_AGAIN_S: Final = 0.02
+_RECONNECT_S: Final = 1.0
 _OTHERS_ANSWER_S: Final = 0.5
 
 
@@ -50,11 +51,17 @@ class GuestPort:
         self._connect()
 
     def _connect(self) -> None:
-        """Connect to QEMU's socket, retrying until it exists. Only a connected pair buffers more than a few frames."""
+        """Connect to the guest's socket. Only a connected pair buffers more than a few frames.
+
+        This is repeated for as long as the port exists. A restarted gateway or QEMU has a new socket of the same name,
+        whose frames the kernel refuses until then. Connecting to the same socket again has no effect.
+        """
+        wait_s = _RECONNECT_S
         try:
             self._socket.connect(self._guest)
         except OSError:
-            self._connecting = asyncio.get_running_loop().call_later(_CONNECT_AGAIN_S, self._connect)
+            wait_s = _CONNECT_AGAIN_S
+        self._connecting = asyncio.get_running_loop().call_later(wait_s, self._connect)
 
     def _read(self) -> None:
         """Read a limited number of frames, so that other ports are not starved."""
