@@ -6,6 +6,8 @@ from stories import GIB, Story, store
 from plasmacloud.cluster.records import MACHINES, MachineRecord
 from plasmacloud.operations.health.incidents import RecoveryState, steps
 from plasmacloud.operations.health.snapshot import StoreHealth
+from plasmacloud.vmc.model.drives import DriveStatus
+from plasmacloud.vmc.model.records import SERVERS, DiskServer
 
 
 def calm(health: StoreHealth | None = None) -> Story:
@@ -161,6 +163,16 @@ def test_the_only_copy_of_a_disk() -> None:
     alone.cluster.order("db1", running=False)
     alone.cluster.settle()
     assert alone.sentence == "! s1 must not die: it has the only copy of the disk of db1", "a stopped VM has data too"
+
+
+def test_a_drive_class_that_only_one_server_has_is_named_as_the_obstacle() -> None:
+    story = Story()
+    story.run(db1=8)
+    story.serve_disks("s1")
+    story.cluster.order("db1", disk_class="ssd")
+    for name, drives in (("s1", (DriveStatus(path="/ssd", drive_class="ssd"),)), ("s2", ())):
+        story.cluster.put(f"{SERVERS}default/{name}", DiskServer(name=name, pool="default", address="", drives=drives))
+    assert story.look().advice[0].command == "plasma pool drive list"
 
 
 def test_an_installed_cluster_is_told_to_join_machines() -> None:

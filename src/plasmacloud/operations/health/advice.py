@@ -231,7 +231,7 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
             says += ": only one replica is configured"
         elif any(it.full or it.problem for it in snapshot.disks.active(stuck.pool).values() if it.name != stuck.server):
             says += ": the other servers of the pool are full or failing"
-        elif any(it.drives for it in snapshot.disks.active(stuck.pool).values() if it.name != stuck.server):
+        elif len(servers := snapshot.disks.active(stuck.pool)) > 1 and any(it.drives for it in servers.values()):
             says += ": check that another server has working drives of its classes"
             command = "plasma pool drive list"
         else:
