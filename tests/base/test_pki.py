@@ -1,5 +1,6 @@
 """The cluster's own authority: what it signs, what it refuses, and that OpenSSL agrees."""
 
+import json
 import shutil
 import stat
 import subprocess
@@ -10,6 +11,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue, list_certificates, read_certificate, verify_issued
+from support.cli import invoke
 from support.wait import DEADLINE_S
 
 
@@ -103,3 +105,11 @@ def test_files_that_are_no_certificates_are_named(pki: Path) -> None:
     (pki / "ca.key").unlink()
     with pytest.raises(ConfigError, match=r"cannot read .*ca\.key"):
         issue(pki, "n2", ["127.0.0.1"])
+
+
+def test_the_list_shows_the_expiry_of_a_public_certificate(pki: Path, tmp_path: Path) -> None:
+    init_authority(tmp_path / "other", name="other")
+    shutil.copy(issue(tmp_path / "other", "public", ["cloud.example.org"], days=5).path, pki / "n1.public.crt")
+    shutil.copy(issue(tmp_path / "other", "stranger", ["127.0.0.1"], days=5).path, pki)
+    rows = json.loads(invoke("pki", "list", "--dir", pki, "-o", "json").stdout)
+    assert [row["state"] for row in rows] == ["valid", "expires soon", "not of this authority"]

@@ -13,6 +13,7 @@ from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings
 
 _WARN_DAYS = 30.0
+_PUBLIC = ".public.crt"  # The suffix of an operator's own certificate, which any CA may have issued.
 
 
 class _Row(msgspec.Struct, frozen=True):
@@ -130,7 +131,7 @@ def list_(ctx: click.Context, directory: Path, output: str | None) -> None:
                 hosts=certificate.hosts,
                 expires=certificate.not_after,
                 days_left=round(left, 1),
-                state=_state(left, verify_issued(directory, certificate)),
+                state=_state(left, certificate.path.name.endswith(_PUBLIC) or verify_issued(directory, certificate)),
             )
         )
     if output == "table":
@@ -145,9 +146,9 @@ def _cells(row: _Row) -> tuple[str, ...]:
     return row.name, ", ".join(row.hosts) or "-", f"{row.expires:%F}", f"{row.days_left:.0f}", row.state
 
 
-def _state(days_left: float, ours: bool) -> str:
-    if not ours:
-        return "not of this authority"
+def _state(days_left: float, has_expected_issuer: bool) -> str:
     if days_left <= 0:
         return "expired"
+    if not has_expected_issuer:
+        return "not of this authority"
     return "expires soon" if days_left <= _WARN_DAYS else "valid"
