@@ -58,13 +58,13 @@ async def choose(place: BackupDestination, name: str | None, *, partial: bool = 
             if each.name == name:
                 return each
         raise ConfigError(f"there is no backup {name} in {place}", hint="see `plasma backup list`")
+    if not found:
+        raise ConfigError(
+            f"there are no backups in {place}", hint="check the location and the name: `plasma backup list`"
+        )
     proven = next((each for each in by_preference(found) if each.proven or (partial and each.partial)), None)
     if proven is None:
-        hint = (
-            "to restore an unverified or damaged backup, name one from `plasma backup list`"
-            if found
-            else "it contains no backups at all: check the location"
-        )
+        hint = "to restore an unverified or damaged backup, name one from `plasma backup list`"
         raise ConfigError(f"no backup in {place} has been verified by a test restore", hint=hint)
     return proven
 

@@ -207,5 +207,6 @@ def _mac_refusals(old: VmSpec, spec: VmSpec, inventory: Inventory) -> Iterator[R
         nics = [nic for nic in nics_of(other) if not other.deleted and (own or network_of(nic.network) in networks)]
         for mac in fixed & {nic.mac_address(other.uuid) for nic in nics}:
             yield Refusal(
-                f"{other.name if own else 'another VM'} already has the MAC address {mac}", "choose another address"
+                f"{other.name if own else 'another VM'} already has the MAC address {mac}",
+                "choose another address, or import the VM with --new-identity",
             )
