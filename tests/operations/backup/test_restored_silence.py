@@ -32,6 +32,7 @@ def test_a_restored_store_leaves_the_backups_alone_until_it_is_resumed(tmp_path)
         assert "plasma backup resume" in plasma.fails(*back_up)
         assert "plasma backup resume" in plasma("status").stdout
         plasma.fails("backup", "resume", input="n\n")
+        assert "pass --yes" in plasma.fails("backup", "resume", input="")
         assert asyncio.run(silent(spare))
         assert folder.backups() == [first]
         plasma.ok("backup", "resume", "--yes")

@@ -10,6 +10,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY, Progress
 from plasmacloud.cli.backup.restore import find_backup
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -85,7 +86,7 @@ def restore_vm(
     wanted = check_name(qualify(new_name or "", project_of(vm)) or vm)
     progress, lost = functools.partial(Progress(), wanted), _LostRanges()
     if in_place and not yes:
-        click.confirm(f"Everything written to {vm} since {chosen.name} will be lost. Continue?", abort=True, err=True)
+        confirm(f"Everything written to {vm} since {chosen.name} will be lost. Continue?")
 
     async def overwrite(client: "Client") -> None:
         async with open_chunks(*found, f"vms/{vm}") as reader:

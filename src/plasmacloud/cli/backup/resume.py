@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -27,7 +28,7 @@ def resume(settings: Settings, *, yes: bool) -> None:
         return
     if not yes:
         question = "This cluster will prune the original's backups and write to its replicas. Is the original gone?"
-        click.confirm(question, abort=True, err=True)
+        confirm(question)
     settings.run(silence.resume)
     click.echo(f"resumed {silence.PAUSED}")
 

@@ -11,6 +11,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.local_endpoints import VARIABLE
 from plasmacloud.cli.common.settings import Duration
@@ -130,7 +131,7 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
-        click.confirm("Continue?", abort=True, err=True)
+        confirm("Continue?")
     done = on_site(machine, lambda site: run_drill(site, vms, within, rejoin))
     if done.problem:
         click.echo(safe(f"FAIL  {done.problem}"))

@@ -9,6 +9,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.extras import need_flaredb
+from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
@@ -223,6 +224,6 @@ def delete(settings: Settings, *, yes: bool, **given: Any) -> None:
         raise click.UsageError("select the series to delete with --match")
     count = len(_run(settings, given, lambda remote: remote.ask("series", _chosen(given)))["data"])
     if count and not yes:
-        click.confirm(f"Samples of {count} series will be deleted. Continue?", abort=True)
+        confirm(f"Samples of {count} series will be deleted. Continue?", err=False)
     _run(settings, given, lambda remote: remote.ask("admin/tsdb/delete_series", _chosen(given)))
     click.echo(f"deleted the samples of {count} series")

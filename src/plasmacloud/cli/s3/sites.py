@@ -8,6 +8,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.units import format_duration
+from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, readable, table
@@ -107,7 +108,7 @@ def promote(settings: Settings, names: tuple[str, ...], *, yes: bool) -> None:
     from plasmacloud.lightningstor.sites import administration
 
     if not yes:
-        click.confirm(f"Take over {', '.join(names)}, and make the other site read-only?", abort=True, err=True)
+        confirm(f"Take over {', '.join(names)}, and make the other site read-only?")
     _change_roles(settings, names, administration.promote, "is promoted; send clients to this site")
 
 
@@ -120,7 +121,7 @@ def demote(settings: Settings, names: tuple[str, ...], *, yes: bool) -> None:
     from plasmacloud.lightningstor.sites import administration
 
     if not yes:
-        click.confirm(f"Make {', '.join(names)} read-only at this site?", abort=True, err=True)
+        confirm(f"Make {', '.join(names)} read-only at this site?")
     _change_roles(settings, names, administration.demote, "is read-only for clients at this site")
 
 
