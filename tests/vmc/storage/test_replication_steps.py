@@ -101,6 +101,17 @@ def test_a_vm_whose_server_is_gone_can_be_deleted():
     assert (deleted.copies.server, deleted.copies.deleted, deleted.copies.holders) == (ME, True, (OTHER,))
 
 
+def test_the_record_of_a_disk_without_any_file_is_deleted_with_its_vm():
+    stopped = msgspec.structs.replace(OWNER, host="", phase=Phase.STOPPED)
+    vm = Vm(name="web", spec=msgspec.structs.replace(SPEC, deleted=True), owner=stopped)
+    claimed = msgspec.structs.replace(COPIES, server=ME, in_sync=False, replica="", holders=(ME,))
+    deleted = step(claimed, ReplicaState(), vm=vm, disk=DiskState())
+    assert isinstance(deleted, Commit)
+    assert deleted.copies.deleted
+    assert step(deleted.copies, ReplicaState(), vm=vm, disk=DiskState()).export.disk_removed
+    assert step(deleted.copies, ReplicaState(), vm=Vm(name="web"), disk=DiskState()).copies.holders == ()
+
+
 def test_a_primary_that_lost_its_file_does_not_recreate_the_disk():
     new = msgspec.structs.replace(COPIES, server=ME, replica="", in_sync=False)
     gone = DiskState(generation=3)

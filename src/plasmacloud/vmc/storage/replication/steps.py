@@ -170,7 +170,8 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         volumes=recorded_sizes(copies) | {ROOT: copies.size_bytes or copy.sizes.get(ROOT, 0)},
         volume_problem=copy.task_problem,
     )
-    if isinstance(step, Remove) and not copies.deleted:
+    removes = isinstance(step, Remove) or (isinstance(step, steps.Write) and step.export.disk_removed)
+    if removes and not copies.deleted:  # Even without local files: other replicas and the record wait for this.
         return Commit(membership.deleted(copies))
     if isinstance(step, steps.Make) and copies.size_bytes:
         # The disk has existed. A new one would be blank, and its resync would overwrite the secondary replica too.
