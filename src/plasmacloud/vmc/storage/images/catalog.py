@@ -51,6 +51,7 @@ class ImageCatalog:
         self._peers = peers
         self._lock = asyncio.Lock()
         self._drafts: list[str] = []  # the names of the images that are arriving
+        self._abandoned: set[Path] = set()  # the drafts that a failing drive has refused to delete
         self._errors: dict[str, ErrorThrottle] = {}
         self._versions = dict(read_versions(directory))
 
@@ -63,7 +64,15 @@ class ImageCatalog:
             yield path
         finally:
             self._drafts.remove(name)
-            path.unlink(missing_ok=True)
+            self._discard(path)
+
+    def _discard(self, draft: Path) -> None:
+        try:
+            draft.unlink(missing_ok=True)
+        except OSError:
+            self._abandoned.add(draft)
+        else:
+            self._abandoned.discard(draft)
 
     async def add(
         self, name: str, draft: Path, ending: str, version: str, *, replace: bool, counts: bool = True
@@ -122,6 +131,8 @@ class ImageCatalog:
     async def _follow_all(self, view: Mapping[str, KeyValue]) -> None:
         names = {*(key.removeprefix(self._prefix) for key in view), *list_images(self.directory)} - BUILT_IN.keys()
         self.conflicts &= names
+        for draft in tuple(self._abandoned):
+            self._discard(draft)
         for name in sorted(filter(IMAGE_NAME.fullmatch, names)):
             errors = self._errors.setdefault(name, ErrorThrottle(f"replicate the image {name}"))
             try:

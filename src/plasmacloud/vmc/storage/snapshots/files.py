@@ -106,8 +106,12 @@ class SnapshotFiles:
         sync_directory(self.directory.parent)
 
     def discard(self, snapshot_id: str) -> None:
-        """Delete a draft."""
+        """Delete a draft, or as much of it as a failing drive allows."""
         self._delete(self._directory_of(snapshot_id, draft=True))
+
+    def drafts(self) -> list[str]:
+        """Return the IDs of the snapshots that have a draft."""
+        return [draft.stem for draft in self.directory.glob("*.new") if SNAPSHOT_ID.fullmatch(draft.stem)]
 
     def discard_drafts(self) -> None:
         for draft in self.directory.glob("*.new"):

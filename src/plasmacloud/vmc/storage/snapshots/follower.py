@@ -60,6 +60,7 @@ class SnapshotFollower:
         self._fetches = asyncio.Semaphore(_FETCHES_AT_ONCE)
         self._errors: dict[str, ErrorThrottle] = {}
         self._retry_at: dict[str, float] = {}
+        self._sweeping: dict[str, asyncio.Task[None]] = {}  # by snapshot ID
 
     @contextlib.contextmanager
     def in_use(self, snapshot_id: str) -> Iterator[None]:
@@ -75,12 +76,15 @@ class SnapshotFollower:
     @contextlib.asynccontextmanager
     async def writing(self, snapshot_id: str, disk: str) -> AsyncIterator[None]:
         """Create a draft for the block to fill, and publish it unless the block fails. Raises `OSError`."""
-        try:
-            await asyncio.to_thread(self._files.begin, snapshot_id, disk)
-            yield
-            await asyncio.to_thread(self._files.publish, snapshot_id)
-        finally:
-            await asyncio.to_thread(self._files.discard, snapshot_id)
+        with self.in_use(snapshot_id):
+            if sweep := self._sweeping.get(snapshot_id):
+                await asyncio.wait([sweep])
+            try:
+                await asyncio.to_thread(self._files.begin, snapshot_id, disk)
+                yield
+                await asyncio.to_thread(self._files.publish, snapshot_id)
+            finally:
+                await asyncio.to_thread(self._files.discard, snapshot_id)
 
     async def run(self) -> None:
         """Follow until cancelled. The records of VMs are watched only while there is a snapshot."""
@@ -92,7 +96,7 @@ class SnapshotFollower:
                 except ClientError:  # The storage server logs that the store is unreachable.
                     await asyncio.sleep(_LOOK_S)
         finally:
-            await cancel_all(*self._tasks)
+            await cancel_all(*self._tasks, *self._sweeping.values())
 
     async def _follow(self, prefixes: list[str], *, while_any: bool) -> None:
         async with self._client.mirror(prefixes) as mirror:
@@ -107,6 +111,7 @@ class SnapshotFollower:
                 if bool(snapshots) != while_any:
                     return
                 try:
+                    self._sweep(await asyncio.to_thread(self._files.drafts))
                     stored = await asyncio.to_thread(self._files.stored, {each.id: each.sizes for each in snapshots})
                 except OSError as error:
                     log.warning("cannot list the snapshots", problem=str(error))
@@ -124,6 +129,19 @@ class SnapshotFollower:
                     await asyncio.wait(waits, timeout=_LOOK_S, return_when=asyncio.FIRST_COMPLETED)
                 finally:
                     await cancel_all(*waits)
+
+    def _sweep(self, drafts: list[str]) -> None:
+        """Start to delete the drafts that nobody is writing. They remain if a drive fails during their deletion."""
+
+        async def discard(snapshot_id: str) -> None:
+            try:
+                await asyncio.to_thread(self._files.discard, snapshot_id)
+            finally:
+                del self._sweeping[snapshot_id]
+
+        for snapshot_id in drafts:
+            if snapshot_id not in self._users and snapshot_id not in self._sweeping:
+                self._sweeping[snapshot_id] = asyncio.create_task(discard(snapshot_id))
 
     def _look(
         self, view: Mapping[str, KeyValue], snapshots: list[Snapshot], stored: Mapping[str, tuple[str, frozenset[str]]]
