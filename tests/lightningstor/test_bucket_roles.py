@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from plasmacloud.lightningstor.records import Bucket, Site, SiteRole, Version
+from plasmacloud.lightningstor.records import Bucket, RemoteBucket, Site, SiteRole, Version
 from plasmacloud.lightningstor.sites import link, roles
 from plasmacloud.lightningstor.sites.outbox import Cause, Pending, decode_pending
 from plasmacloud.lightningstor.sites.precedence import ReplicaMark, ReplicatedWrite, is_outdated
@@ -109,3 +109,23 @@ def test_a_follower_does_not_offer_deleted_objects_again_because_of_a_stale_prog
         mock.patch.object(link, "read_backlog", return_value=Backlog(0, 0, 0, Progress(scanning=True))),
     ):
         assert asyncio.run(scans()) == resumes
+
+
+@pytest.mark.parametrize(("role", "queues"), [(SiteRole.RETURNING, True), (SiteRole.FOLLOWING, False)])
+def test_a_follower_does_not_offer_deleted_objects_again_when_its_destination_is_set_again(role, queues):
+    remote, site = RemoteBucket(mock.Mock(), "b", "", deletes=True), Site(role=role, promotions=("first",))
+    destination, backfill = mock.AsyncMock(), mock.AsyncMock()
+    destination.read_state.return_value = PeerState(replace(site, role=SiteRole.PROMOTED))
+    bucket = Bucket(name="a", owner="", created_ms=1, remote=remote, site=site)
+    with mock.patch.multiple(
+        link,
+        S3Client=mock.Mock(),
+        Destination=lambda *_: destination,
+        Backfill=lambda *_: backfill,
+        OutboxDrain=lambda *_: mock.AsyncMock(),
+        requeue_outdated=mock.AsyncMock(),
+    ):
+        backfill.scan = mock.Mock()
+        bucket_link = link.BucketLink(mock.AsyncMock(), None, None, bucket, None)
+        asyncio.run(bucket_link._replicate())
+    assert (backfill.seed.called, bucket_link._remote.seeded) == (queues, True)

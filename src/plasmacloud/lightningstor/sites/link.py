@@ -108,7 +108,8 @@ class BucketLink:
             self._problem = roles.describe_blockage(site, peer.site)
             return
         if not remote.seeded:
-            await self._backfill.seed()
+            if site.role is not SiteRole.FOLLOWING:  # As with a scan, it could undo the promoted site's deletions.
+                await self._backfill.seed()
             await self._update(seeded := replace(remote, seeded=True), site)
             self._bucket, self._remote = replace(bucket, remote=seeded), seeded
         if site.role is SiteRole.RETURNING:
