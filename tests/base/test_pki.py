@@ -107,9 +107,14 @@ def test_files_that_are_no_certificates_are_named(pki: Path) -> None:
         issue(pki, "n2", ["127.0.0.1"])
 
 
-def test_the_list_shows_the_expiry_of_a_public_certificate(pki: Path, tmp_path: Path) -> None:
+def test_the_list_shows_the_expiry_of_a_public_certificate(pki: Path, tmp_path: Path, monkeypatch) -> None:
     init_authority(tmp_path / "other", name="other")
     shutil.copy(issue(tmp_path / "other", "public", ["cloud.example.org"], days=5).path, pki / "n1.public.crt")
     shutil.copy(issue(tmp_path / "other", "stranger", ["127.0.0.1"], days=5).path, pki)
     rows = json.loads(invoke("pki", "list", "--dir", pki, "-o", "json").stdout)
     assert [row["state"] for row in rows] == ["valid", "expires soon", "not of this authority"]
+
+    monkeypatch.setattr("plasmacloud.base.pki.Certificate.days_left", lambda it, _: 99 if it.is_authority else -1)
+    assert invoke("pki", "list", "--dir", pki).exit_code == 1
+    (pki / "n1.public.crt").unlink()
+    assert invoke("pki", "list", "--dir", pki).exit_code == 0

@@ -147,8 +147,8 @@ def _cells(row: _Row) -> tuple[str, ...]:
 
 
 def _state(days_left: float, has_expected_issuer: bool) -> str:
-    if days_left <= 0:
-        return "expired"
     if not has_expected_issuer:
         return "not of this authority"
+    if days_left <= 0:
+        return "expired"
     return "expires soon" if days_left <= _WARN_DAYS else "valid"
