@@ -11,7 +11,6 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.local_endpoints import VARIABLE
 from plasmacloud.cli.common.settings import Duration
@@ -131,7 +130,7 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
-        confirm("Continue?")
+        click.confirm("Continue?", abort=True, err=True)
     done = on_site(machine, lambda site: run_drill(site, vms, within, rejoin))
     if done.problem:
         click.echo(safe(f"FAIL  {done.problem}"))

@@ -11,7 +11,6 @@ from click.core import ParameterSource
 
 from plasmacloud.cli.cluster.maintenance import CONFIG, duration_option, own_machine
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import examples
 
 if TYPE_CHECKING:
@@ -42,7 +41,7 @@ def shutdown(guest_timeout: float, force: bool, yes: bool, config: Path) -> None
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
-        confirm("Stop all VMs and services on all machines?")
+        click.confirm("Stop all VMs and services on all machines?", abort=True, err=True)
     is_default = click.get_current_context().get_parameter_source("guest_timeout") is ParameterSource.DEFAULT
     _run(config, lambda power: power.shut_down(guest_timeout_s=guest_timeout, force=force, vm_timeouts=is_default))
     click.echo("The cluster is shut down, and its machines may be powered off. Start it with: plasma cluster start")
