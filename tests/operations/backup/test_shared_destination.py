@@ -15,9 +15,10 @@ from plasmacloud.operations.backup.folder import Folder
 from plasmacloud.operations.backup.inventory import Incarnation, drop_inherited_exclusions, read_names
 from plasmacloud.operations.backup.ownership import CLUSTER
 from plasmacloud.operations.backup.records import BY_USER, EXCLUDED, Trial, read_report
-from plasmacloud.operations.backup.schedule import Schedule
+from plasmacloud.operations.backup.schedule import Schedule, log_backup
 from support.cli import Cli
 from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 
 @pytest.fixture(scope="module")
@@ -144,3 +145,34 @@ def test_a_run_rereads_old_backups_and_reports_their_damage(store, tmp_path):
     next(folder.path.glob("chunks/*/*")).write_bytes(b"rot")
     back_up(store, tmp_path, Files("vms/a", b"new!"))
     assert list(call(store, lambda client: read_report(client, "n1")).defects["vms/a"].damaged) == [old.name]
+
+
+def test_a_slow_run_does_not_hide_a_backup_that_another_machine_took_meanwhile(store, tmp_path):
+    def schedule(machine, *sources):
+        place, subjects = FolderDestination(tmp_path), lambda _client: asyncio.sleep(0, sources)
+        return Schedule(place=lambda: place, subjects=subjects, machine=machine, key=None, every_s=3600)
+
+    async def overlap(client):
+        began, may_finish = asyncio.Event(), asyncio.Event()
+
+        class Held(Files):
+            async def save_chunks(self, client, writer):
+                began.set()
+                await may_finish.wait()
+                return await super().save_chunks(client, writer)
+
+        class Slow(Files):
+            async def save_chunks(self, client, writer):
+                may_finish.set()
+                assert await first == []
+                return await super().save_chunks(client, writer)
+
+        async with asyncio.timeout(DEADLINE_S):
+            first = asyncio.create_task(schedule("n1", Held("vms/a")).take_due(client, log_backup))
+            await began.wait()
+            assert await schedule("n2", Files("vms/a"), Slow("vms/b")).take_due(client, log_backup) == []
+        return [(await read_report(client, machine)).others["vms/a"] for machine in ("n1", "n2")]
+
+    reported = call(store, overlap)
+    (backup,) = Folder(tmp_path / "vms/a").backups()
+    assert reported == [backup.taken_ns] * 2

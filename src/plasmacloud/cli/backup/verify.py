@@ -14,6 +14,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.operations.backup.destinations import BackupDestination
+    from plasmacloud.operations.backup.records import Backup
     from plasmacloud.operations.backup.selection import Selection
     from plasmacloud.operations.backup.sources import Source
 
@@ -116,10 +117,12 @@ async def _update_status(client: "Client", settings: Settings, top: "BackupDesti
         if await find_home(top, cluster := await read_identity(client)) is not top:
             return
         current = await read_incarnations(client, settings.tls)
-        listings = {
-            name: [each for each in await top.below(name).backups() if name not in current or current[name].owns(each)]
-            for name in sources
-        }
-        await refresh_reports(client, str(top).removesuffix(f"/clusters/{cluster.id}"), listings, {})
+
+        async def list_source(name: str) -> list["Backup"]:
+            backups = await top.below(name).backups()
+            return [each for each in backups if name not in current or current[name].owns(each)]
+
+        listings = {name: await list_source(name) for name in sources}
+        await refresh_reports(client, str(top).removesuffix(f"/clusters/{cluster.id}"), listings, {}, list_source)
     except PlasmaError as error:
         errors.say(f"`plasma backup status` will show the results only after the next backup: {error}")

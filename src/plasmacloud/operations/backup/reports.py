@@ -1,7 +1,7 @@
 """Keeps the reports in the store, from which status reads, in step with the backups at a destination."""
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import msgspec
 
@@ -35,15 +35,46 @@ def with_listings(report: Report, listings: Listings, errors: Mapping[str, str])
     )
 
 
-async def refresh_reports(client: Client, folder: str, listings: Listings, errors: Mapping[str, str]) -> None:
-    """Update the reports of all machines that back up these sources to ``folder``. Raises `ClientError`."""
+async def refresh_reports(
+    client: Client,
+    folder: str,
+    listings: Listings,
+    errors: Mapping[str, str],
+    list_again: Callable[[str], Awaitable[Sequence[Backup]]] | None = None,
+) -> None:
+    """Update the reports of all machines that back up these sources to ``folder``. Raises `ClientError`.
+
+    A report may be newer than ``listings``, because machines back up at the same time. ``list_again`` is therefore
+    called, after the reports have been read, for each source on which they disagree. Its errors are passed on.
+    """
+    reports = []
     for stored in await client.get(REPORTS, prefix=True):
         with contextlib.suppress(msgspec.MsgspecError):
-            report = msgspec.json.decode(stored.value, type=Report)
-            shared = {source: backups for source, backups in listings.items() if source in report.others}
-            # By default, each machine keeps the store's backups on its own disk, at the same path as the others.
-            if any(each.taken_ns == report.last_ns for each in listings.get("", ())):
-                shared[""] = listings[""]
-            if report.folder == folder and (updated := with_listings(report, shared, errors)) != report:
-                unchanged = mod_revision(stored.key) == stored.mod_revision
-                await client.txn(Txn().when(unchanged).then(put(stored.key, msgspec.json.encode(updated))))
+            if (report := msgspec.json.decode(stored.value, type=Report)).folder == folder:
+                reports.append((stored, report))
+    if list_again is not None:
+        disputed = {source for _, report in reports for source in _disputed_sources(report, listings, errors)}
+        listings = {**listings, **{source: await list_again(source) for source in sorted(disputed)}}
+    for stored, report in reports:
+        if (updated := _refreshed(report, listings, errors)) != report:
+            unchanged = mod_revision(stored.key) == stored.mod_revision
+            await client.txn(Txn().when(unchanged).then(put(stored.key, msgspec.json.encode(updated))))
+
+
+def _refreshed(report: Report, listings: Listings, errors: Mapping[str, str]) -> Report:
+    """Return the report with the state of those listed sources that it already covers."""
+    shared = {source: backups for source, backups in listings.items() if source in report.others}
+    # By default, each machine keeps the store's backups on its own disk, at the same path as the others.
+    if any(each.taken_ns == report.last_ns for each in listings.get("", ())):
+        shared[""] = listings[""]
+    return with_listings(report, shared, errors)
+
+
+def _disputed_sources(report: Report, listings: Listings, errors: Mapping[str, str]) -> list[str]:
+    """Return the sources whose verified backup or defects the listings would change in the report."""
+
+    def entry(of: Report, source: str) -> tuple[int | None, Defects | None]:
+        return of.others.get(source) if source else of.proven_ns, of.defects.get(source)
+
+    updated = _refreshed(report, listings, errors)
+    return [source for source in listings if entry(updated, source) != entry(report, source)]

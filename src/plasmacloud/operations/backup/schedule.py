@@ -12,7 +12,7 @@ from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
-from plasmacloud.client import Client, ClientError
+from plasmacloud.client import Client
 from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.control.silence import until_resumed
@@ -267,6 +267,10 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _report(self, client: Client, folder: str, run: _Run) -> None:
         """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
+
+        async def list_again(source: str) -> list[Backup]:
+            return await self._list(await self._open(client, run), source, run)
+
         reporter = REPORTER + self.job.name if self.job else self.machine
         try:
             before = await read_report(client, reporter)
@@ -281,6 +285,6 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
                 problem="; ".join(map(str, run.problems[:3])),
             )
             await client.put(REPORTS + reporter, msgspec.json.encode(report))
-            await refresh_reports(client, folder, run.listings, run.errors)
-        except ClientError as error:
+            await refresh_reports(client, folder, run.listings, run.errors, list_again)
+        except (PlasmaError, OSError) as error:
             log.warning("cannot write the backup report to the store", reason=str(error))
