@@ -105,3 +105,9 @@ def test_lost_and_ghosts_are_exactly_the_contradictions(outcomes: list[str], pre
     assert result.lost_keys() == lost
     assert {finding.key for finding in result.of_kind(Disagreement.GHOST)} == ghosts
     assert len(result.findings) == len(result.of_kind(Disagreement.GHOST, Disagreement.LOST))
+
+
+@given(keys=st.sets(st.text("ab/\U0010ffff", max_size=4)), prefix=st.text("ab/\U0010ffff", max_size=3))
+def test_an_empty_reading_lacks_exactly_the_keys_with_its_prefix(keys: set[str], prefix: str) -> None:
+    result = check_ledger([op(key, 0, 1) for key in keys], [reading({"n1": []}, prefix=prefix, began_ms=10)])
+    assert result.lost_keys() == {key for key in keys if key.startswith(prefix)}

@@ -13,7 +13,8 @@ the comparison is a table join. It finds these kinds of disagreement:
 A write with an unknown outcome may be either present or absent.
 """
 
-from collections.abc import Iterable, Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 
 import msgspec
@@ -69,13 +70,14 @@ def check_ledger(history: Iterable[Op], readings: Iterable[Reading]) -> LedgerRe
     ops = {op.key: op for op in history}
     acked = {key for key, op in ops.items() if op.outcome is Outcome.OK}
     unknown = {key for key, op in ops.items() if op.outcome is Outcome.INFO}
+    in_order = sorted(acked)  # A long run has a reading for each of thousands of trials, and millions of keys.
     demanded: set[str] = set()
     seen_anywhere: set[str] = set()
     unread: list[str] = []
     found: dict[tuple[Disagreement, str, str], LedgerFinding] = {}
     for reading in readings:
         unread.extend(f"{node} in {reading.label}: {why}" for node, why in sorted(reading.missing.items()))
-        due = [key for key in acked if key.startswith(reading.prefix) and ops[key].return_ns <= reading.began_ns]
+        due = [key for key in _with_prefix(in_order, reading.prefix) if ops[key].return_ns <= reading.began_ns]
         demanded.update(due if reading.nodes else ())
         for node, records in reading.nodes.items():
             held = {record.key: record for record in records}
@@ -92,6 +94,11 @@ def check_ledger(history: Iterable[Op], readings: Iterable[Reading]) -> LedgerRe
         findings=sorted(found.values(), key=lambda f: (f.kind.value, f.trial, f.key, f.node)),
         unread=unread,
     )
+
+
+def _with_prefix(keys: Sequence[str], prefix: str) -> Sequence[str]:
+    """Return those of the sorted keys that start with the prefix."""
+    return keys[bisect_left(keys, prefix) : bisect_right(keys, prefix, key=lambda key: key[: len(prefix)])]
 
 
 def _compare_node(

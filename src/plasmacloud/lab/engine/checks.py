@@ -1,9 +1,11 @@
 """Checks that most scenarios share. They are pure functions of the loaded evidence."""
 
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import cached_property
 from itertools import pairwise, zip_longest
+from operator import attrgetter, itemgetter
 
 import msgspec
 
@@ -20,10 +22,11 @@ from plasmacloud.verify.availability import (
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.counterexample import summary
 from plasmacloud.verify.events import LoopStall, Stopped, UnexpectedExit
-from plasmacloud.verify.history import Outcome, OutcomeCounts, broken_assumptions, count_outcomes
+from plasmacloud.verify.history import Op, Outcome, OutcomeCounts, broken_assumptions, count_outcomes
 from plasmacloud.verify.leadership import check_leadership
 from plasmacloud.verify.ledger import Disagreement, LedgerResult, check_ledger
 from plasmacloud.verify.linearizability import Result
+from plasmacloud.verify.observations import StatusSample
 from plasmacloud.verify.order import check_real_time_order, check_same_everywhere
 from plasmacloud.verify.reads import check_reads
 from plasmacloud.verify.registers import check_registers
@@ -34,6 +37,7 @@ REGISTER_STEPS = 3_000_000
 """Search limit per contended key. It counts steps, not time, so that re-evaluation gives the same verdict."""
 REGISTER_MIN = 20
 """With fewer successful operations on contended keys, the linearizability check is inconclusive."""
+_SENT_NS = attrgetter("sent_ns")
 
 
 class Outage(msgspec.Struct, frozen=True):
@@ -88,12 +92,18 @@ class Case:
         """The outage of each trial in which a fault was injected."""
         return [self._outage(trial) for trial in self.trials if trial.fault is not None]
 
+    @cached_property
+    def _statuses_by_time(self) -> list[StatusSample]:
+        return sorted(self.record.statuses, key=_SENT_NS)
+
     def _outage(self, trial: Trial) -> Outage:
         assert trial.fault is not None
         fault_ns = trial.fault.at_ns
         gap = longest_gap(self.ack_ns, fault_ns, max(fault_ns, trial.closed_ns or self.end_ns))
-        survivors = {s.node for s in self.record.statuses} - set(trial.fault.nodes)
-        window = [s for s in self.record.statuses if fault_ns <= s.sent_ns <= (trial.closed_ns or self.end_ns)]
+        statuses = self._statuses_by_time
+        first = bisect_left(statuses, fault_ns, key=_SENT_NS)
+        window = statuses[first : bisect_right(statuses, trial.closed_ns or self.end_ns, key=_SENT_NS)]
+        survivors = {s.node for s in window} - set(trial.fault.nodes)
         split = split_outage(fault_ns, gap, trial.leader_member, trial.term, window, survivors)
         if not self.plan.traits.numbered:  # Followers do not report a leader, so detection time is unobservable.
             took_ms = None if split.elect_ms is None else (split.detect_ms or 0.0) + split.elect_ms
@@ -365,9 +375,10 @@ def write_latencies_ms(case: Case) -> list[float]:
         if t.fault is not None
     )
     assert all(one[1] <= two[0] for one, two in pairwise(windows)), "fault windows overlap"
-    calm = (
-        op
-        for op in case.record.history
-        if op.outcome is Outcome.OK and not any(begin <= op.return_ns and op.invoke_ns <= end for begin, end in windows)
-    )
+
+    def overlaps_fault(op: Op) -> bool:
+        begun = bisect_right(windows, op.return_ns, key=itemgetter(0))
+        return begun > 0 and op.invoke_ns <= windows[begun - 1][1]
+
+    calm = (op for op in case.record.history if op.outcome is Outcome.OK and not overlaps_fault(op))
     return [(op.return_ns - op.invoke_ns) / 1e6 for op in calm]
