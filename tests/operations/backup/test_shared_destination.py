@@ -147,7 +147,16 @@ def test_a_run_rereads_old_backups_and_reports_their_damage(store, tmp_path):
     assert list(call(store, lambda client: read_report(client, "n1")).defects["vms/a"].damaged) == [old.name]
 
 
-def test_a_slow_run_does_not_hide_a_backup_that_another_machine_took_meanwhile(store, tmp_path):
+@pytest.mark.parametrize("slow_machine", ["n2", "n1"])
+@pytest.mark.parametrize("name_reused", [False, True])
+def test_a_slow_run_does_not_hide_a_backup_that_another_run_took_meanwhile(
+    store, tmp_path, monkeypatch, slow_machine, name_reused
+):
+    incarnations = {}
+    monkeypatch.setattr(
+        "plasmacloud.operations.backup.schedule.read_incarnations", lambda *_: asyncio.sleep(0, dict(incarnations))
+    )
+
     def schedule(machine, *sources):
         place, subjects = FolderDestination(tmp_path), lambda _client: asyncio.sleep(0, sources)
         return Schedule(place=lambda: place, subjects=subjects, machine=machine, key=None, every_s=3600)
@@ -163,6 +172,7 @@ def test_a_slow_run_does_not_hide_a_backup_that_another_machine_took_meanwhile(s
 
         class Slow(Files):
             async def save_chunks(self, client, writer):
+                incarnations.clear()
                 may_finish.set()
                 assert await first == []
                 return await super().save_chunks(client, writer)
@@ -170,8 +180,10 @@ def test_a_slow_run_does_not_hide_a_backup_that_another_machine_took_meanwhile(s
         async with asyncio.timeout(DEADLINE_S):
             first = asyncio.create_task(schedule("n1", Held("vms/a")).take_due(client, log_backup))
             await began.wait()
-            assert await schedule("n2", Files("vms/a"), Slow("vms/b")).take_due(client, log_backup) == []
-        return [(await read_report(client, machine)).others["vms/a"] for machine in ("n1", "n2")]
+            if name_reused:  # The slow run begins with a VM that does not own the backup.
+                incarnations["vms/a"] = Incarnation("other", 2**63)
+            assert await schedule(slow_machine, Files("vms/a"), Slow("vms/b")).take_due(client, log_backup) == []
+        return [(await read_report(client, machine)).others["vms/a"] for machine in ("n1", slow_machine)]
 
     reported = call(store, overlap)
     (backup,) = Folder(tmp_path / "vms/a").backups()

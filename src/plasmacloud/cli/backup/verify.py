@@ -1,5 +1,6 @@
 """`plasma backup verify`: read back stored backups, and record the results at the destination and in the store."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +15,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.operations.backup.destinations import BackupDestination
-    from plasmacloud.operations.backup.records import Backup
+    from plasmacloud.operations.backup.reports import Listings
     from plasmacloud.operations.backup.selection import Selection
     from plasmacloud.operations.backup.sources import Source
 
@@ -113,16 +114,17 @@ async def _update_status(client: "Client", settings: Settings, top: "BackupDesti
     from plasmacloud.operations.backup.ownership import find_home, read_identity
     from plasmacloud.operations.backup.reports import refresh_reports
 
+    async def list_sources(names: Sequence[str]) -> "Listings":
+        current = await read_incarnations(client, settings.tls)
+        return {
+            name: [each for each in await top.below(name).backups() if name not in current or current[name].owns(each)]
+            for name in names
+        }
+
     try:
         if await find_home(top, cluster := await read_identity(client)) is not top:
             return
-        current = await read_incarnations(client, settings.tls)
-
-        async def list_source(name: str) -> list["Backup"]:
-            backups = await top.below(name).backups()
-            return [each for each in backups if name not in current or current[name].owns(each)]
-
-        listings = {name: await list_source(name) for name in sources}
-        await refresh_reports(client, str(top).removesuffix(f"/clusters/{cluster.id}"), listings, {}, list_source)
+        folder = str(top).removesuffix(f"/clusters/{cluster.id}")
+        await refresh_reports(client, folder, await list_sources(sources), {}, list_sources)
     except PlasmaError as error:
         errors.say(f"`plasma backup status` will show the results only after the next backup: {error}")

@@ -1,7 +1,7 @@
 """Keeps the reports in the store, from which status reads, in step with the backups at a destination."""
 
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -10,6 +10,7 @@ from plasmacloud.operations.backup.records import REPORTS, Backup, Defects, Repo
 
 Listings = Mapping[str, Sequence[Backup]]
 """The backups of some sources, newest first."""
+ListSources = Callable[[Sequence[str]], Awaitable[Listings]]
 
 
 def with_listings(report: Report, listings: Listings, errors: Mapping[str, str]) -> Report:
@@ -35,17 +36,23 @@ def with_listings(report: Report, listings: Listings, errors: Mapping[str, str])
     )
 
 
+async def recheck_listings(
+    reports: Iterable[Report], listings: Listings, errors: Mapping[str, str], list_again: ListSources
+) -> Listings:
+    """Return the listings, after listing each source again whose listing differs from a report.
+
+    Runs overlap, so a report may be newer than a listing. The errors of ``list_again`` are passed on.
+    """
+    disputed = {source for report in reports for source in _disputed_sources(report, listings, errors)}
+    return {**listings, **await list_again(sorted(disputed))} if disputed else listings
+
+
 async def refresh_reports(
-    client: Client,
-    folder: str,
-    listings: Listings,
-    errors: Mapping[str, str],
-    list_again: Callable[[str], Awaitable[Sequence[Backup]]] | None = None,
+    client: Client, folder: str, listings: Listings, errors: Mapping[str, str], list_again: ListSources | None = None
 ) -> None:
     """Update the reports of all machines that back up these sources to ``folder``. Raises `ClientError`.
 
-    A report may be newer than ``listings``, because machines back up at the same time. ``list_again`` is therefore
-    called, after the reports have been read, for each source on which they disagree. Its errors are passed on.
+    ``list_again`` is as for `recheck_listings`. Without it, the listings are taken to be current.
     """
     reports = []
     for stored in await client.get(REPORTS, prefix=True):
@@ -53,8 +60,7 @@ async def refresh_reports(
             if (report := msgspec.json.decode(stored.value, type=Report)).folder == folder:
                 reports.append((stored, report))
     if list_again is not None:
-        disputed = {source for _, report in reports for source in _disputed_sources(report, listings, errors)}
-        listings = {**listings, **{source: await list_again(source) for source in sorted(disputed)}}
+        listings = await recheck_listings([report for _, report in reports], listings, errors, list_again)
     for stored, report in reports:
         if (updated := _refreshed(report, listings, errors)) != report:
             unchanged = mod_revision(stored.key) == stored.mod_revision

@@ -33,7 +33,7 @@ from plasmacloud.operations.backup.ownership import claim_home
 from plasmacloud.operations.backup.pruning import RETENTION, read_retention
 from plasmacloud.operations.backup.reading import confirm_key
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
-from plasmacloud.operations.backup.reports import refresh_reports, with_listings
+from plasmacloud.operations.backup.reports import Listings, recheck_listings, refresh_reports, with_listings
 from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
 
@@ -268,12 +268,17 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     async def _report(self, client: Client, folder: str, run: _Run) -> None:
         """Write this machine's report to the store. A failure is only logged, so that it does not fail the backup."""
 
-        async def list_again(source: str) -> list[Backup]:
-            return await self._list(await self._open(client, run), source, run)
+        async def list_again(sources: Sequence[str]) -> Listings:
+            home = await self._open(client, run)
+            run.incarnations = await read_incarnations(client, self.tls)  # A name may have been reused meanwhile.
+            return {source: await self._list(home, source, run) for source in sources}
 
         reporter = REPORTER + self.job.name if self.job else self.machine
         try:
             before = await read_report(client, reporter)
+            if before is not None and before.folder == folder:
+                with contextlib.suppress(PlasmaError, OSError):  # A lost destination must be reported too.
+                    await recheck_listings([before], run.listings, run.errors, list_again)  # updates run.listings
             # The earlier report has the sources that this run did not look at.
             if before is None or before.folder != folder or (self.every_s and not run.problems):
                 before = Report(machine=reporter, folder=folder)
@@ -287,4 +292,4 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             await client.put(REPORTS + reporter, msgspec.json.encode(report))
             await refresh_reports(client, folder, run.listings, run.errors, list_again)
         except (PlasmaError, OSError) as error:
-            log.warning("cannot write the backup report to the store", reason=str(error))
+            log.warning("cannot update the backup reports in the store", reason=str(error))
