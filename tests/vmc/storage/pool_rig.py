@@ -3,13 +3,14 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Self
 
 import psutil
 from nbd_client import NbdClient
 
+from plasmacloud.base.hang_clock import read_activity
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.failover_settings import LEASE_KEY
@@ -30,10 +31,33 @@ from plasmacloud.vmc.model.records import (
     encode_record,
 )
 from support.cli import PLASMA, Cli
-from support.wait import DEADLINE_S, wait_until_async
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 VOLUME_BYTES = 16 << 20
 UUID = "0123456789abcdef"
+
+
+def has_ended(pid: int) -> bool:
+    return read_activity(pid).states in ("", "Z", "X")
+
+
+class ServerProcess(ManagedProcess):
+    """A storage server. Its workers die with it, but can serve requests until the kernel has delivered that signal."""
+
+    def workers(self) -> list[int]:
+        """Return the PIDs of the server's workers, oldest first."""
+        workers = []
+        for child in psutil.Process(self.pid).children():
+            with suppress(psutil.NoSuchProcess):
+                if child.name() == "plasma-template":
+                    workers += child.children()
+        return [each.pid for each in sorted(workers, key=psutil.Process.create_time)]
+
+    def kill(self) -> None:
+        """Kill the main process, and wait until its workers have ended too."""
+        workers = self.workers() if self.running else []
+        super().kill()
+        wait_until(lambda: all(map(has_ended, workers)), "the workers of the killed server have ended")
 
 
 class Pool:
@@ -70,16 +94,14 @@ class Pool:
 
         return await wait_until_async(look, explain=lambda: f"{self.log()}\nlast seen: {seen}")
 
-    def server(self, *more: str) -> ManagedProcess:
+    def server(self, *more: str) -> ServerProcess:
         argv = [*PLASMA, "pool", "serve", "--endpoints", self.client.endpoints[0]]
         argv += ["--data-dir", str(self.directory / "pool"), "--listen", self.address, *more]
         env = {"PLASMA_POOL_SERVE_WORKERS": "2", **os.environ}  # Earlier releases would refuse the flag.
-        return ManagedProcess("pool", argv, log_path=self.directory / "pool.log", env=env)
+        return ServerProcess("pool", argv, log_path=self.directory / "pool.log", env=env)
 
     def workers(self) -> list[int]:
-        """Return the PIDs of the server's workers, oldest first."""
-        (template,) = (each for each in psutil.Process(self.process.pid).children() if each.name() == "plasma-template")
-        return [each.pid for each in sorted(template.children(), key=psutil.Process.create_time)]
+        return self.process.workers()
 
     def log(self) -> str:
         return (self.directory / "pool.log").read_text()

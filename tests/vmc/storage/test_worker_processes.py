@@ -7,7 +7,7 @@ import signal
 import psutil
 import pytest
 from nbd_client import Gone, Guest, NbdClient, is_open
-from pool_rig import serving, two_servers
+from pool_rig import has_ended, serving, two_servers
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.hang_clock import read_activity
@@ -16,10 +16,6 @@ from plasmacloud.vmc.storage.settings import parse_workers
 from support.wait import wait_until
 
 WEB, DB = "web-01234567.g1", "db-01234567.g1"
-
-
-def has_ended(pid):
-    return read_activity(pid).states in ("", "Z", "X")
 
 
 def freeze(pid):
