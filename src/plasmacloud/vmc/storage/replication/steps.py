@@ -148,7 +148,7 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
         return _hand_back(copies) or _report_loss(vm, copies, damaged)
     if ROOT in copy.sizes and not disk.exists and not copies.deleted and (copy.suspect or not disk.open):
         return StepDown(disk.open) if disk.open else _report_loss(vm, copies, _describe_partial_loss(vm, copy, server))
-    if server.holds and not (vm.owner.host or disk.open) and not server.linked.issuperset(copies.synced):
+    if _awaits_secondaries(vm, copies, disk, copy, server):
         return None
     if repair := _yield_to_better_connected(copies, copy, server) or _settle_mirrors(copies, disk, copy, server):
         return repair
@@ -200,6 +200,18 @@ def _serve(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: 
     if move is not None and (server.guest_is_idle or not hands_over):
         return move
     return _replicate(copies, copy, server)
+
+
+def _awaits_secondaries(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> bool:
+    """Return whether an unexported disk waits for in-sync secondaries that may be starting together with this server.
+
+    Once dropped, they could neither take over nor outvote damage on this server: a resync would overwrite them.
+    """
+    assert vm.owner is not None
+    if disk.open or server.linked.issuperset(copies.synced):
+        return False
+    has_just_started = not server.settled and copy.term != copies.term and not copies.deleted
+    return has_just_started or (server.holds and not vm.owner.host)
 
 
 def _accept_promotion(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
