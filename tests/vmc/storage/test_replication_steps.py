@@ -133,18 +133,18 @@ def test_a_restarted_primary_waits_for_secondaries_that_start_with_it():
     copies, _ = as_primary()
     restarted = ReplicaState(sizes={"": 512}, shared=True)
     stale_lease = {"alive": {OTHER: "a:1"}}
-    assert nothing(copies, restarted, settled=False)
-    assert nothing(copies, restarted, settled=False, **stale_lease)
-    term = step(copies, restarted, settled=False, **stale_lease, linked=frozenset({OTHER})).copies
+    assert nothing(copies, restarted, starting=True)
+    assert nothing(copies, restarted, starting=True, **stale_lease)
+    term = step(copies, restarted, starting=True, **stale_lease, linked=frozenset({OTHER})).copies
     assert term.term > copies.term
     assert term.complete == (ME, OTHER)
 
-    term = step(copies, restarted).copies
+    term = step(copies, restarted, settled=False).copies  # A lease that flaps does not prolong the wait.
     assert step(term, msgspec.structs.replace(restarted, term=term.term)).copies.complete == (ME,), "the wait ends"
 
 
-def test_a_running_primary_that_has_just_regained_its_lease_drops_a_failed_secondary_at_once():
-    assert step(*as_primary(mirror=MirrorState.BROKEN), settled=False).copies.complete == (ME,)
+def test_a_primary_that_has_begun_its_term_does_not_wait_for_a_failed_secondary():
+    assert step(*as_primary(mirror=MirrorState.BROKEN), starting=True).copies.complete == (ME,)
 
 
 def test_a_primary_in_trouble_hands_over_only_to_a_healthy_secondary_unless_it_has_lost_data():

@@ -56,6 +56,7 @@ class Registration:
         self.store_id = 0
         """The cluster ID of the store in which the server is registered."""
         self._held_since = 0.0
+        self._first_held_at: float | None = None
         self._client = client
         self._own = server
         self._name, self._server, self._address = server.pool, server.name, server.address
@@ -79,6 +80,11 @@ class Registration:
     def held_s(self) -> float:
         """How long the server has been registered without interruption."""
         return time.monotonic() - self._held_since if self.held.is_set() else 0.0
+
+    @property
+    def age_s(self) -> float:
+        """How long ago this process first registered, whether or not it has kept its lease since."""
+        return 0.0 if self._first_held_at is None else time.monotonic() - self._first_held_at
 
     async def run(self) -> None:
         """Keep the records until cancelled, and then remove them."""
@@ -138,6 +144,7 @@ class Registration:
         self.leads = leads
         if not self.held.is_set():
             self._held_since = time.monotonic()
+            self._first_held_at = self._first_held_at or self._held_since
             self.held.set()
 
     def _records(self) -> tuple[DiskServer, PoolRecord]:

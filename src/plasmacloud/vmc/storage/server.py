@@ -394,6 +394,7 @@ class PoolServer:
             failing=frozenset(failing | {self._server} if self._health.problem else failing),
             holds=REPLICA_HOLD in self._looked_at,
             settled=self._registration.held_s >= SETTLE_S,
+            starting=self._registration.age_s < SETTLE_S,
             store_id=self._registration.store_id,
         )
         view = self._monitor.survey(view, has_store=self._registration.held.is_set())
@@ -564,3 +565,5 @@ class PoolServer:
             log.info("handing the primary role of a disk to another server", **facts, to=copies.server)
         elif before is not None and before.joining in copies.synced:
             log.info("the secondary replica is in sync", **facts, server=before.joining)
+        elif before is not None and not copies.deleted and (dropped := set(before.synced) - set(copies.synced)):
+            log.info("secondary replicas are no longer kept in sync", **facts, servers=",".join(sorted(dropped)))

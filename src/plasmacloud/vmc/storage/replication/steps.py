@@ -210,7 +210,7 @@ def _awaits_secondaries(vm: Vm, copies: Copies, disk: DiskState, copy: ReplicaSt
     assert vm.owner is not None
     if disk.open or server.linked.issuperset(copies.synced):
         return False
-    has_just_started = not server.settled and copy.term != copies.term and not copies.deleted
+    has_just_started = server.starting and copy.term != copies.term and not copies.deleted
     return has_just_started or (server.holds and not vm.owner.host)
 
 
