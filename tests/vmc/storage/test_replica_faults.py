@@ -8,9 +8,8 @@ import sys
 
 import pytest
 from nbd_client import SECTOR, Failed, Gone, Guest, NbdClient
-from pool_rig import Pool, serving
+from pool_rig import Pool, ServerProcess, serving
 
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.sandbox.disks.protocol import SyncAction
 from plasmacloud.sandbox.disks.small_disk import SmallDisk, small_disks_problem
@@ -22,7 +21,7 @@ EXPORT = "web-01234567.g1"
 
 def start_inside(pool: Pool, prefix, pass_fds=()) -> None:
     argv = [*prefix, *pool.server().argv]
-    pool.process = ManagedProcess("pool", argv, log_path=pool.directory / "pool.log", pass_fds=pass_fds)
+    pool.process = ServerProcess("pool", argv, log_path=pool.directory / "pool.log", pass_fds=pass_fds)
     pool.process.start()
 
 

@@ -14,11 +14,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from nbd_client import Guest, NbdClient
-from pool_rig import serving, two_servers
+from pool_rig import ServerProcess, serving, two_servers
 from replica_rig import flip
 
 from plasmacloud.base.errors import ExitCode
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -210,7 +209,7 @@ def test_writes_under_release_0_3_replicate_in_both_directions_and_leave_no_stal
                 pool.process.kill()
                 await first.copies("web", lambda now: not now.in_sync)
                 argv = [*prefix, *pool.server().argv[1:]] if is_old else pool.server().argv
-                pool.process = ManagedProcess("pool", argv, log_path=pool.directory / "pool.log", env=pool.server().env)
+                pool.process = ServerProcess("pool", argv, log_path=pool.directory / "pool.log", env=pool.server().env)
                 pool.process.start()
                 copies = await first.copies("web", lambda now, then=copies: now.in_sync and now.epoch > then.epoch)
                 async with NbdClient((first if pool is second else second).address, EXPORT) as guest:
@@ -234,7 +233,7 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
     def restart(pool, *, old):
         pool.process.stop()
         argv = pool.server().argv
-        pool.process = ManagedProcess(
+        pool.process = ServerProcess(
             "pool",
             [*release_0_2, *argv[1:]] if old else argv,
             log_path=pool.directory / "pool.log",
