@@ -147,6 +147,29 @@ def test_a_run_rereads_old_backups_and_reports_their_damage(store, tmp_path):
     assert list(call(store, lambda client: read_report(client, "n1")).defects["vms/a"].damaged) == [old.name]
 
 
+def test_a_slow_scheduled_run_keeps_what_a_command_on_its_machine_has_reported(store, tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.operations.backup.schedule.StoreSource", Files)
+
+    async def run(client, every_s, *sources):
+        place, subjects = FolderDestination(tmp_path), lambda _client: asyncio.sleep(0, sources)
+        schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, every_s=every_s)
+        assert await schedule.take_due(client, log_backup) == []
+        return await read_report(client, "n1")
+
+    class Slow(Files):
+        async def save_chunks(self, client, writer):
+            await run(client, 0, Files("vms/new"))
+            return await super().save_chunks(client, writer)
+
+    report = call(store, lambda client: run(client, 3600, Slow("vms/b")))
+    manual, _scheduled = Folder(tmp_path).backups()
+    assert (report.last_ns, report.proven_ns) == (manual.taken_ns, manual.taken_ns)
+    assert set(report.others) == {"vms/b", "vms/new"}
+
+    next_pass = call(store, lambda client: run(client, 3600, Files("vms/b")))
+    assert set(next_pass.others) == {"vms/b"}, "a source that is gone leaves the report"
+
+
 @pytest.mark.parametrize("slow_machine", ["n2", "n1"])
 @pytest.mark.parametrize("name_reused", [False, True])
 def test_a_slow_run_does_not_hide_a_backup_that_another_run_took_meanwhile(

@@ -94,7 +94,7 @@ def restore_vm(cluster: Cluster) -> None:
     first.run("cp /etc/plasma/backup.key /mnt/nas/")
     for machine in cluster.machines:
         _schedule_backups(machine)
-    first.retry("plasma backup status", "vms/db1")
+    first.retry("plasma backup status && plasma backup status | grep '^vms/db1 .* ok'")
     first.run("plasma vm delete db1 --force")
     first.run(f"plasma backup restore-vm {_BACKUPS} db1 {_KEY} --start")
     expect_restart_without_loss(first, "db1", before)

@@ -36,6 +36,13 @@ def with_listings(report: Report, listings: Listings, errors: Mapping[str, str])
     )
 
 
+def keeping_recent_sources(report: Report, since_ns: int, now_ns: int) -> Report:
+    """Return an empty report, except for the sources whose verified backup was taken in this period."""
+    recent = {source: proven_ns for source, proven_ns in report.others.items() if since_ns <= proven_ns <= now_ns}
+    defects = {source: each for source, each in report.defects.items() if source in recent}
+    return Report(machine=report.machine, folder=report.folder, others=recent, defects=defects)
+
+
 async def recheck_listings(
     reports: Iterable[Report], listings: Listings, errors: Mapping[str, str], list_again: ListSources
 ) -> Listings:

@@ -33,7 +33,14 @@ from plasmacloud.operations.backup.ownership import claim_home
 from plasmacloud.operations.backup.pruning import RETENTION, read_retention
 from plasmacloud.operations.backup.reading import confirm_key
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, REPORTS, Backup, Report, read_report
-from plasmacloud.operations.backup.reports import Listings, recheck_listings, refresh_reports, with_listings
+from plasmacloud.operations.backup.reports import (
+    Listings,
+    ListSources,
+    keeping_recent_sources,
+    recheck_listings,
+    refresh_reports,
+    with_listings,
+)
 from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
 
@@ -106,6 +113,16 @@ class _Run:
                 return
             error.args = (f"{source}: {error}" if source else str(error),)
             self.problems.append(error)
+
+
+async def _recheck_own_report(report: Report, run: _Run, list_again: ListSources) -> None:
+    """Repeat the listings that another run of this machine may have outdated. ``list_again`` updates the run."""
+    try:
+        if with_listings(report, run.listings, run.errors).last_ns < report.last_ns:
+            await list_again([""])
+        await recheck_listings([report], run.listings, run.errors, list_again)
+    except (PlasmaError, OSError) as error:  # The report is still written, because it must show a lost destination.
+        log.warning("cannot list the backups again, so the report may be outdated", reason=str(error))
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -276,12 +293,12 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
         reporter = REPORTER + self.job.name if self.job else self.machine
         try:
             before = await read_report(client, reporter)
-            if before is not None and before.folder == folder:
-                with contextlib.suppress(PlasmaError, OSError):  # A lost destination must be reported too.
-                    await recheck_listings([before], run.listings, run.errors, list_again)  # updates run.listings
-            # The earlier report has the sources that this run did not look at.
-            if before is None or before.folder != folder or (self.every_s and not run.problems):
+            if before is None or before.folder != folder:
                 before = Report(machine=reporter, folder=folder)
+            else:
+                await _recheck_own_report(before, run, list_again)
+            if self.every_s and not run.problems:  # This run has looked at all sources, except those of later runs.
+                before = keeping_recent_sources(before, run.began_ns, time.time_ns())
             report = msgspec.structs.replace(
                 with_listings(before, run.listings, run.errors),
                 every_s=self.every_s,
