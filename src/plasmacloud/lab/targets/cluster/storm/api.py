@@ -47,12 +47,24 @@ class Response(NamedTuple):
             return f"{self.status} {self.body[:200].decode(errors='replace')}"
 
 
+async def _without_retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Keep aiohttp from repeating a PUT or DELETE whose connection broke, which the server may have executed."""
+    try:
+        return await handler(request)
+    except aiohttp.ClientConnectorError:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(str(error)) from error
+
+
 class Api:
-    """Sends each change over a new connection, so that a failure to connect proves that it was not executed."""
+    """Sends each change once, over a new connection, so a failure to connect proves that it was not executed."""
 
     def __init__(self, deployment: Deployment) -> None:
         self._deployment = deployment
-        self._changes = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+        self._changes = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(force_close=True), middlewares=(_without_retry,)
+        )
         self._reads = aiohttp.ClientSession(connector=aiohttp.TCPConnector(keepalive_timeout=4))
         self._tls: dict[str, ClientTls] = {}
 
