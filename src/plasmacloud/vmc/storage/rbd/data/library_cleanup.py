@@ -8,6 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.client.errors import LockHeld
 from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.storage.rbd.data.calls import call, connected
 from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
@@ -21,6 +23,9 @@ _ABSENT_S: Final = 900.0
 """After this time, the drafts of an absent server are treated like this server's own."""
 _RETRY_S: Final = 600.0
 _BUSY_RETRY_S: Final = 10.0
+_LOCKS: Final = "/plasmacloud/vmc/ceph-deletions/v1/"
+_LOCK_TTL_S: Final = 30
+"""Ceph takes as long to forget that a dead server had an image open."""
 
 
 class LibraryCleanup:
@@ -54,7 +59,7 @@ class LibraryCleanup:
                 async with connected(self._pool.config) as ceph:
                     for entry in due:
                         await self._delete(ceph, entry)
-            except CephError:
+            except PlasmaError:
                 self._retry_at.clear()
                 raise
 
@@ -74,14 +79,23 @@ class LibraryCleanup:
             await library.update(functools.partial(LibraryRecord.without_draft, draft_id=draft_id))
 
     async def _delete(self, ceph: Ceph, entry: RbdImage) -> None:
+        """Delete an image unless another server is doing so. See `delete_owned` for why they must take turns."""
+        pool = self._pool
+        lock_name = f"{_LOCKS}{pool.config.name}/{entry.name}"
         try:
-            await call(delete_owned, ceph, entry)
+            async with pool.client.lock(lock_name, ttl_s=_LOCK_TTL_S, value=pool.server, timeout=0):
+                await call(delete_owned, ceph, entry)
+        except LockHeld:
+            self._retry_soon(entry)
         except CephError as error:
-            if error.errno == errno.EBUSY:  # Another server has it open, perhaps to delete it too.
-                self._retry_at[entry] = time.monotonic() + random.uniform(0, _BUSY_RETRY_S)
+            if error.errno == errno.EBUSY:  # Another server has it open.
+                self._retry_soon(entry)
             elif error.errno != errno.ENOTEMPTY:  # It has clones.
                 raise
         else:
             await self._library.update(
                 lambda it: replace(it, garbage=tuple(each for each in it.garbage if each != entry))
             )
+
+    def _retry_soon(self, entry: RbdImage) -> None:
+        self._retry_at[entry] = time.monotonic() + random.uniform(0, _BUSY_RETRY_S)

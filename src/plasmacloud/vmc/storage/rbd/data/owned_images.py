@@ -40,7 +40,11 @@ def open_owned(ceph: Ceph, entry: RbdImage, *, read_only: bool = False, snap_id:
 
 
 def delete_owned(ceph: Ceph, entry: RbdImage) -> None:
-    """Delete an image with its snapshots. This fails with ``ENOTEMPTY`` while it has clones."""
+    """Delete an image with its snapshots. This fails with ``ENOTEMPTY`` while it has clones.
+
+    Only one client may do this at a time. librbd moves the image to the trash, and back if another client has it open.
+    Meanwhile, a second deletion can find no image and report success, so that the image would stay without a record.
+    """
     with ignoring(errno.ESTALE):
         with ignoring(errno.ENOENT), open_owned(ceph, entry) as image:
             for name in image.snapshots():
