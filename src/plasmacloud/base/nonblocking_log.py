@@ -1,14 +1,16 @@
 """A log that never makes its process wait, whatever happens to the reader.
 
 Standard error may be a pipe that nobody reads, or a terminal that is gone. A thread writes; when it cannot keep up,
-lines are dropped and counted.
+lines are dropped and counted. Lines for a disk that is full or read-only stay queued until it recovers.
 """
 
 import queue
 import threading
+from contextlib import suppress
 from typing import TextIO
 
 _MAX_WAITING = 10_000
+_RETRY_S = 0.2
 
 
 class NonBlockingLog:
@@ -22,6 +24,7 @@ class NonBlockingLog:
         self._stream = stream
         self._waiting: queue.Queue[str | None] = queue.Queue(_MAX_WAITING)
         self._dropped = 0
+        self._closing = threading.Event()
         self._thread = threading.Thread(target=self._write_all, name="log", daemon=True)
         self._thread.start()
 
@@ -43,6 +46,7 @@ class NonBlockingLog:
 
     def close(self, timeout_s: float = 1.0) -> None:
         """Try to write the queued lines, waiting up to ``timeout_s`` per step."""
+        self._closing.set()
         try:
             self._waiting.put(self._gap_notice(), timeout=timeout_s)
             self._waiting.put(None, timeout=timeout_s)
@@ -55,9 +59,17 @@ class NonBlockingLog:
 
     def _write_all(self) -> None:
         while (text := self._waiting.get()) is not None:
-            try:
+            with suppress(OSError, ValueError):  # A line-buffered stream keeps the text that it cannot flush.
                 self._stream.write(text)
-                self._stream.flush()
-            except (OSError, ValueError):
-                pass  # The reader is gone.
+            self._flush_until_written()
             self._waiting.task_done()
+
+    def _flush_until_written(self) -> None:
+        while True:
+            try:
+                with suppress(ConnectionError, ValueError):  # The reader is gone, or the stream is closed.
+                    self._stream.flush()
+                return
+            except OSError:
+                if self._closing.wait(_RETRY_S):
+                    return

@@ -1,14 +1,18 @@
 """Logs that never fill a disk, and never make their writer wait."""
 
+import errno
 import io
 import os
 import threading
 from pathlib import Path
 
+import pytest
+
 from plasmacloud.base.nonblocking_log import NonBlockingLog
 from plasmacloud.vmc.host.agent import console_log
 from plasmacloud.vmc.host.agent.console_log import KEPT_BYTES
 from plasmacloud.vmc.host.data_dir import DataDir
+from support.wait import DEADLINE_S, wait_until
 
 
 def test_a_console_log_keeps_its_newest_part_and_its_positions(tmp_path: Path) -> None:
@@ -67,3 +71,37 @@ def test_a_log_whose_reader_is_gone_is_no_error() -> None:
     log = NonBlockingLog(stream)
     log.write("anything\n")
     log.close()
+
+
+class FileOnFullDisk(io.FileIO):
+    is_full = True
+    has_refused = False
+
+    def write(self, data):
+        if self.is_full:
+            self.has_refused = True
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return super().write(data)
+
+
+@pytest.mark.parametrize("count", [1, 3000], ids=["one-line", "more-than-a-buffer"])
+@pytest.mark.parametrize("line_buffering", [False, True])
+def test_lines_that_a_disk_refused_are_written_when_it_recovers(tmp_path, count, line_buffering):
+    path, lines = tmp_path / "log", [f"line {number}\n" for number in range(count)]
+    with FileOnFullDisk(path, "w") as file:
+        log = NonBlockingLog(io.TextIOWrapper(io.BufferedWriter(file), line_buffering=line_buffering), wait_s=0.1)
+        for line in lines:
+            log.write(line)
+        wait_until(lambda: file.has_refused)
+        file.is_full = False
+        wait_until(lambda: path.read_text() == "".join(lines))
+        log.close(DEADLINE_S)
+
+
+def test_closing_a_log_does_not_wait_for_its_disk_to_recover(tmp_path):
+    with FileOnFullDisk(tmp_path / "log", "w") as file:
+        log = NonBlockingLog(io.TextIOWrapper(io.BufferedWriter(file)))
+        log.write("line\n")
+        wait_until(lambda: file.has_refused)
+        log.close(DEADLINE_S)
+        assert not log._thread.is_alive()
