@@ -1,6 +1,7 @@
 """Several servers of an RBD pool delete the same unused images."""
 
 import asyncio
+import errno
 import threading
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ from plasmacloud.vmc.storage.rbd.data import library_cleanup
 from plasmacloud.vmc.storage.rbd.data.library import Library, read_library
 from plasmacloud.vmc.storage.rbd.data.library_cleanup import LibraryCleanup
 from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, planned_image
+from plasmacloud.vmc.storage.rbd.librados import CephError
 from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.extended
@@ -63,6 +65,26 @@ def test_a_server_skips_only_the_image_that_another_is_deleting(run, monkeypatch
             await stalled
 
     monkeypatch.setattr(library_cleanup, "delete_owned", stall_first_deletion)
+    run(scenario)
+
+
+def test_an_image_that_cannot_be_deleted_does_not_block_the_others(run, monkeypatch):
+    deleted = []
+
+    def fail_for_first(ceph, entry):
+        if entry.name.startswith("first"):
+            raise CephError(errno.EIO, "delete the first image")
+        delete_owned(ceph, entry)
+        deleted.append(entry)
+
+    async def scenario(servers, garbage):
+        with monkeypatch.context() as patch:
+            patch.setattr(library_cleanup, "delete_owned", fail_for_first)
+            with pytest.raises(CephError, match="the first image"):
+                await servers[0].run()
+        assert deleted == [garbage[1]]
+        await servers[0].run()
+
     run(scenario)
 
 

@@ -57,11 +57,12 @@ class LibraryCleanup:
             self._retry_at = {it: now + _RETRY_S if it in due else self._retry_at[it] for it in garbage}
             try:
                 async with connected(self._pool.config) as ceph:
-                    for entry in due:
-                        await self._delete(ceph, entry)
+                    failures = [error for entry in due if (error := await self._delete(ceph, entry))]
             except PlasmaError:
                 self._retry_at.clear()
                 raise
+            if failures:
+                raise failures[0]
 
     async def _discard_drafts(self, servers: set[str]) -> None:
         """Choose the drafts before the store is read, because an upload gets its record while it is still active."""
@@ -78,8 +79,11 @@ class LibraryCleanup:
         for draft_id in idle:
             await library.update(functools.partial(LibraryRecord.without_draft, draft_id=draft_id))
 
-    async def _delete(self, ceph: Ceph, entry: RbdImage) -> None:
-        """Delete an image unless another server is doing so. See `delete_owned` for why they must take turns."""
+    async def _delete(self, ceph: Ceph, entry: RbdImage) -> CephError | None:
+        """Delete an image unless another server is doing so. See `delete_owned` for why they must take turns.
+
+        An error that concerns only this image is returned, so that the others are still deleted.
+        """
         pool = self._pool
         lock_name = f"{_LOCKS}{pool.config.name}/{entry.name}"
         try:
@@ -88,14 +92,18 @@ class LibraryCleanup:
         except LockHeld:
             self._retry_soon(entry)
         except CephError as error:
-            if error.errno == errno.EBUSY:  # Another server has it open.
-                self._retry_soon(entry)
-            elif error.errno != errno.ENOTEMPTY:  # It has clones.
+            if error.errno in (errno.ETIMEDOUT, errno.ESHUTDOWN):
                 raise
+            if error.errno == errno.ENOTEMPTY:  # It has clones.
+                return None
+            self._retry_soon(entry)
+            if error.errno != errno.EBUSY:  # EBUSY only means that another server has it open.
+                return error
         else:
             await self._library.update(
                 lambda it: replace(it, garbage=tuple(each for each in it.garbage if each != entry))
             )
+        return None
 
     def _retry_soon(self, entry: RbdImage) -> None:
         self._retry_at[entry] = time.monotonic() + random.uniform(0, _BUSY_RETRY_S)
