@@ -16,12 +16,14 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.storage.rbd import fence, guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
 from plasmacloud.vmc.storage.rbd.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
+from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, planned_image
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, register_guest, update_record
 from plasmacloud.vmc.storage.rbd.fence import read_blocklist
 from plasmacloud.vmc.storage.rbd.librados import CephError
 from plasmacloud.vmc.storage.rbd.librbd import create_image, open_image
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
+from support.wait import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -118,6 +120,39 @@ def test_a_replaced_primary_can_write_neither_data_nor_the_record(pool, disk):
             await disk.close()
 
     asyncio.run(run())
+
+
+def test_a_fence_releases_the_lock_of_a_deleted_volume(admin, pool, disk):
+    entry = disk.record.volumes[""]
+
+    async def run():
+        await disk.update(lambda record: replace(record, volumes={}, retired=(entry,)))
+        async with disk.writer() as writer:
+            with open_image(writer, disk.name) as image:
+                image.write(0, b"locked")
+                await take_over(pool, disk.name)
+                assert not admin.lockers(entry.namespace, entry.header, "rbd_lock")
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_locked_image_is_deleted_once_its_writer_is_gone(ceph, admin, has_snapshot):
+    entry = planned_image(admin.config.namespace, "upload")
+    create_image(admin, entry.name, 1 << 20)
+    with administrator(ceph) as writer, open_image(writer, entry.name) as image:
+        image.write(0, b"first")
+        assert error_of(delete_owned, admin, entry) == errno.EBUSY
+        assert writer.address not in read_blocklist(admin)
+        image.write(0, b"second")
+        if has_snapshot:
+            image.create_snapshot("base")
+        fence.blocklist(admin, writer.address)  # This ends its watch, as its death would after 30 seconds.
+        admin.wait_for_latest_map()
+        with open_image(admin, entry.name, read_only=True) as observer:
+            wait_until(lambda: not observer.watchers())
+        delete_owned(admin, entry)
+    assert entry.name not in ceph.run("rbd", "ls", f"{ceph.pool}/{entry.namespace}")
 
 
 def test_a_server_that_was_frozen_in_a_takeover_does_not_displace_its_successor(pool, disk):

@@ -27,8 +27,11 @@ import msgspec
 
 from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
 from plasmacloud.vmc.storage.rbd.librados import PERMANENT_S, Ceph, CephError, client_address, ignoring, in_thread
+from plasmacloud.vmc.storage.rbd.librbd import Image
 
 _LOCK: Final = "rbd_lock"
+_AUTOMATIC: Final = b"auto "
+"""The cookie of a lock that librbd has taken begins like this, unlike that of an operator's `rbd lock add`."""
 
 
 def close_generation(record: DiskRecord) -> DiskRecord:
@@ -55,7 +58,7 @@ def replace_primary(record: DiskRecord, primary: str) -> DiskRecord:
 def reconnect_guests(record: DiskRecord, blocklisted: Set[str]) -> DiskRecord:
     """Have the open generation's host connect again if one of its clients has been blocklisted.
 
-    RBD blocklists a frozen guest when another client, such as a snapshot, needs its lock.
+    RBD may blocklist a frozen guest when another client, such as a snapshot, needs its lock.
     """
     return (
         record if blocklisted.isdisjoint(record.guests) else msgspec.structs.replace(record, opened_ns=time.time_ns())
@@ -76,7 +79,23 @@ async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
             problem = "its blocklist entry expires too soon; wait for that, or run"
             raise CephError(errno.EEXIST, "fence an old client", f"{problem} `ceph osd blocklist rm {address}`")
     await in_thread(ceph.wait_for_latest_map)
-    await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in record.volumes.values()))
+    images = [image for image in (*record.volumes.values(), *record.retired) if image.id]
+    await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in images))
+
+
+def break_abandoned_lock(ceph: Ceph, image: Image) -> None:
+    """Blocklist a client that holds an image's lock but no longer watches it, and release the lock. Raises `CephError`.
+
+    librbd should do this itself, but in Ceph 16 its request is invalid if ``rbd_blocklist_expire_seconds`` is set.
+    """
+    entry = image.describe()
+    for locker in ceph.lockers(entry.namespace, entry.header, _LOCK):
+        if not locker.cookie.startswith(_AUTOMATIC) or locker.address in image.watchers():
+            continue
+        if locker in ceph.lockers(entry.namespace, entry.header, _LOCK):  # Otherwise it has just closed the image.
+            blocklist(ceph, locker.address)
+            ceph.wait_for_latest_map()
+            _break_locks(ceph, entry, [locker.address])
 
 
 def blocklist(ceph: Ceph, address: str, expire_s: float = PERMANENT_S) -> None:

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Iterator
 
 from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
+from plasmacloud.vmc.storage.rbd.fence import break_abandoned_lock
 from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring
 from plasmacloud.vmc.storage.rbd.librbd import Image, open_image, remove_image
 
@@ -47,6 +48,7 @@ def delete_owned(ceph: Ceph, entry: RbdImage) -> None:
     """
     with ignoring(errno.ESTALE):
         with ignoring(errno.ENOENT), open_owned(ceph, entry) as image:
+            break_abandoned_lock(ceph, image)
             for name in image.snapshots():
                 image.remove_snapshot(name)
         remove_image(ceph, entry.name, entry.namespace)
