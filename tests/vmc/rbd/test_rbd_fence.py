@@ -7,6 +7,7 @@ import os
 import secrets
 import subprocess
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -16,11 +17,14 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.storage.rbd import fence, guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
 from plasmacloud.vmc.storage.rbd.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
+from plasmacloud.vmc.storage.rbd.data import disk_cleanup
 from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, planned_image
+from plasmacloud.vmc.storage.rbd.data.snapshots import group_of
+from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, register_guest, update_record
 from plasmacloud.vmc.storage.rbd.fence import read_blocklist
-from plasmacloud.vmc.storage.rbd.librados import CephError
+from plasmacloud.vmc.storage.rbd.librados import CephError, Locker
 from plasmacloud.vmc.storage.rbd.librbd import create_image, open_image
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from support.wait import wait_until
@@ -62,6 +66,11 @@ async def take_over(pool, name):
 async def fail_over(disk, generation):
     await disk.advance(generation, 0, has_host=True)
     await disk.open(generation)
+
+
+def wait_until_unwatched(admin, entry):
+    with open_image(admin, entry.name, read_only=True) as image:
+        wait_until(lambda: not image.watchers())
 
 
 def error_of(call, *arguments):
@@ -122,18 +131,44 @@ def test_a_replaced_primary_can_write_neither_data_nor_the_record(pool, disk):
     asyncio.run(run())
 
 
-def test_a_fence_releases_the_lock_of_a_deleted_volume(admin, pool, disk):
+def test_a_disk_is_deleted_although_its_last_primary_has_locked_a_deleted_volume(ceph, admin, pool, disk, monkeypatch):
     entry = disk.record.volumes[""]
+    group = group_of(admin, disk.name, entry)
+    group.create()
+    group.add_image(entry)
+    group.create_snapshot("saved")
+    monkeypatch.setattr(disk_cleanup, "read_snapshots", mock.AsyncMock(return_value=[]))
+    monkeypatch.setattr(disk_cleanup, "read_uses", mock.AsyncMock(return_value={}))
 
     async def run():
         await disk.update(lambda record: replace(record, volumes={}, retired=(entry,)))
         async with disk.writer() as writer:
             with open_image(writer, disk.name) as image:
                 image.write(0, b"locked")
-                await take_over(pool, disk.name)
-                assert not admin.lockers(entry.namespace, entry.header, "rbd_lock")
+                successor = await take_over(pool, disk.name)
+                wait_until_unwatched(admin, entry)
+                await disk_cleanup.DiskCleanup(pool, Usage(), successor).remove_disk()
 
     asyncio.run(run())
+    assert entry.name not in ceph.run("rbd", "ls", f"{ceph.pool}/{entry.namespace}")
+
+
+@pytest.mark.parametrize(
+    ("cookie", "owner", "is_still_held", "is_broken"),
+    [
+        (b"auto 1", "silent", True, True),
+        (b"auto 1", "silent", False, False),
+        (b"auto 1", "watcher", True, False),
+        (b"auto 1", "self", True, False),
+        (b"operator", "silent", True, False),
+    ],
+)
+def test_only_an_abandoned_lock_is_broken_after_its_owner_is_blocklisted(cookie, owner, is_still_held, is_broken):
+    client, lockers = mock.Mock(address="self"), [Locker(b"client.1", cookie, owner)]
+    client.lockers.side_effect = [lockers, lockers if is_still_held else [], lockers]
+    fence.break_abandoned_lock(client, mock.Mock(watchers=lambda: {"watcher"}))
+    changes = [name for name, _, _ in client.method_calls if name != "lockers"]
+    assert changes == (["command", "wait_for_latest_map", "break_lock"] if is_broken else [])
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
@@ -149,8 +184,7 @@ def test_a_locked_image_is_deleted_once_its_writer_is_gone(ceph, admin, has_snap
             image.create_snapshot("base")
         fence.blocklist(admin, writer.address)  # This ends its watch, as its death would after 30 seconds.
         admin.wait_for_latest_map()
-        with open_image(admin, entry.name, read_only=True) as observer:
-            wait_until(lambda: not observer.watchers())
+        wait_until_unwatched(admin, entry)
         delete_owned(admin, entry)
     assert entry.name not in ceph.run("rbd", "ls", f"{ceph.pool}/{entry.namespace}")
 

@@ -79,8 +79,7 @@ async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:
             problem = "its blocklist entry expires too soon; wait for that, or run"
             raise CephError(errno.EEXIST, "fence an old client", f"{problem} `ceph osd blocklist rm {address}`")
     await in_thread(ceph.wait_for_latest_map)
-    images = [image for image in (*record.volumes.values(), *record.retired) if image.id]
-    await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in images))
+    await asyncio.gather(*(in_thread(_break_locks, ceph, image, record.revoked) for image in record.volumes.values()))
 
 
 def break_abandoned_lock(ceph: Ceph, image: Image) -> None:
@@ -90,7 +89,7 @@ def break_abandoned_lock(ceph: Ceph, image: Image) -> None:
     """
     entry = image.describe()
     for locker in ceph.lockers(entry.namespace, entry.header, _LOCK):
-        if not locker.cookie.startswith(_AUTOMATIC) or locker.address in image.watchers():
+        if not locker.cookie.startswith(_AUTOMATIC) or locker.address in {ceph.address, *image.watchers()}:
             continue
         if locker in ceph.lockers(entry.namespace, entry.header, _LOCK):  # Otherwise it has just closed the image.
             blocklist(ceph, locker.address)

@@ -1,5 +1,6 @@
 """Deletes the snapshots and images that a disk no longer needs. Only the disk's primary does this."""
 
+import contextlib
 import time
 from collections.abc import Collection
 
@@ -9,14 +10,15 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.snapshots import Snapshot, rollback_snapshot
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.checkpoints import obsolete_snapshots
-from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned
+from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, open_owned
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import is_upload, read_snapshots, read_uses, swap_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, delete_snapshot, group_of
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.volumes import retire
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
-from plasmacloud.vmc.storage.rbd.librados import Ceph
+from plasmacloud.vmc.storage.rbd.fence import break_abandoned_lock
+from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 
 
@@ -46,6 +48,7 @@ class DiskCleanup:
         unused.discard(rollback_snapshot(disk.record.restoring))
         if unused & disk.record.snapshots.keys() or self._obsolete_snapshots():
             async with disk.writer() as ceph:
+                await call(_break_abandoned_locks, ceph, disk.record.retired)
                 for snapshot_id in list(disk.record.snapshots):
                     async with disk.lock:
                         if snapshot_id in unused | self._obsolete_snapshots():
@@ -69,6 +72,7 @@ class DiskCleanup:
         async with disk.writer() as ceph:
             async with disk.lock:
                 await commit(disk, ceph, lambda it: replace(retire(it, *it.volumes), snapshots={}, restoring=""))
+                await call(_break_abandoned_locks, ceph, disk.record.retired)
                 for member in {entry.namespace: entry for entry in disk.record.retired}.values():
                     await call(group_of(ceph, disk.name, member).remove)
             for entry in disk.record.retired:
@@ -102,3 +106,13 @@ class DiskCleanup:
         await commit(
             self._disk, ceph, lambda it: replace(it, retired=tuple(each for each in it.retired if each != entry))
         )
+
+
+def _break_abandoned_locks(ceph: Ceph, retired: Collection[RbdImage]) -> None:
+    """Prepare the deletion of snapshots, which reports any error that matters.
+
+    The fence leaves the locks of deleted volumes alone, so that a damaged one cannot block a failover.
+    """
+    for entry in retired:
+        with contextlib.suppress(CephError), open_owned(ceph, entry, read_only=True) as image:
+            break_abandoned_lock(ceph, image)

@@ -94,10 +94,10 @@ class LibraryCleanup:
         except CephError as error:
             if error.errno in (errno.ETIMEDOUT, errno.ESHUTDOWN):
                 raise
-            if error.errno == errno.ENOTEMPTY:  # It has clones.
-                return None
-            self._retry_soon(entry)
-            if error.errno != errno.EBUSY:  # EBUSY only means that another server has it open.
+            if error.errno == errno.EBUSY:  # Another server has it open.
+                self._retry_soon(entry)
+            elif error.errno != errno.ENOTEMPTY:  # ENOTEMPTY only means that it has clones.
+                self._retry_at.pop(entry, None)
                 return error
         else:
             await self._library.update(
