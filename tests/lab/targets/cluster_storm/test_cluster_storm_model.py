@@ -1,8 +1,11 @@
 """The model of the cluster storm accepts correct histories and names each kind of violation."""
 
+import json
+
 import pytest
 
 from plasmacloud.guests.scribe import Report
+from plasmacloud.lab.targets.cluster.storm.cleanup import refers_to
 from plasmacloud.lab.targets.cluster.storm.inventory import Replicas, with_replaced_disks
 from plasmacloud.lab.targets.cluster.storm.model.causes import Causes, Harm
 from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Disk, History, Volume, between, mismatch
@@ -129,3 +132,15 @@ def test_a_disk_is_replaced_by_a_move_or_by_a_restore_under_its_name():
     assert with_replaced_disks({"u": old}, {"u": old._replace(epoch=2)}) == set()
     for latest in (old._replace(disk="web-move-1"), old._replace(since_ns=2)):
         assert with_replaced_disks({"u": old}, {"u": latest}) == {"u"}
+
+
+@pytest.mark.parametrize(
+    ("server", "is_leftover"),
+    [
+        ({"scrub": {"last": {"skipped": ["disk web-4df9167c: its server does not respond"]}}}, False),
+        ({"scrub": {"damage": [{"subject": {"kind": "disk", "name": "web-4df9167c"}}]}}, True),
+        ({"scrub": None, "resyncs": {"web-4df9167c": {}}}, True),
+    ],
+)
+def test_a_server_may_name_a_deleted_disk_only_in_the_result_of_a_scrub(server, is_leftover):
+    assert refers_to("v1/servers/default/h2", json.dumps(server).encode(), ["4df9167c"]) == is_leftover

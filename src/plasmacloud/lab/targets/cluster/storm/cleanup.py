@@ -67,6 +67,15 @@ def _awaits_lost_server(key: str, value: bytes, servers: set[str]) -> bool:
     return key.startswith("serials/") and key.rpartition("/")[2] not in servers
 
 
+def refers_to(key: str, value: bytes, marks: list[str]) -> bool:
+    """Return whether a record names one of these VMs. What a finished scrub has skipped is history, not a leftover."""
+    if key.startswith("v1/servers/"):
+        record = msgspec.json.decode(value)
+        if scrub := record.get("scrub"):
+            value = msgspec.json.encode(record | {"scrub": scrub | {"last": None}})
+    return any(mark in f"{key} {value!r}" for mark in marks)
+
+
 def _names_in_ceph(ceph: LocalCeph) -> list[str]:
     """Return the pool's images and all users."""
     users = msgspec.json.decode(ceph.run("ceph", "auth", "ls", "--format=json"))["auth_dump"]
@@ -85,7 +94,7 @@ async def _remains(storm: Storm) -> dict[str, list[str]]:
         return [str(path.relative_to(deployment.directory)) for path in paths if not path.name.startswith(".")]
 
     remains = {
-        "records": [key for key, value in records.items() if any(mark in f"{key} {value!r}" for mark in marks)],
+        "records": [key for key, value in records.items() if refers_to(key, value, marks)],
         "pool-files": files("pool/disks/*", "pool/snapshots/*", "pool/trash/*", f"pool/images/{IMAGE_PREFIX}*"),
         "host-files": files("host/vms/*"),
         "guests": [
