@@ -7,7 +7,7 @@ delay.
 
 import contextlib
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import Final
 
 import msgspec
@@ -136,9 +136,9 @@ class GroupMember:
             Message(MessageType.HEARTBEAT, to, self.id, raft.term, commit=raft.applied, force=True) for to in others
         ]
 
-    def hand_over(self) -> None:
-        """Transfer leadership to an up-to-date voter of the desired membership, if possible."""
-        fit = (self.raft.conf.voters & self.wanted[1]) - self.lagging() - {self.id}
+    def hand_over(self, among: Set[int] | None = None) -> None:
+        """Transfer leadership to an up-to-date voter in ``among``, by default the desired membership, if possible."""
+        fit = (self.raft.conf.voters & (self.wanted[1] if among is None else among)) - self.lagging() - {self.id}
         if self.raft.takes_proposals and fit:
             self.wake()
             self.raft.transfer_leader(min(fit))

@@ -64,6 +64,10 @@ class ReplicaMaintenance:
                 replica.group.wanted = region.version, frozenset(region.members)
                 if member in store.damaged:  # the replacement fetches its data from the leader
                     replica.group.hand_over()
+        # A restored ChainFire does not list newer replicas. Under such a leader, no region would be repaired.
+        listed = now.members()
+        for member in store.replicas.keys() - listed:
+            store.replicas[member].group.hand_over(among=listed)
 
     async def seal(self) -> None:
         """Write the checkpoints that are due, then release the part of the write-ahead log that no replica needs."""
