@@ -164,10 +164,16 @@ def test_an_open_cluster_is_closed_while_its_guest_keeps_running(open_cloud):
     before = plasma.json("vm", "show", "t1")
     assert get(address, own, 7380, "/v1/vms") == 200
     assert 2379 in admitted(address, own, "dan")
-    advice = next(each for each in json.loads(plasma("-o", "json", "doctor").stdout) if "open" in each["says"])
-    assert all(word in advice["says"] for word in ("console", "VM API", "/metrics", "store"))
 
-    done = plasma(*advice["command"].split()[1:])
+    def names_every_opening():
+        """The machine publishes its roles periodically, so the doctor may not know the latest one yet."""
+        advice = {each["command"]: each["says"] for each in json.loads(plasma("-o", "json", "doctor").stdout)}
+        openings = advice.get("plasma cluster close", "")
+        return all(word in openings for word in ("console", "VM API", "/metrics", "store"))
+
+    open_cloud.wait_until(names_every_opening, "the doctor names every opening")
+
+    done = plasma("cluster", "close")
 
     assert done.exit_code == 0, done.stderr
     assert "with the password" in done.stderr
