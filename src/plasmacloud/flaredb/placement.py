@@ -26,6 +26,7 @@ from plasmacloud.flaredb.records import (
     Tenant,
     store_of,
 )
+from plasmacloud.flaredb.restored_placement import adopt_membership
 
 SPLIT_SERIES: Final = 500_000
 MAX_REGIONS: Final = 32
@@ -68,11 +69,17 @@ class RegionPlacement:
             and (store.id in current or not now.upgraded)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
-        for step in (self._repair, self._resize, self._spread, self._balance):
+        for step in (self._adopt, self._repair, self._resize, self._spread, self._balance):
             for tenant in now.tenants.values():
                 if (proposal := step(now, tenant, free)) is not None:
                     return Decision((Write(write_tenant(now, tenant, proposal[0]), f"{tenant.name}: {proposal[1]}"),))
         return Decision(again_in_s=0.5)
+
+    def _adopt(self, now: RegionMap, tenant: Tenant, _free: dict[int, int]) -> Proposal | None:
+        for region in tenant.regions:
+            if (adopted := adopt_membership(now, region)) is not None:
+                return _with(tenant, adopted), f"region {region.id} adopts replicas that are newer than its record"
+        return None
 
     def _repair(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
         for region in tenant.regions:

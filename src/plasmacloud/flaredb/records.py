@@ -123,6 +123,9 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     members are behind. ``series`` counts the series in the region's slots, and ``ended`` those of them that are
     no longer active. ``fetched`` is the progress of a rebuild in
     percent.
+
+    Since release 0.4.0, a leader reports its Raft group's ``voters`` and the `Region.version` that they came from.
+    ``unlisted_in`` is the ID of the replica's region if that region's record does not list the replica.
     """
 
     leads: bool = False
@@ -134,6 +137,9 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     size_bytes: int = 0
     fetched: int | None = None
     forward_lag_s: int = 0
+    version: int = 0
+    voters: tuple[int, ...] = ()
+    unlisted_in: int = 0
 
 
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -193,6 +199,7 @@ class RegionMap:
         self.site_revision = max([0, *(kv.mod_revision for key, kv in view.items() if key.startswith((SITES, PAUSED)))])
         self.upgraded = UPGRADED in view
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
+        self.unlisted = {member: each.unlisted_in for member, each in self.reports.items() if each.unlisted_in}
 
     def regions(self) -> Iterator[tuple[Tenant, Region]]:
         """Yield every region of every tenant, together with its tenant."""
@@ -223,4 +230,6 @@ class RegionMap:
     def is_settled(self, region: Region) -> bool:
         """Return whether the region's Raft group has reached the desired membership."""
         leader = self.leader(region)
-        return leader is not None and leader.settled == region.version
+        if leader is None or leader.settled != region.version:
+            return False
+        return not leader.voters or {*leader.voters} == {*region.members}  # A restore can repeat a version number.

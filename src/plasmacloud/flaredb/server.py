@@ -6,7 +6,6 @@ import hashlib
 import random
 import secrets
 import sys
-import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 
@@ -43,13 +42,14 @@ from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.region_store import RegionStore
 from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
+from plasmacloud.flaredb.node.replica_reports import report_replicas
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
 from plasmacloud.flaredb.node.store_identity import claim_directory, remember
 from plasmacloud.flaredb.operations import create_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
-from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant
+from plasmacloud.flaredb.records import MetricsStore, RegionMap, Tenant
 from plasmacloud.flaredb.rules.reports import RuleQuery
 from plasmacloud.flaredb.rules.runner import RuleRunner
 from plasmacloud.flaredb.sites.write_gate import WriteGate
@@ -228,25 +228,7 @@ class _RunningStore:
         return True
 
     def _describe(self) -> bytes:
-        store, config = self._store, self._config
-        active_ms = int(time.time()) // 60 * 60_000 - records.ACTIVE_MS
-        reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
-        lags_s = self._forwarder.lags_s()
-        for tenant, region in self._links.map.regions():
-            for member in store.replicas.keys() & {*region.members, *region.leaving}:
-                replica = store.replicas[member]
-                series, active = (replica.data.series.count(region.first, region.end, each) for each in (0, active_ms))
-                reports[member] = ReplicaReport(
-                    leads=replica.group.leads and not store.full,
-                    settled=replica.group.settled,
-                    lagging=len(replica.group.lagging()),
-                    damaged=member in store.damaged,
-                    series=series,
-                    ended=series - active,
-                    size_bytes=sum(file.size for file in replica.saved.files()),
-                    fetched=replica.fetched,
-                    forward_lag_s=int(lags_s.get(tenant.name, 0)),
-                )
+        config = self._config
         return msgspec.json.encode(
             MetricsStore(
                 id=self._links.own,
@@ -260,7 +242,7 @@ class _RunningStore:
                 zone=self._zone,
                 problems=self._problems(),
                 site_revision=self.backend.gate.revision,
-                replicas=reports,
+                replicas=report_replicas(self._store, self._forwarder.lags_s()),
             )
         )
 

@@ -7,7 +7,7 @@ delay.
 
 import contextlib
 import random
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -64,6 +64,11 @@ class GroupMember:
         """The desired membership's version if this replica leads and the group has reached it, otherwise 0."""
         version, members = self.wanted
         return version if self.leads and version == self._version and self.raft.conf == ConfState(voters=members) else 0
+
+    @property
+    def version(self) -> int:
+        """The placement version of the last membership change that this replica has applied."""
+        return self._version
 
     def lagging(self) -> set[int]:
         """Return the members that are not keeping up with this leader."""
@@ -136,9 +141,9 @@ class GroupMember:
             Message(MessageType.HEARTBEAT, to, self.id, raft.term, commit=raft.applied, force=True) for to in others
         ]
 
-    def hand_over(self, among: Set[int] | None = None) -> None:
-        """Transfer leadership to an up-to-date voter in ``among``, by default the desired membership, if possible."""
-        fit = (self.raft.conf.voters & (self.wanted[1] if among is None else among)) - self.lagging() - {self.id}
+    def hand_over(self) -> None:
+        """Transfer leadership to an up-to-date voter of the desired membership, if possible."""
+        fit = (self.raft.conf.voters & self.wanted[1]) - self.lagging() - {self.id}
         if self.raft.takes_proposals and fit:
             self.wake()
             self.raft.transfer_leader(min(fit))

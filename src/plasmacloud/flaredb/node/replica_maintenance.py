@@ -55,6 +55,7 @@ class ReplicaMaintenance:
         for member in now.retired and now.retired - now.members():  # Records from a backup may contradict each other.
             if store_of(member) == self._links.own and not self._locks[member].locked():
                 await self._delete(member)
+        unrecorded = {}
         for _, region in now.regions():
             for member in (*region.members, *region.leaving):
                 if store_of(member) == self._links.own and member not in self._directory.label.members:
@@ -64,10 +65,10 @@ class ReplicaMaintenance:
                 replica.group.wanted = region.version, frozenset(region.members)
                 if member in store.damaged:  # the replacement fetches its data from the leader
                     replica.group.hand_over()
-        # A restored ChainFire does not list newer replicas. Under such a leader, no region would be repaired.
-        listed = now.members()
-        for member in store.replicas.keys() - listed:
-            store.replicas[member].group.hand_over(among=listed)
+                if member not in self._directory.label.regions:
+                    unrecorded[member] = region.id
+        if unrecorded and not store.full:
+            await asyncio.to_thread(self._directory.note_regions, unrecorded)
 
     async def seal(self) -> None:
         """Write the checkpoints that are due, then release the part of the write-ahead log that no replica needs."""

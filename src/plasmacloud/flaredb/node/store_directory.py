@@ -32,13 +32,15 @@ class StoreLabel(msgspec.Struct):
     """The identity file of a store.
 
     ``members`` lists every replica that the store has ever hosted, and whether it still should. This prevents a replica
-    from being recreated empty, which would forget its Raft votes and acknowledgements.
+    from being recreated empty, which would forget its Raft votes and acknowledgements. ``regions`` has the region ID of
+    each hosted replica, for the case that ChainFire is restored to a time before the replica existed.
     """
 
     format: int
     installation: int
     id: int
     members: dict[int, bool] = {}
+    regions: dict[int, int] = {}
 
 
 class StoreDirectory:
@@ -84,14 +86,20 @@ class StoreDirectory:
 
     def note(self, member: int, *, has: bool) -> None:
         """Durably record whether this store hosts a replica."""
-        label = msgspec.structs.replace(self.label, members=self.label.members | {member: has})
+        members = self.label.members | {member: has}
+        regions = {each: region for each, region in self.label.regions.items() if members.get(each)}
         sync_directory(self.path / "regions")
-        write_durably(self.path / _LABEL, msgspec.json.encode(label))
-        self.label = label
+        self._write_label(msgspec.structs.replace(self.label, members=members, regions=regions))
+
+    def note_regions(self, regions: dict[int, int]) -> None:
+        """Durably record the region IDs of these replicas."""
+        self._write_label(msgspec.structs.replace(self.label, regions=self.label.regions | regions))
 
     def upgrade(self) -> None:
         """Durably mark the directory as having the current format, which makes release 0.2.0 refuse it."""
-        label = msgspec.structs.replace(self.label, format=FORMAT)
+        self._write_label(msgspec.structs.replace(self.label, format=FORMAT))
+
+    def _write_label(self, label: StoreLabel) -> None:
         write_durably(self.path / _LABEL, msgspec.json.encode(label))
         self.label = label
 
