@@ -26,7 +26,7 @@ from plasmacloud.flaredb.records import (
     Tenant,
     store_of,
 )
-from plasmacloud.flaredb.restored_placement import adopt_membership
+from plasmacloud.flaredb.restored_placement import correct_record
 
 SPLIT_SERIES: Final = 500_000
 MAX_REGIONS: Final = 32
@@ -37,7 +37,9 @@ def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
     """Return a transaction that updates a tenant if it is unchanged, and retires the members that were removed."""
     key = TENANTS + before.name
     old, new = ({m for region in each.regions for m in (*region.members, *region.leaving)} for each in (before, after))
-    retired = [put(f"{RETIRED}{member}") for member in sorted(old - new)]
+    kept = {region.id for region in after.regions}
+    merged = {member: str(each.id) for each in before.regions if each.id not in kept for member in each.members}
+    retired = [put(f"{RETIRED}{member}", merged.get(member, "")) for member in sorted(old - new)]
     return (
         Txn().when(mod_revision(key) == now.view[key].mod_revision).then(put(key, msgspec.json.encode(after)), *retired)
     )
@@ -76,15 +78,12 @@ class RegionPlacement:
         return Decision(again_in_s=0.5)
 
     def _adopt(self, now: RegionMap, tenant: Tenant, _free: dict[int, int]) -> Proposal | None:
-        for region in tenant.regions:
-            if (adopted := adopt_membership(now, region)) is not None:
-                return _with(tenant, adopted), f"region {region.id} adopts replicas that are newer than its record"
-        return None
+        return correct_record(now, tenant)
 
     def _repair(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
         for region in tenant.regions:
             if region.leaving and now.is_settled(region):
-                return _with(tenant, replace(region, leaving=())), f"region {region.id} has moved"
+                return tenant.with_regions(replace(region, leaving=())), f"region {region.id} has moved"
             if now.leader(region) is None:
                 continue  # the membership cannot change until a quorum is back
             for member in region.members:
@@ -111,7 +110,7 @@ class RegionPlacement:
         ):
             return None
         if not tenant.regions:
-            return _with(tenant, self._founded(now, tenant, free, 0, SLOTS)), "created the first region"
+            return tenant.with_regions(self._founded(now, tenant, free, 0, SLOTS)), "created the first region"
         series = sum(leader.series for leader in map(now.leader, tenant.regions) if leader is not None)
         needed = min(MAX_REGIONS, -(-series // SPLIT_SERIES))
         if needed > tenant.region_count:
@@ -120,11 +119,11 @@ class RegionPlacement:
             widest = max(tenant.regions, key=lambda each: each.end - each.first)
             middle = (widest.first + widest.end) // 2
             halves = replace(widest, end=middle), self._founded(now, tenant, free, middle, widest.end)
-            return _with(tenant, *halves), f"region {widest.id} is split"
+            return tenant.with_regions(*halves), f"region {widest.id} is split"
         if len(tenant.regions) > tenant.region_count:
             left, right = min(pairwise(tenant.regions), key=lambda pair: pair[1].end - pair[0].first)
             merged = replace(left, end=right.end), replace(right, first=right.end)
-            return _with(tenant, *merged), f"region {right.id} is merged into {left.id}"
+            return tenant.with_regions(*merged), f"region {right.id} is merged into {left.id}"
         return None
 
     def _spread(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
@@ -157,7 +156,7 @@ class RegionPlacement:
     def _moved(self, now: RegionMap, tenant: Tenant, region: Region, member: int, target: int, why: str) -> Proposal:
         members = tuple(self._member(target) if each == member else each for each in region.members)
         moved = replace(region, members=members, leaving=(*region.leaving, member), version=region.version + 1)
-        return _with(tenant, moved), f"region {region.id} moves to {now.stores[target].name}: {why}"
+        return tenant.with_regions(moved), f"region {region.id} moves to {now.stores[target].name}: {why}"
 
     def _founded(self, now: RegionMap, tenant: Tenant, free: dict[int, int], first: int, end: int) -> Region:
         members = tuple(map(self._member, spread_over_zones(free, now.zone_of)[: tenant.copies]))
@@ -176,8 +175,3 @@ def _best_target(now: RegionMap, free: dict[int, int], others: set[int]) -> int 
 def _gain(now: RegionMap, region: Region, member: int, target: int) -> int:
     staying = (now.zone_of(store_of(other)) for other in region.members if other != member)
     return spread_gain(now.zone_of(store_of(member)), now.zone_of(target), staying)
-
-
-def _with(tenant: Tenant, *changed: Region) -> Tenant:
-    regions = {region.id: region for region in (*tenant.regions, *changed)}
-    return replace(tenant, regions=tuple(sorted(regions.values(), key=lambda region: (region.first, region.end))))

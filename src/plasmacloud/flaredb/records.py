@@ -12,7 +12,10 @@ PREFIX: Final = "/plasmacloud/flaredb/v1/"
 TENANTS: Final = PREFIX + "tenants/"
 STORES: Final = PREFIX + "stores/"
 RETIRED: Final = PREFIX + "retired/"
-"""Key prefix of retired member IDs. A store deletes a replica only if it is listed here, never for a missing record."""
+"""Key prefix of retired member IDs. A store deletes a replica only if it is listed here, never for a missing record.
+
+The value is the ID of the member's region if that was merged into another, and otherwise empty.
+"""
 DRAINED: Final = PREFIX + "drained/"
 """Key prefix of the names of drained stores."""
 KNOWN: Final = PREFIX + "known/"
@@ -103,6 +106,21 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
         """A random number that survives splits, merges and moves, but not the loss of the tenant's samples."""
         return self.regions[0].founders[0] if self.regions else 0
 
+    def origin(self, region: Region) -> "ReplicaOrigin":
+        """Return the origin of the replicas of one of the tenant's regions."""
+        first = region.first if region.first < region.end else 0
+        return ReplicaOrigin(tenant=self.name, identity=self.identity, region=region.id, first=first)
+
+    def with_regions(self, *changed: Region) -> "Tenant":
+        """Return the tenant with these regions added or replaced, in the order of their slots."""
+        regions = {region.id: region for region in (*self.regions, *changed)}.values()
+        return msgspec.structs.replace(self, regions=tuple(sorted(regions, key=lambda each: (each.first, each.end))))
+
+    def without_merged(self, number: int) -> "Tenant":
+        """Return the tenant without the region with this ID, unless that still has slots."""
+        regions = tuple(each for each in self.regions if each.id != number or each.first < each.end)
+        return msgspec.structs.replace(self, regions=regions)
+
 
 class RemoteAccount(msgspec.Struct, frozen=True):
     """A remote write endpoint, with its ``authorization`` header and the PEM certificate of its ``ca``."""
@@ -116,6 +134,18 @@ class RemoteAccount(msgspec.Struct, frozen=True):
         return f"RemoteAccount({self.url})"
 
 
+class ReplicaOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """What a store remembers about a replica, in case ChainFire is restored to a time before the replica existed.
+
+    ``identity`` is the `Tenant.identity`. ``first`` is the region's first slot, or 0 if it was already being merged.
+    """
+
+    tenant: str
+    identity: int
+    region: int
+    first: int
+
+
 class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The status of a replica, as published by its store.
 
@@ -125,7 +155,8 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     percent.
 
     Since release 0.4.0, a leader reports its Raft group's ``voters`` and the `Region.version` that they came from.
-    ``unlisted_in`` is the ID of the replica's region if that region's record does not list the replica.
+    ``unlisted`` is set if the tenant's record does not list the replica, and ``deleted`` if it lists one that is gone.
+    ``frozen`` means that a merge of the region has begun.
     """
 
     leads: bool = False
@@ -139,7 +170,9 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     forward_lag_s: int = 0
     version: int = 0
     voters: tuple[int, ...] = ()
-    unlisted_in: int = 0
+    unlisted: ReplicaOrigin | None = None
+    deleted: bool = False
+    frozen: bool = False
 
 
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,6 +195,8 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
     site_revision: int | None = None
     """The store's `WriteGate.revision`. Stores before release 0.4.0 have none."""
+    merged: tuple[int, ...] = ()
+    """The IDs of the regions that the records list although this store has seen their merge finish."""
 
 
 class KnownStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -199,7 +234,7 @@ class RegionMap:
         self.site_revision = max([0, *(kv.mod_revision for key, kv in view.items() if key.startswith((SITES, PAUSED)))])
         self.upgraded = UPGRADED in view
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
-        self.unlisted = {member: each.unlisted_in for member, each in self.reports.items() if each.unlisted_in}
+        self.unlisted = {member: each.unlisted for member, each in self.reports.items() if each.unlisted}
 
     def regions(self) -> Iterator[tuple[Tenant, Region]]:
         """Yield every region of every tenant, together with its tenant."""

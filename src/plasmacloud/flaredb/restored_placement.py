@@ -1,23 +1,75 @@
-"""The correction of a region record that is older than its Raft group, as after a restore of ChainFire. No I/O.
+"""The correction of a tenant record that is older than the stores' data, as after a restore of ChainFire. No I/O.
 
-The group's own log says which replicas hold the samples, so it outranks the record. The correction deletes nothing:
-all other replicas become leaving members under a new version. As in any move, they are retired only after the group
-has committed that version, which a deposed leader cannot do.
+The stores outrank the record, but only with positive evidence: a missing replica may be on a store that is offline.
 """
 
 from msgspec.structs import replace
 
-from plasmacloud.flaredb.records import Region, RegionMap
+from plasmacloud.flaredb.records import Region, RegionMap, Tenant
+
+Correction = tuple[Tenant, str]
 
 
-def adopt_membership(now: RegionMap, region: Region) -> Region | None:
-    """Return the corrected record, or None if it is current or the group has no leader."""
-    listed = {*region.members, *region.leaving}
-    unlisted = {member for member, number in now.unlisted.items() if number == region.id} - listed - now.retired
-    reports = (now.reports[member] for member in sorted(listed | unlisted) if member in now.reports)
-    leader = max((report for report in reports if report.leads), key=lambda report: report.version, default=None)
-    if leader is None or (leader.version <= region.version and not unlisted):
-        return None
-    members = leader.voters if leader.version > region.version else region.members
-    leaving = tuple(sorted((listed | unlisted).difference(members)))
-    return replace(region, members=members, leaving=leaving, version=max(leader.version, region.version) + 1)
+def correct_record(now: RegionMap, tenant: Tenant) -> Correction | None:
+    """Return the tenant after one correction, with the reason, or None if nothing contradicts its record."""
+    return _adopt_split(now, tenant) or _adopt_merge(now, tenant) or _adopt_move(now, tenant)
+
+
+def _adopt_split(now: RegionMap, tenant: Tenant) -> Correction | None:
+    """Give a region that the record does not know its slots back."""
+    known = {region.id for region in tenant.regions}
+    if any(region.first == region.end for region in tenant.regions):
+        return None  # A split would change the destination of the merge.
+    for member, origin in now.unlisted.items():
+        leader = now.reports[member]
+        if not leader.leads or origin.identity != tenant.identity or origin.region in known or member in now.retired:
+            continue
+        for parent in tenant.regions:
+            if parent.first < origin.first < parent.end:
+                region = Region(
+                    id=origin.region,
+                    first=origin.first,
+                    end=parent.end,
+                    founders=(),
+                    members=leader.voters,
+                    version=leader.version + 1,
+                )
+                after = tenant.with_regions(replace(parent, end=origin.first), region)
+                count = max(tenant.region_count, len(after.regions))
+                return replace(after, region_count=count), f"region {region.id} was split off after the backup"
+    return None
+
+
+def _adopt_merge(now: RegionMap, tenant: Tenant) -> Correction | None:
+    """Remove a region whose merge has finished, or resume the merge of a frozen one."""
+    finished = {number for store in now.stores.values() for number in store.merged}
+    for region in tenant.regions[1:]:
+        leader, after = now.leader(region), tenant
+        if region.first < region.end and (region.id in finished or (leader is not None and leader.frozen)):
+            heir = next(each for each in tenant.regions if each.first < region.first <= each.end)
+            after = tenant.with_regions(replace(heir, end=region.end), replace(region, first=region.end))
+            after = replace(after, region_count=min(tenant.region_count, len(tenant.regions) - 1))
+        if region.id in finished:
+            after = after.without_merged(region.id)
+        if after is not tenant:
+            return after, f"region {region.id} was merged after the backup"
+    return None
+
+
+def _adopt_move(now: RegionMap, tenant: Tenant) -> Correction | None:
+    """Take a region's members from its Raft group.
+
+    All other replicas become leaving members under a new version. As in any move, they are retired only after the
+    group has committed that version, which a deposed leader cannot do.
+    """
+    for region in tenant.regions:
+        listed = {*region.members, *region.leaving}
+        unlisted = {member for member, each in now.unlisted.items() if each.region == region.id} - listed - now.retired
+        reports = (now.reports[member] for member in sorted(listed | unlisted) if member in now.reports)
+        leader = max((report for report in reports if report.leads), key=lambda report: report.version, default=None)
+        if leader is not None and (leader.version > region.version or unlisted):
+            members = leader.voters if leader.version > region.version else region.members
+            leaving = tuple(sorted((listed | unlisted).difference(members)))
+            moved = replace(region, members=members, leaving=leaving, version=max(leader.version, region.version) + 1)
+            return tenant.with_regions(moved), f"region {region.id} was moved after the backup"
+    return None

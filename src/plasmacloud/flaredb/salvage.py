@@ -18,13 +18,16 @@ from plasmacloud.storage.entry import EntryKind
 from plasmacloud.storage.entry_codec import decode_entry
 
 
-async def salvage(path: Path, choose: Callable[[list[int]], list[int]], what: str) -> AsyncIterator[pa.Table]:
+async def salvage(
+    path: Path, choose: Callable[[list[int]], list[int]], what: str, tenant: str | None = None
+) -> AsyncIterator[pa.Table]:
     """Yield the samples of some replicas in one store's directory. Failures raise `PlasmaError`.
 
-    ``choose`` selects and orders the members, and ``what`` describes them if there are none.
+    ``choose`` selects and orders the members, and ``what`` describes them if there are none. With ``tenant``,
+    replicas that are known to belong to another tenant are left out.
     The result can include unacknowledged writes, and lacks any that reached only the other replicas.
     """
-    for view in _replicas(path, choose, what):
+    for view in _replicas(path, choose, what, tenant):
         pending = [Selection([[]], 0, FOREVER, PAGE_SAMPLES)]
         while pending:
             try:
@@ -34,10 +37,14 @@ async def salvage(path: Path, choose: Callable[[list[int]], list[int]], what: st
                 pending += reversed(halves(part))
 
 
-def _replicas(path: Path, choose: Callable[[list[int]], list[int]], what: str) -> list[RegionView]:
+def _replicas(path: Path, choose: Callable[[list[int]], list[int]], what: str, tenant: str | None) -> list[RegionView]:
     directory, views = StoreDirectory(path, None), []
+    origins = directory.label.origins
+    foreign = {member for member, origin in origins.items() if tenant not in (None, origin.tenant)}
+    present = [member for member, has in directory.label.members.items() if has and member not in foreign]
+    present.sort(key=lambda member: origins[member].first if member in origins else 0)  # The later region wins.
     try:
-        for member in choose([member for member, has in directory.label.members.items() if has]):
+        for member in choose(present):
             saved = checkpoints.read_checkpoint(directory.of(member))
             for sequence, write in directory.writes():
                 if write.member == member:

@@ -228,7 +228,7 @@ class _RunningStore:
         return True
 
     def _describe(self) -> bytes:
-        config = self._config
+        config, merged = self._config, self._store.directory.label.merged
         return msgspec.json.encode(
             MetricsStore(
                 id=self._links.own,
@@ -243,6 +243,7 @@ class _RunningStore:
                 problems=self._problems(),
                 site_revision=self.backend.gate.revision,
                 replicas=report_replicas(self._store, self._forwarder.lags_s()),
+                merged=tuple(region.id for _, region in self._links.map.regions() if region.id in merged),
             )
         )
 

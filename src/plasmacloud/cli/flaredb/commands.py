@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.extras import need_flaredb
@@ -226,6 +227,7 @@ def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, uncl
     """Export the samples of a stopped store after its regions have permanently lost quorum.
 
     Run this on every surviving store. Then delete the tenant, create it again on three stores, and import the files.
+    --unclaimed writes the samples of all tenants into one file, unless you give --tenant.
     """
     need_flaredb()
     from plasmacloud.cli.common.named_file import private_file
@@ -233,6 +235,8 @@ def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, uncl
     from plasmacloud.flaredb.operations import read_map
     from plasmacloud.flaredb.salvage import salvage as read_store
     from plasmacloud.flaredb.sample_files import export_file
+
+    is_named = click.get_current_context().get_parameter_source("tenant") is not ParameterSource.DEFAULT
 
     async def work(client: "Client") -> int:
         now = await read_map(client)
@@ -245,10 +249,10 @@ def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, uncl
             regions = now.tenants[tenant].regions
             return [member for each in regions for member in (*each.members, *each.leaving) if member in present]
 
-        what = "unclaimed replica" if unclaimed else f"region of tenant {tenant}"
+        what = "unclaimed replica" + f" of tenant {tenant}" * is_named if unclaimed else f"region of tenant {tenant}"
         async with recording_in_cloud(client, "salvage", "unclaimed" if unclaimed else tenant, "tenant") as task:
             with private_file(file) as output:
-                count = await export_file(read_store(data_dir, choose, what), output)
+                count = await export_file(read_store(data_dir, choose, what, tenant if is_named else None), output)
             task.result = f"exported {count} samples"
         return count
 

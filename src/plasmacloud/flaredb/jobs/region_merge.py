@@ -2,8 +2,6 @@
 
 import functools
 
-from msgspec.structs import replace
-
 from plasmacloud.client import Client
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
@@ -22,10 +20,6 @@ async def merge_regions(client: Client, router: RegionRouter, writer: SampleWrit
             heir = next(each for each in tenant.regions if each.first < region.first <= each.end)
             async for page in router.scan(tenant.name, Selection([[]], 0, FOREVER, PAGE_SAMPLES), region):
                 await writer.write(tenant.name, page.as_batch(), limited=False, into=heir)
-            await update_tenant(client, tenant.name, functools.partial(_without, region.id))
+            await update_tenant(client, tenant.name, functools.partial(Tenant.without_merged, number=region.id))
             await client.delete(f"{CURSORS}{tenant.name}/forward/{region.id}")
-            await confirm_regions(router, _without(region.id, tenant), heir)
-
-
-def _without(number: int, tenant: Tenant) -> Tenant:
-    return replace(tenant, regions=tuple(each for each in tenant.regions if each.id != number))
+            await confirm_regions(router, tenant.without_merged(region.id), heir)

@@ -54,9 +54,9 @@ class ReplicaMaintenance:
             await asyncio.to_thread(self._directory.upgrade)
         for member in now.retired and now.retired - now.members():  # Records from a backup may contradict each other.
             if store_of(member) == self._links.own and not self._locks[member].locked():
-                await self._delete(member)
+                await self._delete(member, int(now.view[f"{records.RETIRED}{member}"].value or 0))
         unrecorded = {}
-        for _, region in now.regions():
+        for tenant, region in now.regions():
             for member in (*region.members, *region.leaving):
                 if store_of(member) == self._links.own and member not in self._directory.label.members:
                     await self._create(member, region)
@@ -65,10 +65,10 @@ class ReplicaMaintenance:
                 replica.group.wanted = region.version, frozenset(region.members)
                 if member in store.damaged:  # the replacement fetches its data from the leader
                     replica.group.hand_over()
-                if member not in self._directory.label.regions:
-                    unrecorded[member] = region.id
+                if member not in self._directory.label.origins:
+                    unrecorded[member] = tenant.origin(region)
         if unrecorded and not store.full:
-            await asyncio.to_thread(self._directory.note_regions, unrecorded)
+            await asyncio.to_thread(self._directory.note_origins, unrecorded)
 
     async def seal(self) -> None:
         """Write the checkpoints that are due, then release the part of the write-ahead log that no replica needs."""
@@ -115,10 +115,12 @@ class ReplicaMaintenance:
         await asyncio.to_thread(self._directory.note, member, has=True)
         self._store.start(member, saved, checkpoints.load(path, saved), saved.group)
 
-    async def _delete(self, member: int) -> None:
+    async def _delete(self, member: int, merged_region: int) -> None:
         self._store.stop(member)
         self._store.damaged.discard(member)
         await asyncio.to_thread(shutil.rmtree, self._directory.of(member), ignore_errors=True)
+        if merged_region:
+            await asyncio.to_thread(self._directory.note_merged, merged_region)
         await asyncio.to_thread(self._directory.note, member, has=False)
         await self._client.delete(f"{records.RETIRED}{member}")
 

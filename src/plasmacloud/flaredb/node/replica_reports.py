@@ -3,46 +3,56 @@
 import time
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from plasmacloud.flaredb.node.region_store import RegionStore
-from plasmacloud.flaredb.records import ACTIVE_MS, Region, ReplicaReport
+from plasmacloud.flaredb.records import ACTIVE_MS, ReplicaOrigin, ReplicaReport
 
 
 def report_replicas(store: RegionStore, forward_lags_s: Mapping[str, float]) -> dict[int, ReplicaReport]:
-    """Return the reports by member.
-
-    Restored records can list a replica that was deleted. It is reported as damaged, so that it is replaced.
-    """
-    now, hosted = store.links.map, store.directory.label.members
-    listed = now.members()
-    deleted = {member for member in listed if hosted.get(member) is False}
-    unlisted = store.replicas.keys() - listed - now.retired
-    active_ms = int(time.time()) // 60 * 60_000 - ACTIVE_MS
-    reports = dict.fromkeys(store.damaged | deleted, ReplicaReport(damaged=True))
+    """Return the reports by member, including the replicas that contradict restored records."""
+    now, active_ms = store.links.map, int(time.time()) // 60 * 60_000 - ACTIVE_MS
+    reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
     for tenant, region in now.regions():
-        newer = {member for member in unlisted if _belongs_to(store, member, region)}
-        for member in store.replicas.keys() & {*region.members, *region.leaving, *newer}:
-            replica = store.replicas[member]
-            group = replica.group
-            series, active = (replica.data.series.count(region.first, region.end, each) for each in (0, active_ms))
-            reports[member] = ReplicaReport(
-                leads=group.leads and not store.full,
-                settled=group.settled,
-                lagging=len(group.lagging()),
-                damaged=member in store.damaged,
-                series=series,
-                ended=series - active,
-                size_bytes=sum(file.size for file in replica.saved.files()),
-                fetched=replica.fetched,
-                forward_lag_s=int(forward_lags_s.get(tenant.name, 0)),
-                version=group.version if group.leads else 0,
-                voters=tuple(sorted(group.raft.conf.voters)) if group.leads else (),
-                unlisted_in=region.id if member in newer else 0,
-            )
+        for member in (*region.members, *region.leaving):
+            if (replica := store.replicas.get(member)) is not None:
+                series, active = (replica.data.series.count(region.first, region.end, each) for each in (0, active_ms))
+                lag_s = int(forward_lags_s.get(tenant.name, 0))
+                reports[member] = replace(
+                    _report(store, member), series=series, ended=series - active, forward_lag_s=lag_s
+                )
+            elif store.directory.label.members.get(member) is False:
+                reports[member] = ReplicaReport(damaged=True, deleted=True)
+    identities = {tenant.identity for tenant in now.tenants.values()}
+    for member in (store.replicas.keys() | store.damaged) - now.members() - now.retired:
+        if (origin := _origin(store, member)) is not None and origin.identity in identities:
+            reports[member] = replace(_report(store, member), unlisted=origin)
     return reports
 
 
-def _belongs_to(store: RegionStore, member: int, region: Region) -> bool:
-    """Return whether a replica belongs to a region. Without a recorded region ID, its Raft peers decide."""
-    if (recorded := store.directory.label.regions.get(member)) is not None:
-        return recorded == region.id
-    return not store.replicas[member].group.raft.conf.all_members().isdisjoint((*region.members, *region.leaving))
+def _report(store: RegionStore, member: int) -> ReplicaReport:
+    if (replica := store.replicas.get(member)) is None:
+        return ReplicaReport(damaged=True)
+    group = replica.group
+    return ReplicaReport(
+        leads=group.leads and not store.full,
+        settled=group.settled,
+        lagging=len(group.lagging()),
+        damaged=member in store.damaged,
+        size_bytes=sum(file.size for file in replica.saved.files()),
+        fetched=replica.fetched,
+        version=group.version if group.leads else 0,
+        voters=tuple(sorted(group.raft.conf.voters)) if group.leads else (),
+        frozen=replica.data.frozen,
+    )
+
+
+def _origin(store: RegionStore, member: int) -> ReplicaOrigin | None:
+    """Return where a replica belongs. If the store has not recorded that, the replica's Raft peers may tell."""
+    if (recorded := store.directory.label.origins.get(member)) is not None or member not in store.replicas:
+        return recorded
+    peers = store.replicas[member].group.raft.conf.all_members()
+    for tenant, region in store.links.map.regions():
+        if not peers.isdisjoint((*region.members, *region.leaving)):
+            return tenant.origin(region)
+    return None

@@ -21,7 +21,7 @@ from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.files.identity import accept_command
 from plasmacloud.flaredb.groups.group_log import GroupWrite
-from plasmacloud.flaredb.records import FORMAT, STORE_BITS
+from plasmacloud.flaredb.records import FORMAT, STORE_BITS, ReplicaOrigin
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_format import Identity
 
@@ -32,15 +32,16 @@ class StoreLabel(msgspec.Struct):
     """The identity file of a store.
 
     ``members`` lists every replica that the store has ever hosted, and whether it still should. This prevents a replica
-    from being recreated empty, which would forget its Raft votes and acknowledgements. ``regions`` has the region ID of
-    each hosted replica, for the case that ChainFire is restored to a time before the replica existed.
+    from being recreated empty, which would forget its Raft votes and acknowledgements. ``origins`` describes the
+    hosted replicas, and ``merged`` has the IDs of the regions whose replicas were deleted after a merge.
     """
 
     format: int
     installation: int
     id: int
     members: dict[int, bool] = {}
-    regions: dict[int, int] = {}
+    origins: dict[int, ReplicaOrigin] = {}
+    merged: frozenset[int] = frozenset()
 
 
 class StoreDirectory:
@@ -87,13 +88,17 @@ class StoreDirectory:
     def note(self, member: int, *, has: bool) -> None:
         """Durably record whether this store hosts a replica."""
         members = self.label.members | {member: has}
-        regions = {each: region for each, region in self.label.regions.items() if members.get(each)}
+        origins = {each: origin for each, origin in self.label.origins.items() if members.get(each)}
         sync_directory(self.path / "regions")
-        self._write_label(msgspec.structs.replace(self.label, members=members, regions=regions))
+        self._write_label(msgspec.structs.replace(self.label, members=members, origins=origins))
 
-    def note_regions(self, regions: dict[int, int]) -> None:
-        """Durably record the region IDs of these replicas."""
-        self._write_label(msgspec.structs.replace(self.label, regions=self.label.regions | regions))
+    def note_origins(self, origins: dict[int, ReplicaOrigin]) -> None:
+        """Durably record where these replicas belong."""
+        self._write_label(msgspec.structs.replace(self.label, origins=self.label.origins | origins))
+
+    def note_merged(self, region: int) -> None:
+        """Durably record that all samples of a region were copied into another."""
+        self._write_label(msgspec.structs.replace(self.label, merged=self.label.merged | {region}))
 
     def upgrade(self) -> None:
         """Durably mark the directory as having the current format, which makes release 0.2.0 refuse it."""
