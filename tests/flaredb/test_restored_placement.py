@@ -112,8 +112,11 @@ def test_a_region_keeps_its_samples_when_the_restored_record_lists_none_of_its_r
         wait_until(is_only_on_n2, "the stores report no other replica")
 
 
-def split_off(first, **fields):
-    return leader(1, 9, unlisted=replace(ORIGIN, region=9, first=first), **fields)
+MERGING_INTO_9 = leader(1, 2, frozen=True, heir=9)
+
+
+def split_off(first):
+    return leader(1, 9, unlisted=replace(ORIGIN, region=9, first=first))
 
 
 @pytest.mark.parametrize(
@@ -124,7 +127,11 @@ def split_off(first, **fields):
         pytest.param({2: leader(1, 2, frozen=True)}, (), [(1, 0, 16), (2, 16, 16)], 1, id="unfinished-merge"),
         pytest.param({9: split_off(8)}, (2,), [(1, 0, 8), (9, 8, 16)], 2, id="merge-then-split"),
         pytest.param({9: split_off(4)}, (2,), [(1, 0, 4), (9, 4, 16)], 2, id="split-then-merge"),
-        pytest.param({9: split_off(8)}, (), [(1, 0, 8), (2, 8, 16)], 2, id="slots-taken"),
+        pytest.param({9: split_off(8)}, (), [(1, 0, 8), (9, 8, 8), (2, 8, 16)], 2, id="repeated-split"),
+        pytest.param({2: MERGING_INTO_9}, (), [(1, 0, 8), (2, 8, 16)], 2, id="destination-offline"),
+        pytest.param(
+            {2: MERGING_INTO_9, 9: split_off(4)}, (), [(1, 0, 4), (9, 4, 16), (2, 16, 16)], 2, id="destination-returns"
+        ),
         pytest.param({2: ReplicaReport(deleted=True)}, (), [(1, 0, 8), (2, 8, 16)], 2, id="moved-to-offline-store"),
     ],
 )
@@ -141,6 +148,14 @@ def test_the_slots_follow_the_splits_and_merges_that_the_stores_know(replicas, m
     assert correct_record(now, tenant) is None
     assert ([(each.id, each.first, each.end) for each in tenant.regions], tenant.region_count) == (ranges, count)
     assert tenant.without_merged(1) == tenant
+
+
+def test_a_region_that_is_being_merged_does_not_count_towards_the_desired_number():
+    store = MemoryStore()
+    store.put(records.STORES + "1", msgspec.json.encode(MetricsStore(id=1, name="n1", merged=(2,))))
+    regions = tuple(Region(id=n, first=8 * n - 8, end=min(8 * n, 16), founders=(n,), members=(n,)) for n in (1, 2, 3))
+    tenant, _ = correct_record(RegionMap(store.view), Tenant(name="default", region_count=2, regions=regions))
+    assert tenant.region_count == 1
 
 
 def test_restores_across_a_split_a_merge_and_the_deletion_or_creation_of_a_tenant(tmp_path):
@@ -182,3 +197,9 @@ def test_restores_across_a_split_a_merge_and_the_deletion_or_creation_of_a_tenan
         salvage = "flaredb", "salvage", tmp_path / "n1", tmp_path / "saved", "--unclaimed", "--tenant"
         assert "no unclaimed replica of tenant other" in cluster.run(*salvage, "other", code=6).output
         assert f": {len(written)} samples" in cluster.run(*salvage, "default").output
+
+        label = tmp_path / "n1" / "store.json"  # Release 0.3.0 records no origins.
+        label.write_bytes(msgspec.json.encode(msgspec.json.decode(label.read_bytes()) | {"origins": {}}))
+        (tmp_path / "saved").unlink()
+        assert "no unclaimed replica of tenant default" in cluster.run(*salvage, "default", code=6).output
+        assert f": {len(written)} samples" in cluster.run(*salvage[:-1]).output

@@ -108,8 +108,12 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
 
     def origin(self, region: Region) -> "ReplicaOrigin":
         """Return the origin of the replicas of one of the tenant's regions."""
-        first = region.first if region.first < region.end else 0
-        return ReplicaOrigin(tenant=self.name, identity=self.identity, region=region.id, first=first)
+        first, heir = (region.first, 0) if region.first < region.end else (0, self.heir_of(region).id)
+        return ReplicaOrigin(tenant=self.name, identity=self.identity, region=region.id, first=first, heir=heir)
+
+    def heir_of(self, region: Region) -> Region:
+        """Return the preceding region, into which a merge copies this one. The first region has none."""
+        return next(each for each in reversed(self.regions) if each.first < min(region.first, each.end))
 
     def with_regions(self, *changed: Region) -> "Tenant":
         """Return the tenant with these regions added or replaced, in the order of their slots."""
@@ -138,12 +142,14 @@ class ReplicaOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """What a store remembers about a replica, in case ChainFire is restored to a time before the replica existed.
 
     ``identity`` is the `Tenant.identity`. ``first`` is the region's first slot, or 0 if it was already being merged.
+    ``heir`` is the ID of the destination of its latest merge.
     """
 
     tenant: str
     identity: int
     region: int
     first: int
+    heir: int = 0
 
 
 class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -156,7 +162,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     Since release 0.4.0, a leader reports its Raft group's ``voters`` and the `Region.version` that they came from.
     ``unlisted`` is set if the tenant's record does not list the replica, and ``deleted`` if it lists one that is gone.
-    ``frozen`` means that a merge of the region has begun.
+    ``frozen`` means that a merge of the region has begun, and ``heir`` is its destination if the store knows it.
     """
 
     leads: bool = False
@@ -173,6 +179,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     unlisted: ReplicaOrigin | None = None
     deleted: bool = False
     frozen: bool = False
+    heir: int = 0
 
 
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):

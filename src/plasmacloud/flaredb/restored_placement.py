@@ -12,11 +12,15 @@ Correction = tuple[Tenant, str]
 
 def correct_record(now: RegionMap, tenant: Tenant) -> Correction | None:
     """Return the tenant after one correction, with the reason, or None if nothing contradicts its record."""
-    return _adopt_split(now, tenant) or _adopt_merge(now, tenant) or _adopt_move(now, tenant)
+    return _adopt_merge(now, tenant) or _adopt_split(now, tenant) or _adopt_move(now, tenant)
 
 
 def _adopt_split(now: RegionMap, tenant: Tenant) -> Correction | None:
-    """Give a region that the record does not know its slots back."""
+    """Give a region that the record does not know its slots back.
+
+    If the split has been repeated in the meantime, the region gets an empty range, so that it is merged into its
+    parent. Its samples then still win over the parent's, and lose to those of the new region.
+    """
     known = {region.id for region in tenant.regions}
     if any(region.first == region.end for region in tenant.regions):
         return None  # A split would change the destination of the merge.
@@ -25,7 +29,7 @@ def _adopt_split(now: RegionMap, tenant: Tenant) -> Correction | None:
         if not leader.leads or origin.identity != tenant.identity or origin.region in known or member in now.retired:
             continue
         for parent in tenant.regions:
-            if parent.first < origin.first < parent.end:
+            if parent.first < origin.first <= parent.end:
                 region = Region(
                     id=origin.region,
                     first=origin.first,
@@ -35,7 +39,7 @@ def _adopt_split(now: RegionMap, tenant: Tenant) -> Correction | None:
                     version=leader.version + 1,
                 )
                 after = tenant.with_regions(replace(parent, end=origin.first), region)
-                count = max(tenant.region_count, len(after.regions))
+                count = max(tenant.region_count, _count_with_slots(after))
                 return replace(after, region_count=count), f"region {region.id} was split off after the backup"
     return None
 
@@ -44,16 +48,27 @@ def _adopt_merge(now: RegionMap, tenant: Tenant) -> Correction | None:
     """Remove a region whose merge has finished, or resume the merge of a frozen one."""
     finished = {number for store in now.stores.values() for number in store.merged}
     for region in tenant.regions[1:]:
-        leader, after = now.leader(region), tenant
-        if region.first < region.end and (region.id in finished or (leader is not None and leader.frozen)):
-            heir = next(each for each in tenant.regions if each.first < region.first <= each.end)
+        after = tenant
+        if region.first < region.end and (region.id in finished or _can_resume_merge(now, tenant, region)):
+            heir = tenant.heir_of(region)
             after = tenant.with_regions(replace(heir, end=region.end), replace(region, first=region.end))
-            after = replace(after, region_count=min(tenant.region_count, len(tenant.regions) - 1))
+            after = replace(after, region_count=min(tenant.region_count, _count_with_slots(after)))
         if region.id in finished:
             after = after.without_merged(region.id)
         if after is not tenant:
             return after, f"region {region.id} was merged after the backup"
     return None
+
+
+def _count_with_slots(tenant: Tenant) -> int:
+    return sum(region.first < region.end for region in tenant.regions)
+
+
+def _can_resume_merge(now: RegionMap, tenant: Tenant, region: Region) -> bool:
+    """Return whether a region is frozen and its destination is listed, whose older values would otherwise win later."""
+    leader = now.leader(region)
+    heirs = {now.reports[member].heir for member in region.members if member in now.reports} - {0}
+    return leader is not None and leader.frozen and (not heirs or any(each.id in heirs for each in tenant.regions))
 
 
 def _adopt_move(now: RegionMap, tenant: Tenant) -> Correction | None:

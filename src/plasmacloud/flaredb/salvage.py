@@ -6,6 +6,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
 from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.formats.tables import to_table
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, halves
@@ -17,6 +18,8 @@ from plasmacloud.flaredb.storage.samples import FOREVER
 from plasmacloud.storage.entry import EntryKind
 from plasmacloud.storage.entry_codec import decode_entry
 
+log = get_logger("flaredb")
+
 
 async def salvage(
     path: Path, choose: Callable[[list[int]], list[int]], what: str, tenant: str | None = None
@@ -24,7 +27,7 @@ async def salvage(
     """Yield the samples of some replicas in one store's directory. Failures raise `PlasmaError`.
 
     ``choose`` selects and orders the members, and ``what`` describes them if there are none. With ``tenant``,
-    replicas that are known to belong to another tenant are left out.
+    only the replicas that the store has recorded as that tenant's are read.
     The result can include unacknowledged writes, and lacks any that reached only the other replicas.
     """
     for view in _replicas(path, choose, what, tenant):
@@ -40,11 +43,15 @@ async def salvage(
 def _replicas(path: Path, choose: Callable[[list[int]], list[int]], what: str, tenant: str | None) -> list[RegionView]:
     directory, views = StoreDirectory(path, None), []
     origins = directory.label.origins
-    foreign = {member for member, origin in origins.items() if tenant not in (None, origin.tenant)}
-    present = [member for member, has in directory.label.members.items() if has and member not in foreign]
+    present = [member for member, has in directory.label.members.items() if has]
     present.sort(key=lambda member: origins[member].first if member in origins else 0)  # The later region wins.
     try:
         for member in choose(present):
+            if tenant is not None and member not in origins:
+                log.warning("skipping a replica whose tenant is unknown; omit --tenant to export it", member=member)
+                continue
+            if tenant is not None and origins[member].tenant != tenant:
+                continue
             saved = checkpoints.read_checkpoint(directory.of(member))
             for sequence, write in directory.writes():
                 if write.member == member:

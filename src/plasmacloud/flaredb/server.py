@@ -216,8 +216,11 @@ class _RunningStore:
         now, problems = self._links.map, [] if self._rules is None else self._rules.problems()
         problems += [problem for status in self._forwarder.statuses() for problem in status.problems()]
         if unclaimed := self._store.replicas.keys() - now.members() - now.retired:
+            origins = self._store.directory.label.origins
+            tenants = ", ".join(sorted({origins[each].tenant if each in origins else "?" for each in unclaimed}))
             problems.append(
-                f"store {self._config.name} keeps {len(unclaimed)} replicas that no tenant refers to; "
+                f"store {self._config.name} keeps {len(unclaimed)} replicas that no tenant refers to "
+                f"(former tenants: {tenants}); "
                 "restore ChainFire, or export them with: plasma flaredb salvage --unclaimed"
             )
         return tuple(problems)

@@ -252,7 +252,9 @@ def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, uncl
         what = "unclaimed replica" + f" of tenant {tenant}" * is_named if unclaimed else f"region of tenant {tenant}"
         async with recording_in_cloud(client, "salvage", "unclaimed" if unclaimed else tenant, "tenant") as task:
             with private_file(file) as output:
-                count = await export_file(read_store(data_dir, choose, what, tenant if is_named else None), output)
+                count = await export_file(
+                    read_store(data_dir, choose, what, tenant if unclaimed and is_named else None), output
+                )
             task.result = f"exported {count} samples"
         return count
 

@@ -17,7 +17,7 @@ async def merge_regions(client: Client, router: RegionRouter, writer: SampleWrit
     for tenant, region in router.links.map.regions():
         if region.first == region.end:
             await router.propose(tenant.name, region, FreezeRegion())
-            heir = next(each for each in tenant.regions if each.first < region.first <= each.end)
+            heir = tenant.heir_of(region)
             async for page in router.scan(tenant.name, Selection([[]], 0, FOREVER, PAGE_SAMPLES), region):
                 await writer.write(tenant.name, page.as_batch(), limited=False, into=heir)
             await update_tenant(client, tenant.name, functools.partial(Tenant.without_merged, number=region.id))

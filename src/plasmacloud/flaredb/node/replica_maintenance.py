@@ -65,8 +65,9 @@ class ReplicaMaintenance:
                 replica.group.wanted = region.version, frozenset(region.members)
                 if member in store.damaged:  # the replacement fetches its data from the leader
                     replica.group.hand_over()
-                if member not in self._directory.label.origins:
-                    unrecorded[member] = tenant.origin(region)
+                recorded, origin = self._directory.label.origins.get(member), tenant.origin(region)
+                if recorded is None or origin.heir not in (0, recorded.heir):
+                    unrecorded[member] = msgspec.structs.replace(recorded or origin, heir=origin.heir)
         if unrecorded and not store.full:
             await asyncio.to_thread(self._directory.note_origins, unrecorded)
 

@@ -33,7 +33,7 @@ def report_replicas(store: RegionStore, forward_lags_s: Mapping[str, float]) -> 
 def _report(store: RegionStore, member: int) -> ReplicaReport:
     if (replica := store.replicas.get(member)) is None:
         return ReplicaReport(damaged=True)
-    group = replica.group
+    group, origin = replica.group, store.directory.label.origins.get(member)
     return ReplicaReport(
         leads=group.leads and not store.full,
         settled=group.settled,
@@ -44,6 +44,7 @@ def _report(store: RegionStore, member: int) -> ReplicaReport:
         version=group.version if group.leads else 0,
         voters=tuple(sorted(group.raft.conf.voters)) if group.leads else (),
         frozen=replica.data.frozen,
+        heir=origin.heir if origin else 0,
     )
 
 
