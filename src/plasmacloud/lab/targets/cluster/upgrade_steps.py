@@ -4,6 +4,7 @@ The upgraded cluster is then closed, while the supervisors of that release are s
 """
 
 import asyncio
+import os
 import time
 
 from plasmacloud.guests import linux
@@ -18,6 +19,9 @@ async def drive_upgrade(rig: ClusterRig, release: str) -> None:
     image = await asyncio.to_thread(linux.ensure_image)
     new = await asyncio.to_thread(current_environment, rig.data / "new")
     rig.use_python(await asyncio.to_thread(previous_environment, rig.data / "old", release) / "bin" / "python")
+    if os.environ.get("PLASMA_ACCELERATOR") == "tcg":
+        for host in NAMES:  # Release 0.2.0 ignores the variable, and can choose a nested KVM that does not boot Linux.
+            await rig.machines.shell(host, "[ ! -e /dev/kvm ] || mount --bind /dev/null /dev/kvm")
     await rig.init_and_join(rig.roles_flag)
     await rig.plasma("h1", "image", "import", image, "--as", "guest")
     for vm in _VMS:
