@@ -1,5 +1,6 @@
 """Three empty machines, three commands, and a VM that outlives the one that runs it."""
 
+from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
 from support.cloud import Cloud, cloud_timeout
 
 
@@ -27,6 +28,10 @@ def test_a_vm_fails_over_when_its_machine_loses_power(tmp_path):
             return {machine["name"]: machine["state"] for machine in plasma.json("cluster", "members")}
 
         cloud.power_off(victim)
+        files = [cloud.machines[name].run_dir / "endpoints" for name in survivors]
+        for file in files:  # This is what they know if the first machine dies just after they have joined.
+            write_endpoints(file, [cloud.machines[victim].store_endpoint])
+        cloud.wait_until(lambda: all(len(read_endpoints(file)) == 3 for file in files), "the survivors find the store")
         cloud.wait_until(runs_elsewhere, "the VM runs on another machine")
         cloud.wait_until(lambda: machine_states()[victim] == "silent", "the dead machine is reported as silent")
         assert plasma.json("cluster", "leave", victim) == {"name": victim, "state": "left"}
