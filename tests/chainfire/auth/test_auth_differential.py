@@ -170,7 +170,8 @@ class Requests:
 def test_random_auth_requests_are_answered_as_by_etcd(tmp_path: Path) -> None:
     seen: Counter[str] = Counter()
     with (
-        running_etcd(tmp_path, "--bcrypt-cost=4") as etcd,
+        # A login at etcd 3.5.16 still sees a deleted user until the next batch is committed.
+        running_etcd(tmp_path, "--bcrypt-cost=4", "--backend-batch-limit=1") as etcd,
         ChainFire(tmp_path, flags=["--bcrypt-cost", "4"]) as cluster,
     ):
         servers = Server(cluster.endpoints[0]), Server(etcd.address)
