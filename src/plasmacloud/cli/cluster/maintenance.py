@@ -39,7 +39,7 @@ def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..
     epilog=examples(
         "plasma upgrade --dry-run                    # after installing the new Debian package with apt",
         "plasma upgrade",
-        "plasma upgrade --to plasmacloud-0.4.0-cp311-cp311-linux_x86_64.whl",
+        "plasma upgrade --to plasmacloud-0.5.0-cp311-cp311-linux_x86_64.whl",
     )
 )
 @click.option(
