@@ -26,7 +26,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.machine_roster import roster_file
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.base.units import parse_size
+from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cluster.links.model import Network, address_mistakes, addresses_by_network
 from plasmacloud.cluster.toml_lines import line_numbers
 
@@ -58,6 +58,8 @@ class MachineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     logs: Literal["auto", "journal", "files"] = "auto"
     log_size: str = "50MiB"
     """The size limit for each role's log files."""
+    min_failure_timeout: str = ""
+    """The lower limit for the roles' leases and failure timeouts. The host's lease has its own setting."""
 
     @property
     def addresses(self) -> dict[Network, str]:
@@ -178,8 +180,12 @@ def _check(machine: MachineConfig, given: Mapping[str, Any]) -> list[Mistake]:
     for key, value in (("data-dir", machine.data_dir), ("pki", machine.pki)):
         if key in given and not Path(value).is_absolute():
             mistakes.append(Mistake((key,), f"{key}: {value!r} must be an absolute path"))
-    try:
-        parse_size(machine.log_size)
-    except ConfigError as error:
-        mistakes.append(Mistake(("log-size",), f"log-size: {error}"))
+    for key, parse, value in (
+        ("log-size", parse_size, machine.log_size),
+        ("min-failure-timeout", parse_duration, machine.min_failure_timeout or "0s"),
+    ):
+        try:
+            parse(value)
+        except ConfigError as error:
+            mistakes.append(Mistake((key,), f"{key}: {error}"))
     return mistakes

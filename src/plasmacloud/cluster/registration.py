@@ -18,6 +18,7 @@ from plasmacloud import __version__
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
@@ -107,7 +108,7 @@ async def keep_registered(client: Client, machine: Machine) -> None:
     """Publish the machine's status under a lease until cancelled, which removes the status immediately."""
 
     async def once() -> None:
-        async with client.lease(LEASE_S) as lease:
+        async with client.lease(failure_timeout_s(LEASE_S)) as lease:
             await _tell(client, machine, lease)
 
     await _persist("cannot register this machine", once, _AGAIN_S)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.control.conditions import Condition, encode_report, report_key
@@ -35,7 +36,7 @@ async def _publish_until_healthy(
     client: Client, key: str, current: Callable[[], Iterable[Condition]], poll_s: float
 ) -> None:
     published = b""
-    async with client.lease(LEASE_S) as lease:
+    async with client.lease(failure_timeout_s(LEASE_S)) as lease:
         while not lease.lost.is_set() and (conditions := tuple(current())):
             if (report := encode_report(conditions)) != published:
                 await client.put(key, report, lease=lease.id)

@@ -7,6 +7,7 @@ from statistics import median_low
 from typing import Any, Final, TypeVar
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Leadership, RequestRefused
 
@@ -30,7 +31,7 @@ async def announce(client: Client, key: str, value: Callable[[], bytes], *, ever
 
     while True:
         try:
-            async with client.lease(TTL_S) as lease:
+            async with client.lease(failure_timeout_s(TTL_S)) as lease:
                 await lease.during(write(lease.id))
         except ClientError as error:
             log.warning("cannot register this server in the store; retrying", problem=str(error))
@@ -43,7 +44,7 @@ async def run_as_leader(
     """Campaign in an election, and run ``work`` whenever this server is the leader, until cancelled."""
     while True:
         try:
-            async with client.election(election).lead(identity, TTL_S) as leadership:
+            async with client.election(election).lead(identity, failure_timeout_s(TTL_S)) as leadership:
                 log.info("became leader", election=election, identity=identity, token=leadership.token)
                 await leadership.during(work(leadership))
         except ClientError as error:

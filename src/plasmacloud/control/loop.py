@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import backoff_s
@@ -56,7 +57,7 @@ class ElectedLoop:
         self._identity = identity
         self._prefixes = prefixes
         self._reconciler = reconciler
-        self._ttl_s = ttl_s
+        self._ttl_s = failure_timeout_s(ttl_s)
         self._companion = companion
 
     async def run(self) -> None:
@@ -85,7 +86,7 @@ async def reconcile(
     client: Client, reconciler: Reconciler, mirror: Mirror, leadership: Leadership, ttl_s: int = 3
 ) -> None:
     """Run a controller for one leadership term, until cancelled or fenced out."""
-    await _Term(client, reconciler, mirror, leadership, timeout_s=ttl_s / 2).run()
+    await _Term(client, reconciler, mirror, leadership, timeout_s=failure_timeout_s(ttl_s) / 2).run()
 
 
 class _Term:

@@ -93,7 +93,8 @@ class ClusterBackup:
 def saved_settings(files: dict[str, bytes]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
     """Return the top-level settings that carry over, as `MachineConfig` fields, and the role tables."""
     values = tomllib.loads(decode_text(files.get(CONFIG, b"")))
-    settings = {key.replace("-", "_"): values[key] for key in ("insecure", "logs", "log-size") if key in values}
+    portable = ("insecure", "logs", "log-size", "min-failure-timeout")
+    settings = {key.replace("-", "_"): values[key] for key in portable if key in values}
     tables = {role: dict(flags) for role, flags in values.items() if isinstance(flags, dict)}
     for key in ("bootstrap", "join"):
         tables.get("store", {}).pop(key, None)

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from plasmacloud.base import failure_timeouts
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import expand_path
@@ -54,6 +55,7 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
 def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
     """Build the configured roles in start order."""
     roles = []
+    timeouts = {failure_timeouts.VARIABLE: machine.min_failure_timeout} if machine.min_failure_timeout else {}
     for name, kind in KINDS.items():
         if name not in given:
             continue
@@ -65,7 +67,7 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
                 name=name,
                 argv=_argv(kind, shown),
                 equivalent_argv=_argv(kind, _as_founder(shown)) if name == "store" else (),
-                environment=to_environment(kind.words, _command(kind), hidden),
+                environment=to_environment(kind.words, _command(kind), hidden) | timeouts,
                 test=kind.test(machine, flags),
                 stops_within_s=kind.stops_within_s(flags),
                 liveness_probe=liveness_of(name, machine, flags),

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.labels import LabelMatcher
@@ -75,7 +76,7 @@ class Failback:
         await self._flush(self._wait_s)
 
         self._progress("pausing writes")
-        async with client.lease(_LEASE_S) as lease:
+        async with client.lease(failure_timeout_s(_LEASE_S)) as lease:
             pause = await client.txn(Txn().when(missing(key)).then(put(key, lease=lease.id)))
             if not pause.succeeded:
                 raise RegionUnavailable(f"another failback of tenant {self._name} is in progress")

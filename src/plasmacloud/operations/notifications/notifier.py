@@ -15,10 +15,12 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError, Leadership, Txn, put
 from plasmacloud.common.http_api.http_client import Url, fetch
+from plasmacloud.control.duties import TTL_S
 from plasmacloud.control.silence import is_silent, until_resumed
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
@@ -83,7 +85,10 @@ async def run_notifier(
         while True:
             try:
                 await until_resumed(client)
-                async with client.election(_ELECTION).lead(identity) as leadership, follow(client) as follower:
+                async with (
+                    client.election(_ELECTION).lead(identity, failure_timeout_s(TTL_S)) as leadership,
+                    follow(client) as follower,
+                ):
                     log.info("became the active notifier", identity=identity)
                     await leadership.during(_notify(client, tls, leadership, follower, outboxes, looked))
             except ClientError as error:

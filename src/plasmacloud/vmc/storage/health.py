@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.directory import PoolDirectory
 from plasmacloud.vmc.storage.engine import reserve
@@ -66,12 +67,14 @@ class DriveHealth:
     async def check(self) -> None:
         """Update the observations. If the drive hangs, the next call waits for the same test."""
         check = self._checking = self._checking or asyncio.ensure_future(in_thread(self._check))
-        for _ in range(round(_HUNG_S / _EVERY_S)):  # counted, so that a frozen process does not blame the disk
+        for _ in range(
+            round(failure_timeout_s(_HUNG_S) / _EVERY_S)
+        ):  # counted, so that a frozen process does not blame the disk
             if (await asyncio.wait({check}, timeout=_EVERY_S))[0]:
                 self._checking = None
                 self._set(check.result())
                 return
-        self._set(f"its disk has not responded for {_HUNG_S:g} s")
+        self._set(f"its disk has not responded for {failure_timeout_s(_HUNG_S):g} s")
 
     def _set(self, problem: str) -> None:
         if problem and problem != self.problem:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
@@ -113,7 +114,7 @@ class Registration:
     async def _register(self) -> None:
         while True:
             try:
-                async with self._client.lease(LEASE_S) as lease:
+                async with self._client.lease(failure_timeout_s(LEASE_S)) as lease:
                     await self._keep(lease)
             except ClientError as error:
                 self._errors.failed(error)

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LeaseNotFound
 from plasmacloud.control.condition_publisher import LEASE_S
@@ -25,7 +26,7 @@ class Heartbeat:
 
     async def publish(self) -> None:
         """Write the key on a new lease. Raises `ClientError`."""
-        lease = await self._client.lease_grant(LEASE_S, timeout=LEASE_S / 2)
+        lease = await self._client.lease_grant(failure_timeout_s(LEASE_S), timeout=LEASE_S / 2)
         await self._client.put(self._key, encode_report(()), lease=lease.id, timeout=LEASE_S / 2)
         self._lease = lease.id
 

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.control.conditions import Condition
 
@@ -43,6 +44,6 @@ class PeriodicCheck:
     def poll(self) -> list[Condition]:
         """Return the conditions. Call it once a second: it counts calls, so time without the CPU is not a hang."""
         self._polls += 1
-        if self._if_hung is not None and self._running and self._polls >= HUNG_AFTER_POLLS:
+        if self._if_hung is not None and self._running and self._polls >= failure_timeout_s(HUNG_AFTER_POLLS):
             return [self._if_hung]
         return self._confirmed

@@ -10,6 +10,7 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import ServerTls
@@ -89,7 +90,7 @@ async def _register(client: Client, server: ImageServer) -> None:
     record = encode_record(server)
     while True:
         with contextlib.suppress(ClientError):
-            async with client.lease(_LEASE_S) as lease:
+            async with client.lease(failure_timeout_s(_LEASE_S)) as lease:
                 await client.put(f"{IMAGE_SERVERS}{server.pool}/{server.address}", record, lease=lease.id)
                 await lease.lost.wait()
         await asyncio.sleep(_RETRY_S)

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.client import Client, ClientError, KeyValue, Mirror, Txn, mod_revision, put
 from plasmacloud.client.leases import Lease
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
@@ -48,7 +49,10 @@ class Registration:
         errors = ErrorThrottle("register with the pool")
         while True:
             try:
-                async with self._client.mirror([POOLS, self._prefix]) as mirror, self._client.lease(_LEASE_S) as lease:
+                async with (
+                    self._client.mirror([POOLS, self._prefix]) as mirror,
+                    self._client.lease(failure_timeout_s(_LEASE_S)) as lease,
+                ):
                     errors.succeeded()
                     if (await self._client.get(self._prefix)).header.cluster_id != self.store_id:
                         return  # The store was restored, so the server must start again.
@@ -59,7 +63,7 @@ class Registration:
             await asyncio.sleep(_UPDATE_S)
 
     async def _keep(self, mirror: Mirror, lease: Lease) -> None:
-        settled_at = time.monotonic() + _LEASE_S
+        settled_at = time.monotonic() + failure_timeout_s(_LEASE_S)
         while not lease.lost.is_set():
             revision, servers = mirror.revision, replica_status_in(mirror.view).servers
             healthy = {server.host: name for name, server in servers.items() if not server.problem}

@@ -8,6 +8,8 @@ observations, so a server that was itself frozen accuses no peer.
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
+
 LOCAL: Final = ""
 """The name of this server's own replica."""
 TICK_S: Final = 0.25
@@ -27,4 +29,6 @@ class HangDetector:
         slow = {name for name, age_s in waiting_s.items() if age_s >= SLOW_S}
         has_reference = len(slow) < len(waiting_s) or len(waiting_s) == 1
         self._ticks = {name: self._ticks.get(name, 0) + (name not in silent) for name in slow if has_reference}
-        return frozenset(name for name, ticks in self._ticks.items() if SLOW_S + ticks * TICK_S >= HUNG_S)
+        return frozenset(
+            name for name, ticks in self._ticks.items() if SLOW_S + ticks * TICK_S >= failure_timeout_s(HUNG_S)
+        )

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from enum import Enum
 from typing import Final
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.inventory import Host
 from plasmacloud.vmc.model.records import DiskServer
@@ -122,10 +123,11 @@ class Peers:
 
     def excused(self, now: float) -> frozenset[str]:
         """Return the servers without a lease whose absence the cluster's lease setting still tolerates."""
+        excused_s = self.tolerance_s - (failure_timeout_s(LEASE_S) - LEASE_S)  # A longer lease has covered the rest.
         return frozenset(
             name
             for name, since in self._absent_since.items()
-            if now < since + self.tolerance_s
+            if now < since + excused_s
             and self._response(name) is not Response.REFUSES
             and not self._is_confirmed_dead(name)
         )
@@ -148,7 +150,7 @@ class Peers:
         remote, peer = set(filter(self._is_remote, self.alive)), self.alive[name]
         is_alone = len({self._machines[each] for each in remote}) > 1 and remote <= self.responding(Response.SILENT)
         awaits_report = is_alone and peer.histories and self._name not in peer.links
-        return _SELF_SUSPICION_S if awaits_report else self.tolerance_s + _DIAGNOSIS_S
+        return _SELF_SUSPICION_S if awaits_report else failure_timeout_s(self.tolerance_s + _DIAGNOSIS_S)
 
     def remedy(self, name: str, created_at: float, broken_at: float, now: float) -> Remedy:
         """Judge a broken mirror. It is reconnected once after each interruption, so a failing disk causes no loop."""
@@ -163,7 +165,7 @@ class Peers:
         """Return how long a disk waits for its replica on this server, before it is copied to another one."""
         if self._is_confirmed_dead(name):
             return 0.0
-        return max(self.settings.lease_s, LEASE_S) + SETTLE_S
+        return max(self.settings.lease_s, failure_timeout_s(LEASE_S)) + SETTLE_S
 
     def is_in_maintenance(self, name: str, missing_s: float) -> bool:
         """Return whether an operator has announced the absence of a server that has been missing for this long."""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.waiting import backoff_s
 from plasmacloud.vmc.model.records import Copies, copy_name
@@ -116,11 +117,15 @@ class Replica:
                 mirror.probe()
         hung = self._detector.observe(waiting_s, silent)
         for name in hung & working.keys():
-            working[name].break_off(f"its disk has not responded for {HUNG_S:g} s")
+            working[name].break_off(f"its disk has not responded for {failure_timeout_s(HUNG_S):g} s")
         if self._hangs != (LOCAL in hung):
             self._hangs = LOCAL in hung
             if self._hangs:
-                log.warning("the local replica of a disk does not respond", disk=self.files.name, for_s=HUNG_S)
+                log.warning(
+                    "the local replica of a disk does not respond",
+                    disk=self.files.name,
+                    for_s=failure_timeout_s(HUNG_S),
+                )
             self._changed()
 
     def sync_in_background(self) -> None:
