@@ -1,4 +1,5 @@
 site_name: PlasmaCloud
+docs_dir: build/manual # ./dev docs writes it, from docs/ and from the code
 site_dir: build/site
 use_directory_urls: false
 theme:

@@ -67,6 +67,7 @@ def _build_alone(directory: Path, wheel: Path, lock: str, version: str, cache: P
         _write(
             root / "usr/share/bash-completion/completions/plasma", run(environment / "bin/plasma", "completion", "bash")
         )
+        run(sys.executable, "-m", "tools.manual", root / "usr/share/doc/plasmacloud/docs")
         return assemble(root, version, directory)
 
 
@@ -75,7 +76,6 @@ def assemble(root: Path, version: str, directory: Path) -> Path:
     _write(root / systemd.PACKAGED_COMMAND.lstrip("/"), (FILES / "plasma").read_text(), 0o755)
     _write(root / systemd.PACKAGED_UNIT.relative_to("/"), systemd.packaged_unit_text())
     _write(root / "usr/share/doc/plasmacloud/copyright", _copyright())
-    _copy_manual(root / "usr/share/doc/plasmacloud")
     files = sorted(file for file in root.rglob("*") if file.is_file() and not file.is_symlink())
     sums = (f"{hashlib.md5(file.read_bytes()).hexdigest()}  {file.relative_to(root)}\n" for file in files)
     _write(root / "DEBIAN/md5sums", "".join(sums))
@@ -95,15 +95,6 @@ def assemble(root: Path, version: str, directory: Path) -> Path:
     unfinished = package.with_suffix(".unfinished")
     run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build", root, unfinished)
     return unfinished.replace(package)
-
-
-def _copy_manual(folder: Path) -> None:
-    """Copy the pages and images, without the permissions that they have in the checkout."""
-    for file in (REPOSITORY / "docs").rglob("*"):
-        if file.suffix in (".md", ".png"):
-            copy = folder / file.relative_to(REPOSITORY)
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(file, copy)
 
 
 def _copyright() -> str:

@@ -1,9 +1,7 @@
 """The parts of the EC2 API that need no server: signatures, parameters, states, and the table of actions."""
 
-import runpy
 import time
 import typing
-from pathlib import Path
 from xml.etree import ElementTree
 
 import botocore.session
@@ -29,12 +27,8 @@ from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 
-ROOT = Path(__file__).resolve().parents[3]
 
-
-def test_the_reference_lists_the_actions_as_the_code_has_them():
-    tool = runpy.run_path(str(ROOT / "tools/ec2_reference.py"))
-    assert tool["PAGE"].read_text().endswith(tool["table"]()), "run tools/ec2_reference.py"
+def test_every_permission_of_an_action_is_known_to_iam():
     assert {it for action in ACTIONS.values() for it in action.needs + action.may_need} <= NEEDED.keys()
 
 

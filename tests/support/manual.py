@@ -1,17 +1,13 @@
-"""Each `plasma` command in the manual can be typed as it stands: its name, its flags and their values are known."""
+"""Extracts the links and the `plasma` commands from a page of the manual, and checks them."""
 
 import re
 import shlex
 from pathlib import Path
 
-import click
-import pytest
 from click.testing import CliRunner
 
 from plasmacloud.cli.main import cli
 
-ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 BLOCKS = re.compile(r"^```\w*\n(.*?)^```|((?:^ {4}.*\n)+)", re.DOTALL | re.MULTILINE)
 IN_A_LINE = re.compile(r"`(plasma [^`]+)`")
 BEFORE = r"(?:^ *|[|;&(] *|\$ |/|\./dev )"
@@ -55,25 +51,27 @@ def complaint(command: str) -> str:
     return errors[0] if done.exit_code and errors else ""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_documented_commands_are_accepted_by_the_cli(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(click.Context, "invoke", lambda *_args, **_options: None)  # parse, and do nothing
-    refused = [
+def refused_commands(page: Path) -> list[str]:
+    """Return the commands that cannot be typed as they stand. The caller must disable `click.Context.invoke`."""
+    return [
         f"plasma {command}: {why}"
         for command, whole in commands(page)
         if (why := complaint(command)) and not TO_BE_FILLED_IN.search(why) and (whole or not INCOMPLETE.search(why))
     ]
-    assert not refused, "\n".join(refused)
 
 
-def test_commands_are_extracted_from_all_kinds_of_markup() -> None:
-    found = {" ".join(words_of(command)) for page in PAGES for command, _whole in commands(page)}
-    assert {"vm launch ticker web1", "host drain h1 --dry-run", "token show", "iam policy put keep-prod -"} <= found
+def anchors(page: Path) -> set[str]:
+    """Return the anchors of a page's headings, as git hosts derive them."""
+    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
-def test_an_invalid_command_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(click.Context, "invoke", lambda *_args, **_options: None)
-    assert not complaint("vm launch ticker web1 --memory 1GiB  # a remark")
-    assert "lanch" in complaint("vm lanch ticker web1")
-    assert "--memry" in complaint("vm launch ticker web1 --memry 1GiB")
-    assert "1GB3" in complaint("vm launch ticker web1 --memory 1GB3")
+def resolves(link: str, page: Path) -> bool:
+    name, _, anchor = link.partition("#")
+    target = page.parent / name if name else page
+    return target.exists() and (not anchor or anchor in anchors(target))
+
+
+def broken_links(page: Path) -> list[str]:
+    links = re.findall(r"\]\(([^)\s]+)\)", page.read_text())
+    return [link for link in links if "://" not in link and not resolves(link, page)]

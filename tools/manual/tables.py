@@ -3,8 +3,6 @@
 import re
 from collections.abc import Iterable, Sequence
 
-NOTICE = "<!-- Generated from the code by ./dev reference. -->\n"
-
 
 def prose(text: str) -> str:
     """Return a docstring or help text as one line of Markdown."""

@@ -1,19 +1,12 @@
-"""Writes docs/reference/cli/ from the help texts of `plasma`: one page for each top-level command.
-
-An argument names another folder to write to.
-"""
+"""The command reference, from the help texts of `plasma`: one page for each top-level command."""
 
 import re
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import click
 
 from plasmacloud.cli.main import cli
 
-FOLDER = Path(__file__).parents[1] / "docs" / "reference" / "cli"
-NOTICE = "<!-- Generated from the help texts by ./dev reference. -->\n"
 HELP_OPTION = re.compile(r"^  -h, --help .*\n?", re.MULTILINE)
 GLOBAL_OPTION = re.compile(
     r"^  (?:-o, )?(--\w+) \S+ +(?:Output format|Request timeout|User to authenticate as|The project to work in"
@@ -52,17 +45,8 @@ def sections(context: click.Context, level: int) -> Iterator[str]:
 def pages() -> dict[str, str]:
     """Return the text of each page by file name."""
     root = click.Context(cli, info_name="plasma", terminal_width=100, **cli.context_settings)
-    found = {"index.md": f"{NOTICE}# Command line\n\n{help_block(root)}\n"}
+    found = {"index.md": f"# Command line\n\n{help_block(root)}\n"}
     for each in subcommands(root):
-        found[f"{each.info_name}.md"] = NOTICE + "\n".join(sections(each, 1))
+        found[f"{each.info_name}.md"] = "\n".join(sections(each, 1))
         found["index.md"] += f"- [{each.command_path}]({each.info_name}.md)\n"
     return found
-
-
-if __name__ == "__main__":
-    folder = Path(sys.argv[1]) if len(sys.argv) > 1 else FOLDER
-    for outdated in folder.glob("*.md"):
-        if outdated.read_text().startswith(NOTICE):
-            outdated.unlink()
-    for name, text in pages().items():
-        (folder / name).write_text(text)

@@ -12,7 +12,7 @@ from plasmacloud.election.server import http_app as election
 from plasmacloud.iam.api import app as identity
 from plasmacloud.operations.api import app as cloud
 
-from .tables import NOTICE, prose, table
+from .tables import prose, table
 
 _INTRODUCTION = """\
 # HTTP routes
@@ -45,7 +45,7 @@ def page() -> str:
         f"\n## {title}\n\n{about}\n\n{table(('request', 'purpose', 'needs'), _rows(_application(build)))}"
         for title, (about, build) in _APIS.items()
     )
-    return NOTICE + _INTRODUCTION + "".join(sections)
+    return _INTRODUCTION + "".join(sections)
 
 
 def _application(build: Callable[[], object]) -> Litestar:

@@ -9,7 +9,7 @@ from plasmacloud.cli.common.command_flags import flags_of
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.roles import KINDS
 
-from .tables import NOTICE, prose, table
+from .tables import prose, table
 
 _INTRODUCTION = """\
 # Configuration keys
@@ -44,7 +44,7 @@ def page() -> str:
         rows = _rows(pkgutil.resolve_name(kind.path), set(kind.flags(_MACHINE, {})))
         command = f"[`plasma {' '.join(kind.words)}`](cli/{kind.words[0]}.md)"
         sections.append(f"\n## `[{role}]`\n\nThis role runs {command}.\n\n{table(('key', 'default', 'meaning'), rows)}")
-    return NOTICE + _INTRODUCTION + "".join(sections)
+    return _INTRODUCTION + "".join(sections)
 
 
 def _rows(command: click.Command, derived: set[str]) -> Iterator[tuple[str, str, str]]:

@@ -1,7 +1,4 @@
-"""The table of VM settings. The rest of its page is written by hand."""
-
-import re
-from pathlib import Path
+"""The page of all VM settings, from their declarations."""
 
 import msgspec
 
@@ -11,14 +8,20 @@ from plasmacloud.vmc.model.spec import default_text
 
 from .tables import prose, table
 
-_PAGE = Path(__file__).parents[2] / "docs" / "reference" / "vm-settings.md"
-_NOTICE = "<!-- This table is generated from the code by ./dev reference. -->\n\n"
+_INTRODUCTION = """\
+# VM settings
+
+You configure a VM with the flags of `plasma vm launch` and `plasma vm set`, in a spec file, or through the HTTP API.
+
+"If omitted" says what happens to an existing VM whose spec file or PUT leaves the key out. `plasma vm set`, a PATCH and
+the console change only what you give them.
+
+"""
 
 
 def page() -> str:
-    before, _, after = _PAGE.read_text().partition(_NOTICE)
     rows = table(["Key", "Default", "If omitted", "A change applies", "Meaning"], map(_row, SETTINGS.values()))
-    return before + _NOTICE + rows + re.sub(r"\A(\|.*\n)*", "", after)
+    return _INTRODUCTION + rows
 
 
 def _row(setting: DeclaredSetting) -> list[str]:

@@ -20,7 +20,7 @@ from plasmacloud.vmc.api import usage
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import replica_status_in
 
-from .tables import NOTICE, prose, table
+from .tables import prose, table
 
 _INTRODUCTION = """\
 # Metrics
@@ -71,7 +71,7 @@ def page() -> str:
         f"\n## {title}\n\n{table(('metric', 'type', 'meaning'), _rows(_created_by(collect)))}"
         for title, collect in _COLLECTORS.items()
     )
-    return NOTICE + _INTRODUCTION + "".join(sections)
+    return _INTRODUCTION + "".join(sections)
 
 
 def _created_by(collect: Callable[[], object]) -> list[Metric]:

@@ -1,0 +1,1 @@
+"""Builds the manual for the site and the package, from docs/ and from the code."""
