@@ -40,7 +40,20 @@ def find_firmware():
 
 
 NEEDS = {
-    find_qemu: ("vms", "backups", "machine", "volumes", "firmware", "chains", "program_0_2.py", "surface"),
+    find_qemu: (
+        "vms",
+        "backups",
+        "machine",
+        "volumes",
+        "firmware",
+        "chains",
+        "drives",
+        "jobs",
+        "records",
+        "program_0_2.py",
+        "program_0_4.py",
+        "surface",
+    ),
     find_binaries: ("election-backup", "election-tables", "program.py", "surface"),
     find_firmware: ("firmware",),
 }
@@ -93,7 +106,7 @@ def test_stored_data_opens_whole(archive):
                 machine.stop(machine.started[-1], clean=False)
 
 
-@pytest.mark.parametrize("program", ["program.py", "program_0_2.py"])
+@pytest.mark.parametrize("program", ["program.py", "program_0_2.py", "program_0_4.py"])
 def test_a_program_written_for_a_release_still_runs(program):
     require_programs(program)
     os.environ.update(LONG_TIMERS, PLASMA_TIMEOUT="25s", PLASMA_UP_READY_TIMEOUT=f"{DEADLINE_S:g}s")

@@ -13,4 +13,8 @@ COMPONENTS = (
     "firmware",
     "chains",
     "catalog",
+    "drives",
+    "jobs",
+    "encryption",
+    "records",
 )

@@ -21,14 +21,14 @@ def tree(node):
 
 
 class S3:
-    def __init__(self, url, key):
-        self.url, (self.access, self.secret) = url, key
+    def __init__(self, url, key, service="s3"):
+        self.url, (self.access, self.secret), self.service = url, key, service
 
     def attempt(self, method, path, query=None, body=b"", headers=None):
         now, path = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()), quote(path)
         asked = "&".join(f"{name}={quote(str(value), safe='')}" for name, value in sorted((query or {}).items()))
         signed = {"host": self.url[7:], "x-amz-date": now, "x-amz-content-sha256": sha(body), **(headers or {})}
-        names, scope = ";".join(sorted(signed)), f"{now[:8]}/us-east-1/s3/aws4_request"
+        names, scope = ";".join(sorted(signed)), f"{now[:8]}/us-east-1/{self.service}/aws4_request"
         head = "".join(f"{name}:{signed[name]}\n" for name in sorted(signed))
         request = "\n".join((method, path, asked, head, names, sha(body)))
         key = f"AWS4{self.secret}".encode()
