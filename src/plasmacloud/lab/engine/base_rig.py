@@ -38,10 +38,8 @@ class Load(Protocol):
         """Wait until ``condition`` holds, and return whether it did within ``timeout`` seconds."""
 
 
-class BaseRig:
-    """A scenario plan executed under load, with its recorder. Events are attributed to the current ``trial``."""
-
-    workload: Load
+class RecordingRig:
+    """A scenario plan with its recorder. Events are attributed to the current ``trial``."""
 
     def __init__(self, plan: ScenarioPlan, recorder: Recorder) -> None:
         self.plan = plan
@@ -62,6 +60,12 @@ class BaseRig:
     def doing(self, what: str) -> None:
         """Set the activity that the live display shows."""
         self.progress.doing = what
+
+
+class BaseRig(RecordingRig):
+    """A rig whose plan is executed under load."""
+
+    workload: Load
 
     async def traffic(self, count: int, *, timeout: float | None = None) -> None:
         """Wait for ``count`` more acknowledged writes. A timeout is not an error here: the checks count traffic."""

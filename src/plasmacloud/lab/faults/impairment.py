@@ -23,7 +23,7 @@ _DOWN_S: Final = (0.1, 0.6)
 _UP_S: Final = (0.1, 0.6)
 
 
-class ImpairLinks(Fault):
+class ImpairLinks(Fault[Rig]):
     """Impairs all links between ``node`` and the other nodes, or all links if no node is given."""
 
     def __init__(self, name: str, impairment: Impairment, node: str = "") -> None:
@@ -64,7 +64,7 @@ class ImpairLinks(Fault):
             self._ways = frozenset()
 
 
-class Flapping(Fault):
+class Flapping(Fault[Rig]):
     """Repeatedly disconnects and reconnects one node until `undo`."""
 
     name = "flapping"

@@ -25,7 +25,7 @@ from plasmacloud.verify.events import FaultInjected, FaultProof, ProcessEnded
 REFUSED_ENDS_S = 15.0
 
 
-class AbandonedLearner(Fault):
+class AbandonedLearner(Fault[Rig]):
     """Adds a learner that never starts, and waits for the target to remove it by its own policy."""
 
     name = "left-alone"
@@ -53,7 +53,7 @@ class AbandonedLearner(Fault):
         """Do nothing: the learner has already been removed."""
 
 
-class WrongDirectory(Fault):
+class WrongDirectory(Fault[Rig]):
     """Starts a node in join mode with the data directory of another cluster. `undo` wipes the node."""
 
     name = "wrong-directory"
@@ -81,7 +81,7 @@ class WrongDirectory(Fault):
         rig.cluster.wipe(self.node)
 
 
-class RolledBack(Fault):
+class RolledBack(Fault[Rig]):
     """Replaces a member's data with an outdated copy. `undo` removes the member and joins it again."""
 
     name = "rolled-back"

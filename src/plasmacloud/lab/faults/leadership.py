@@ -11,7 +11,7 @@ from plasmacloud.verify.events import FaultInjected, FaultProof
 _DEADLINE_S = 5.0
 
 
-class MoveLeader(Fault):
+class MoveLeader(Fault[Rig]):
     """Asks the leader to transfer leadership to node ``to``."""
 
     name = "move-leader"

@@ -18,7 +18,7 @@ _APPEAR_DEADLINE_S = 15.0
 _KILL_AFTER_S = (0.0, 0.15)
 
 
-class Join(Fault):
+class Join(Fault[Rig]):
     """Joins empty nodes one at a time and waits until they are voters."""
 
     name = "join"
@@ -41,7 +41,7 @@ class Join(Fault):
         """Do nothing: the new members stay."""
 
 
-class NeverStarts(Fault):
+class NeverStarts(Fault[Rig]):
     """Adds a learner at an address where nothing listens. `undo` removes it."""
 
     name = "never-starts"
@@ -66,7 +66,7 @@ class NeverStarts(Fault):
         await self._roster.dismiss(self.node)
 
 
-class DiesHalfWay(Fault):
+class DiesHalfWay(Fault[Rig]):
     """Kills a joining node before it becomes a voter. `undo` removes it."""
 
     name = "dies-half-way"

@@ -9,7 +9,7 @@ from plasmacloud.lab.faults.process import restart_if_exited
 from plasmacloud.verify.events import FaultInjected, FaultProof
 
 
-class NodeFault(Fault):
+class NodeFault(Fault[Rig]):
     """A fault on one node. Subclasses implement `begin` and `end`; `undo` restarts the node if it has exited."""
 
     def __init__(self, node: str) -> None:

@@ -16,7 +16,7 @@ _PROOF_S = 5.0
 _LOOK_S = 0.05
 
 
-class CutOff(Fault):
+class CutOff(Fault[Rig]):
     """Isolates one node; `undo` heals the network. The cluster must have been created with ``cuttable``."""
 
     name = "cut-off"
@@ -44,7 +44,7 @@ class CutOff(Fault):
             await rig.cluster.network.heal()
 
 
-class CutLinks(Fault):
+class CutLinks(Fault[Rig]):
     """Blocks some links to or from ``node``, possibly overlapping with other partitions.
 
     ``present`` lists the active cuts and is shared by all faults that may overlap. An idle link proves nothing, so

@@ -16,7 +16,7 @@ from plasmacloud.verify.events import FaultInjected, FaultProof, NodeThawed
 _STATE_DEADLINE_S = 10.0
 
 
-class Freeze(Fault):
+class Freeze(Fault[Rig]):
     """Sends SIGSTOP to one node; `undo` sends SIGCONT."""
 
     name = "freeze"

@@ -14,6 +14,8 @@ from plasmacloud.sandbox.disks.power_cuts import describe
 class PowerCut(EndProcess):
     """The scenario must set ``cuts_power``; otherwise only processes are killed, and the evidence says so."""
 
+    cuts_power = True
+
     def __init__(self, nodes: Sequence[str]) -> None:
         super().__init__("power-loss", signal.SIGKILL, nodes)
 

@@ -16,7 +16,7 @@ from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, 
 END_DEADLINE_S = 15.0
 
 
-class EndProcess(Fault):
+class EndProcess(Fault[Rig]):
     """Send a signal that ends the processes of ``nodes``; `undo` starts them again."""
 
     def __init__(self, name: str, signum: signal.Signals, nodes: Sequence[str]) -> None:

@@ -3,6 +3,7 @@
 Each fault hits the leader first, then a follower.
 """
 
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.disk import DiskFull, FailedSync, SlowDisk, TornWrite
 from plasmacloud.lab.scenarios.sustained_fault import OneNodeScenario
@@ -15,7 +16,7 @@ class DiskFullScenario(OneNodeScenario):
     small_disks = True
     must_hold = "a node's disk is temporarily full: service continues, nothing is lost"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return DiskFull(node)
 
 
@@ -26,7 +27,7 @@ class SlowDiskScenario(OneNodeScenario):
     syncs = True
     must_hold = "each sync of a node takes 100 ms longer: service continues, nothing is lost"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return SlowDisk(node)
 
 
@@ -37,7 +38,7 @@ class SyncError(OneNodeScenario):
     syncs = cuts_power = True
     must_hold = "a sync fails and loses its data, and the next sync reports success: no acknowledged write is lost"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return FailedSync(node)
 
 
@@ -48,5 +49,5 @@ class TornWriteScenario(OneNodeScenario):
     syncs = cuts_power = True
     must_hold = "a node loses power halfway through a disk write: it recovers, no acknowledged write is lost"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return TornWrite(node)

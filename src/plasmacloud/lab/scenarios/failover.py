@@ -20,7 +20,7 @@ from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.scenarios.base import Scenario
 from plasmacloud.verify.checks import Check
 
-MakeFault = Callable[[Rig, Leadership], Fault]
+MakeFault = Callable[[Rig, Leadership], Fault[Rig]]
 
 
 async def start_under_load(rig: Rig) -> None:
@@ -53,7 +53,7 @@ class FailoverScenario(Scenario):
 
     restart_at_once = False
 
-    def fault(self, rig: Rig, leadership: Leadership) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership) -> Fault[Rig]:
         raise NotImplementedError
 
     async def drive(self, rig: Rig) -> None:

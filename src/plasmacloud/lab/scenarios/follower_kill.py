@@ -20,7 +20,7 @@ class FollowerKill(FailoverScenario):
     default_trials = 10
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 1000, "return_gap_max_ms": 1000, "rejoin_max_ms": 30_000}
 
-    def fault(self, rig: Rig, leadership: Leadership) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership) -> Fault[Rig]:
         return kill(rig.rng.choice(rig.cluster.others(leadership.node)))
 
     def own_checks(self, case: Case) -> list[Check]:

@@ -18,7 +18,7 @@ class LeaderKill(FailoverScenario):
     default_trials = 20
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 5000, "rejoin_max_ms": 30_000}
 
-    def fault(self, rig: Rig, leadership: Leadership) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership) -> Fault[Rig]:
         return kill(leadership.node)
 
     def distributions(self, case: Case) -> dict[str, list[float]]:

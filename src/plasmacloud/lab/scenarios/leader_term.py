@@ -23,7 +23,7 @@ class LeaderTerm(FailoverScenario):
     default_trials = 20
     thresholds: ClassVar[Mapping[str, float]] = {"rto_max_ms": 1000, "rejoin_max_ms": 30_000}
 
-    def fault(self, rig: Rig, leadership: Leadership) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership) -> Fault[Rig]:
         return terminate(leadership.node)
 
     def own_checks(self, case: Case) -> list[Check]:

@@ -85,7 +85,7 @@ class LeaseExpiry(Scenario):
             holders.start(rig.rng.choice(TTLS_S), STOP_WITHIN_S * each / MORTAL)
         await rig.workload.wait(lambda: holders.holding >= wanted, timeout=rig.plan.recovery_deadline_s)
         await asyncio.sleep(rig.rng.uniform(0.0, STOP_WITHIN_S / 2))
-        fault: Fault = kill(leadership.node) if number % 2 else Freeze(leadership.node)
+        fault: Fault[Rig] = kill(leadership.node) if number % 2 else Freeze(leadership.node)
         fault_ns = await fault.inject(rig)
         rig.doing("waiting for writes to succeed again")
         if not await rig.resumed(fault_ns):

@@ -21,7 +21,7 @@ class _ImpairmentScenario(SustainedFaultScenario):
     only_cuts = True
     rate_max_per_s = 200
 
-    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault[Rig]:
         return ImpairLinks(self.name, self.impairment)
 
 
@@ -57,6 +57,6 @@ class FlappingLink(SustainedFaultScenario):
     cuts = True
     only_cuts = True
 
-    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault[Rig]:
         leader = leadership.node or rig.cluster.names[0]
         return Flapping(leader if trial % 2 else rig.rng.choice(rig.cluster.others(leader)), rig.rng)

@@ -25,7 +25,7 @@ class NodeKill(FailoverScenario):
         self._round = []
         await super().drive(rig)
 
-    def fault(self, rig: Rig, leadership: Leadership) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership) -> Fault[Rig]:
         if not self._round:
             self._round = rig.cluster.others()
             rig.rng.shuffle(self._round)

@@ -71,7 +71,7 @@ class Partition(SustainedFaultScenario):
     cuts = True
     only_cuts = True
 
-    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault[Rig]:
         nodes = rig.cluster.names
         leader = leadership.node or rig.rng.choice(nodes)
         possible = shapes(len(nodes))

@@ -23,5 +23,5 @@ class PowerLoss(FailoverScenario):
     restart_at_once = True
     cuts_power = True
 
-    def fault(self, rig: Rig, leadership: Leadership) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership) -> Fault[Rig]:
         return PowerCut(rig.cluster.names)

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from plasmacloud.lab.engine.rig import Rig
 from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.resources import ClockJump, CpuStarved, MemoryPressure
 from plasmacloud.lab.scenarios.sustained_fault import OneNodeScenario
@@ -16,7 +17,7 @@ class ClockJumpScenario(OneNodeScenario):
     clocks = True
     must_hold = "a node's wall clock jumps an hour forward or back: elections, leases and data are unaffected"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return ClockJump(node, HOUR_S if (trial - 1) // 2 % 2 == 0 else -HOUR_S)
 
 
@@ -26,7 +27,7 @@ class CpuStarvedScenario(OneNodeScenario):
     name = "cpu-starved"
     must_hold = "a node gets a tenth of its CPU time: service continues, nothing is lost"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return CpuStarved(node)
 
 
@@ -36,5 +37,5 @@ class MemoryPressureScenario(OneNodeScenario):
     name = "memory-pressure"
     must_hold = "a node cannot allocate more memory: service continues with or without it, nothing is lost"
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         return MemoryPressure(node)

@@ -68,7 +68,7 @@ class SustainedFaultScenario(RejoinScenario):
 
     default_trials = 4
 
-    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault[Rig]:
         raise NotImplementedError
 
     async def prepare(self, rig: Rig) -> None:
@@ -85,7 +85,7 @@ class SustainedFaultScenario(RejoinScenario):
             await self._trial(rig, fault)
         await rig.finish(KEY_PREFIX)
 
-    async def _trial(self, rig: Rig, fault: Fault) -> None:
+    async def _trial(self, rig: Rig, fault: Fault[Rig]) -> None:
         held_s = max(HELD_S, HELD_ELECTION_TIMEOUTS * rig.plan.traits.election_timeout_ms / 1e3)
         fault_ns = await fault.inject(rig)
         if len(rig.cluster.names) == 1:  # a single node may not serve until the fault ends
@@ -101,10 +101,10 @@ class SustainedFaultScenario(RejoinScenario):
 class OneNodeScenario(SustainedFaultScenario):
     """A scenario whose fault hits the leader in odd trials and a follower in even ones."""
 
-    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault[Rig]:
         names = rig.cluster.names
         leader = leadership.node or names[0]
         return self.of(leader if trial % 2 or len(names) == 1 else rig.rng.choice(rig.cluster.others(leader)), trial)
 
-    def of(self, node: str, trial: int) -> Fault:
+    def of(self, node: str, trial: int) -> Fault[Rig]:
         raise NotImplementedError

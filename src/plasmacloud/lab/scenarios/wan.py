@@ -43,7 +43,7 @@ class Wan(SustainedFaultScenario):
         names = rig.cluster.names
         await rig.cluster.network.impair({way for name in names for way in isolate(name, names)}, FAR)
 
-    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault:
+    def fault(self, rig: Rig, leadership: Leadership, trial: int) -> Fault[Rig]:
         leader = leadership.node or rig.cluster.names[0]
         site = leader if trial % 2 else rig.rng.choice(rig.cluster.others(leader))
         return SiteCutOff("site-cut-off", site, isolate(site, rig.cluster.names), rig.plan.allowing_stalls(HELD_S), [])

@@ -134,7 +134,7 @@ class WatchRecovery(Scenario):
         return {name: each for name, each in values.items() if each}
 
 
-def choose_fault(rig: Rig, number: int, leadership: Leadership) -> Fault:
+def choose_fault(rig: Rig, number: int, leadership: Leadership) -> Fault[Rig]:
     """Return the fault that `FAULT_SEQUENCE` specifies for this trial, on the leader or a random follower."""
     name, leader = FAULT_SEQUENCE[(number - 1) % len(FAULT_SEQUENCE)]
     node = leadership.node if leader else rig.rng.choice(rig.cluster.others(leadership.node))

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.process import ManagedProcess
@@ -16,6 +17,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.sandbox.cloud.installation import admits_all, install, store_records, write_config
 from plasmacloud.sandbox.cloud.plan import CloudPlan
 from plasmacloud.sandbox.cloud.server import Server
+from plasmacloud.sandbox.disks.power_cuts import NOT_TRACKED, PowerCuts
 from plasmacloud.sandbox.network.machines import Machines, PowerOff
 
 ADMINISTRATOR: Final = "admin"
@@ -51,6 +53,8 @@ class LocalCloud:
         self.servers = {each.name: Server(each, machines, logs / f"{each.name}-server.log") for each in plan.machines}
         self.password_file = plan.founder.config.with_name("admin-password")
         """The password of `ADMINISTRATOR`, who exists if the cloud is closed and has the identity role."""
+        self.power_cuts = PowerCuts(logs)
+        self._tracked: set[str] = set()
         self._logs = logs
         self._command_numbers = itertools.count(1)
 
@@ -154,12 +158,32 @@ class LocalCloud:
             raise CloudError(f"{_title(arguments)} exited with status {status}: {output.strip()[-_ERROR_CHARACTERS:]}")
         return output
 
+    def track_writes(self, name: str, role: str | None, directory: Path | None = None) -> None:
+        """Make `power_off` drop a role's unsynced writes to ``directory``, by default the role's own.
+
+        Without a role, this applies to every process of the machine. One process intercepts all tracked writes and
+        slows them down, so track only what the scenario examines. Call this on the main thread, before `start`.
+        """
+        if not self._tracked:
+            self.power_cuts.enable(socket_path=self.plan.founder.directory.with_name("disks.socket"))
+        self._tracked.add(name)
+        server = self.servers[name]
+        wrapper = self.power_cuts.inside(name, directory or server.plan.directory / (role or ""))
+        if role is None:
+            server.wrapper = wrapper
+        else:
+            server.wrappers[role] = (*wrapper, *server.wrappers.get(role, ()))
+
     async def power_off(self, *names: str) -> list[PowerOff]:
-        """Kill everything on these machines at the same instant. Only machines in namespaces return a proof."""
+        """Kill everything on these machines at the same instant, and then drop their unsynced writes.
+
+        Only machines in namespaces return a proof. It says so if `track_writes` was not called for the machine.
+        """
         proofs = [] if self.machines is None else await self.machines.power_off_all(names)
         for name in names:
             self.servers[name].kill()
-        return proofs
+        dropped = {name: await self.power_cuts.drop_unsynced(name) for name in names if name in self._tracked}
+        return [replace(proof, dropped=dropped.get(proof.host, NOT_TRACKED)) for proof in proofs]
 
     async def power_on(self, name: str) -> None:
         """Boot a machine that is off and start `plasma server`, as systemd would. This does not wait for its roles."""
@@ -182,6 +206,7 @@ class LocalCloud:
         """Kill all servers (see `Server.kill`)."""
         for server in self.servers.values():
             server.kill()
+        self.power_cuts.close()
 
 
 def _title(arguments: Sequence[str | Path]) -> str:

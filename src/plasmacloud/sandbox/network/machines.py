@@ -72,7 +72,7 @@ class PowerOff(msgspec.Struct, frozen=True):
     stopped: Stopped
     """The traffic to and from the dying host that was blocked."""
     dropped: Dropped = NOT_TRACKED
-    """The effect on unsynced writes. `Machines` only kills processes; the owner of the disks fills this in."""
+    """The effect on unsynced writes. `Machines` only kills processes; `LocalCloud` fills this in."""
 
     @property
     def landed(self) -> bool:

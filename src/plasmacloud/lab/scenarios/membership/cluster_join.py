@@ -79,7 +79,7 @@ class ClusterJoin(Scenario):
                 await disturb(rig, number + 2, RolledBack(roster, others[-1]))
         await rig.finish(KEY_PREFIX)
 
-    async def _dead_weight(self, rig: Rig, number: int, roster: Membership, fault: Fault, healthy: str) -> None:
+    async def _dead_weight(self, rig: Rig, number: int, roster: Membership, fault: Fault[Rig], healthy: str) -> None:
         """Join ``healthy`` while ``fault`` is active, then undo the fault and remove the node again."""
         await disturb(rig, number, fault, Join(roster, [healthy]))
         await roster.dismiss(healthy)
@@ -108,7 +108,7 @@ class ClusterJoin(Scenario):
         return {name: each for name, each in values.items() if each}
 
 
-async def disturb(rig: Rig, number: int, *faults: Fault) -> None:
+async def disturb(rig: Rig, number: int, *faults: Fault[Rig]) -> None:
     """Run a trial that must not interrupt service: inject the faults in order, and undo them in reverse."""
     await rig.begin_trial(number)
     began_ns = 0

@@ -64,7 +64,9 @@ async def run_round(rig: Rig, faults: Sequence[PlannedFault], named: Mapping[str
     return time.monotonic_ns()
 
 
-def _fault(rig: Rig, planned: PlannedFault, named: Mapping[str, str], present: list[frozenset[DirectedLink]]) -> Fault:
+def _fault(
+    rig: Rig, planned: PlannedFault, named: Mapping[str, str], present: list[frozenset[DirectedLink]]
+) -> Fault[Rig]:
     node = named[planned.node]
     match planned.fault:
         case Kind.KILL:

@@ -81,7 +81,7 @@ class RollingUpgrade(FailoverScenario):
         ]
 
 
-def _this(fault: Fault, _rig: Rig, _leadership: Leadership) -> Fault:
+def _this(fault: Fault[Rig], _rig: Rig, _leadership: Leadership) -> Fault[Rig]:
     return fault
 
 

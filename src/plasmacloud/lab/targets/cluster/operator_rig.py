@@ -4,16 +4,16 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from plasmacloud.base.waiting import wait_until
-from plasmacloud.lab.engine.base_rig import Progress
+from plasmacloud.lab.engine.base_rig import RecordingRig
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
 from plasmacloud.lab.engine.status_poller import WaitTimeout
-from plasmacloud.verify.events import AnyEvent, Observed
+from plasmacloud.verify.events import Observed
 
 MEASUREMENTS: Final = "measurements.json"
 _LOOK_S: Final = 0.5
@@ -27,20 +27,16 @@ class Measurements(msgspec.Struct):
     lost: int = 0
 
 
-class OperatorRig(ABC):
+class OperatorRig(RecordingRig, ABC):
     """The evidence of a run. Subclasses add the machines."""
 
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
-        self.plan, self.data, self.progress = plan, data, Progress()
+        super().__init__(plan, recorder)
+        self.data = data
         self.workload = Measurements()
-        self._recorder, self._logs = recorder, recorder.directory / LOGS
+        self._logs = recorder.directory / LOGS
         self._logs.mkdir(exist_ok=True)
         data.mkdir(parents=True, exist_ok=True)
-
-    def record(self, make: Any, *, at_ns: int | None = None, **facts: object) -> AnyEvent:
-        event: AnyEvent = make(at_ns=time.monotonic_ns() if at_ns is None else at_ns, trial=0, **facts)
-        self._recorder.event(event)
-        return event
 
     def observe(self, what: str, text: str, *, ok: bool) -> None:
         """Record an observation that counts towards the check ``what``."""
@@ -64,8 +60,8 @@ class OperatorRig(ABC):
         try:
             self._close()
         finally:
-            (self._recorder.directory / MEASUREMENTS).write_bytes(msgspec.json.encode(self.workload))
-            self._recorder.flush()
+            (self.recorder.directory / MEASUREMENTS).write_bytes(msgspec.json.encode(self.workload))
+            self.recorder.flush()
 
     @abstractmethod
     def _close(self) -> None:

@@ -99,6 +99,12 @@ class ClusterRig(OperatorRig):
 
     # -- machines -------------------------------------------------------------------------------------------------
 
+    def track_writes(self, *role_names: str) -> None:
+        """Make power cuts drop the unsynced writes of these roles. Call this before the cluster starts."""
+        for host in NAMES:
+            for role in role_names:
+                self._cloud.track_writes(host, role)
+
     async def start_cluster(self) -> None:
         """Start a new cluster from generated configurations."""
         self.progress.doing = "starting the cluster"
@@ -134,7 +140,9 @@ class ClusterRig(OperatorRig):
 
     async def power_cycle(self, *, wipe: bool = False) -> None:
         """Cut the power of all machines, and boot them with nothing running. ``wipe`` also empties their disks."""
-        await self._cloud.power_off(*NAMES)
+        for proof in await self._cloud.power_off(*NAMES):
+            if not wipe:
+                self.record_dropped(proof.host, proof.dropped)
         self.record(FaultInjected, fault="destroy" if wipe else "reboot", nodes=tuple(NAMES))
         self._keep_logs()
         self._boots += 1

@@ -9,6 +9,7 @@ from plasmacloud.lab.targets.cluster.workloads import printed_ticks, until_ticki
 
 
 async def drive_shutdown(rig: ClusterRig) -> None:
+    rig.track_writes("store", "pool")
     await rig.start_cluster()
     (image := rig.data / "slow.raw").write_bytes(slow_guest.IMAGE)
     await rig.plasma("h1", "image", "import", image, "--as", "slow")

@@ -2,11 +2,12 @@
 
 import signal
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.base.waiting import Polling
+from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.faults.resources import ShiftedClock
 from plasmacloud.lab.targets.iam.deployment import SERVERS, SERVICE
 from plasmacloud.lab.targets.iam.rig import IamRig
@@ -19,20 +20,15 @@ _PROOF_S: Final = 5.0
 _LOOK_S: Final = 0.05
 
 
-class IamFault(ABC):
+class IamFault(Fault[IamRig]):
     """A fault. ``away`` describes what becomes unavailable; the other attributes are described in `State`."""
 
-    name: str
     away: str
     changes_wait = False
     service_deaf = False
 
-    @abstractmethod
-    async def inject(self, rig: IamRig) -> int:
-        """Inject the fault, record it with its proof, and return the time just before it, in ns."""
-
-    async def undo(self, rig: IamRig) -> None:  # noqa: B027 - not every fault has a cause that goes away
-        """Remove the cause of the fault."""
+    async def undo(self, rig: IamRig) -> None:
+        """Do nothing, because not every fault has a cause that can be removed."""
 
 
 class Killed(IamFault):

@@ -41,16 +41,15 @@ async def _trial(rig: IamRig, number: int) -> None:
     rig.doing("sending requests")
     await rig.traffic(rig.plan.min_traffic + 10)
 
-    began_ns = await fault.inject(rig)
-    rig.doing(f"without {fault.away}")
-    # A server without a store refuses a change only after its timeout, and the fault must outlast that.
-    refuses_late = fault.changes_wait and not isinstance(fault, ServersKilled)
-    over = time.monotonic() + rig.plan.load_s * (rig.site.slowdown if refuses_late else 1)
-    revoked = await rig.disable(leaver)
-    await asyncio.sleep(max(0.0, over - time.monotonic()))
-    mended_ns = time.monotonic_ns()
-    rig.state(State(number, fault.name, fault.away, began_ns, mended_ns, fault.changes_wait, fault.service_deaf))
-    await fault.undo(rig)
+    async with fault.active(rig) as began_ns:
+        rig.doing(f"without {fault.away}")
+        # A server without a store refuses a change only after its timeout, and the fault must outlast that.
+        refuses_late = fault.changes_wait and not isinstance(fault, ServersKilled)
+        over = time.monotonic() + rig.plan.load_s * (rig.site.slowdown if refuses_late else 1)
+        revoked = await rig.disable(leaver)
+        await asyncio.sleep(max(0.0, over - time.monotonic()))
+        mended_ns = time.monotonic_ns()
+        rig.state(State(number, fault.name, fault.away, began_ns, mended_ns, fault.changes_wait, fault.service_deaf))
 
     rig.doing("waiting for recovery")
     await rig.wait_until_healthy()

@@ -7,8 +7,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.base.waiting import Polling
@@ -22,8 +20,6 @@ from plasmacloud.lab.targets.vmc.role_exits import RoleExits
 from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, STORE_PORT, CloudPlan, MachinePlan, roles
-from plasmacloud.sandbox.disks.power_cuts import PowerCuts
-from plasmacloud.sandbox.network.machines import PowerOff
 from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
 from plasmacloud.sandbox.process_tree import send
 
@@ -66,7 +62,6 @@ class NetworkCloud(LocalCloud):
         install(self.plan, bootstrap=True)
         self.tls = ClientTls(self.plan.founder.tls) if tls else None
         self.exits = RoleExits(self)
-        self._power_cuts = PowerCuts(logs)
         self.site.open()
 
     @property
@@ -84,16 +79,6 @@ class NetworkCloud(LocalCloud):
         }
         tables = roles(*other_roles, network=network)
         return MachinePlan(host, self.site.address(host), self.data / host, tables, environment=self._timers)
-
-    def track_unsynced_writes(self) -> None:
-        """Make `cut_power` drop the unsynced writes of the store member. Call this before `start`."""
-        self._power_cuts.enable(socket_path=self.data / "disks.socket")
-        for host in names.HOSTS:
-            self.servers[host].wrappers["store"] = self._power_cuts.inside(host, self.data / host / "store")
-
-    async def cut_power(self, host: str) -> PowerOff:
-        (proof,) = await self.power_off(host)
-        return replace(proof, dropped=await self._power_cuts.drop_unsynced(host))
 
     def keep_down(self, host: str, role: str) -> None:
         """Announce that a role is about to exit. No role of the host restarts until `Server.allow_restarts`."""
@@ -128,7 +113,6 @@ class NetworkCloud(LocalCloud):
         """Stop everything, and copy the logs of the roles and of OVN to the run's log directory."""
         self.site.close()
         super().close()
-        self._power_cuts.close()
         self.copy_role_logs(self._logs)
         for host in self.servers:
             for log in self.directory(host).glob("*.log"):

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import signal
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from typing import Literal
 
 from msgspec.structs import replace
@@ -11,17 +11,19 @@ from msgspec.structs import replace
 from plasmacloud.base.restart_policy import describe_ending
 from plasmacloud.common.network_model.health import gateways, votes
 from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.targets.prismnet.deployment import SUPERVISOR
 from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.rig import ROUTER, NetworkRig
 from plasmacloud.sandbox.network.base import DirectedLink, both
 from plasmacloud.sandbox.network.processes import none_runs, thread_states
+from plasmacloud.verify.events import FaultInjected
 
 _OVN_FILES = "the databases of OVN and Open vSwitch (not tracked)"
 Role = Literal["nb", "sb", "gateway"]
 
 
-class NetworkFault(ABC):
+class NetworkFault(Fault[NetworkRig]):
     """A fault on one host. ``role`` selects the leader of an OVN database (nb or sb), or the active gateway."""
 
     stops_packets = False
@@ -29,7 +31,6 @@ class NetworkFault(ABC):
     stops_changes = False
     """Whether the host cannot apply changes until the fault is undone."""
     stops_store = False
-    cuts_power = False
 
     def __init__(self, name: str, role: Role) -> None:
         self.name = name
@@ -40,16 +41,21 @@ class NetworkFault(ABC):
         """Return the host that currently has the fault's role."""
         return gateways(state)[ROUTER] if self.role == "gateway" else votes(state, self.role)[0]
 
+    async def inject(self, rig: NetworkRig) -> int:
+        at_ns = rig.record(FaultInjected, fault=self.name, nodes=(rig.victim,)).at_ns
+        await self.begin(rig)
+        return at_ns
+
     @abstractmethod
-    async def inject(self, rig: NetworkRig, host: str) -> None:
-        """Inject the fault without waiting for its effects."""
+    async def begin(self, rig: NetworkRig) -> None:
+        """Apply the fault without waiting for its effects."""
 
     async def proof(self, rig: NetworkRig) -> tuple[bool, str]:
         """Return whether the fault landed, and the evidence. Call this before `undo`."""
         return self._proof
 
     @abstractmethod
-    async def undo(self, rig: NetworkRig, host: str) -> None:
+    async def undo(self, rig: NetworkRig) -> None:
         """Undo the parts of the fault that PrismNet is not expected to repair itself."""
 
 
@@ -62,19 +68,19 @@ class HitProcess(NetworkFault):
         self._piece = piece
         self._how = how
 
-    async def inject(self, rig: NetworkRig, host: str) -> None:
-        pid = min(rig.cloud.processes(host, self._piece))
+    async def begin(self, rig: NetworkRig) -> None:
+        pid = min(rig.cloud.processes(rig.victim, self._piece))
         if self._piece == SUPERVISOR and self._how == signal.SIGKILL:
-            rig.cloud.keep_down(host, "network")
+            rig.cloud.keep_down(rig.victim, "network")
         os.kill(pid, self._how)
         landed = await rig.workload.wait(lambda: none_runs(thread_states(pid)), timeout=5.0)
-        self._proof = landed, f"/proc: the threads of process {pid} on {host} are {thread_states(pid) or 'gone'}"
+        self._proof = landed, f"/proc: the threads of process {pid} on {rig.victim} are {thread_states(pid) or 'gone'}"
 
-    async def undo(self, rig: NetworkRig, host: str) -> None:
+    async def undo(self, rig: NetworkRig) -> None:
         if self._piece == SUPERVISOR and self._how == signal.SIGKILL:
-            rig.cloud.servers[host].allow_restarts()
+            rig.cloud.servers[rig.victim].allow_restarts()
         elif self._piece == SUPERVISOR:
-            rig.site.thaw(host)
+            rig.site.thaw(rig.victim)
 
 
 class PowerCut(NetworkFault):
@@ -85,16 +91,16 @@ class PowerCut(NetworkFault):
     def __init__(self, role: Role) -> None:
         super().__init__(f"power-off-{role}", role)
 
-    async def inject(self, rig: NetworkRig, host: str) -> None:
-        off = await rig.cloud.cut_power(host)
+    async def begin(self, rig: NetworkRig) -> None:
+        (off,) = await rig.cloud.power_off(rig.victim)
         if not off.dropped.problem:
             off = replace(off, dropped=replace(off.dropped, untracked=(*off.dropped.untracked, _OVN_FILES)))
-        rig.record_dropped(host, off.dropped)
+        rig.record_dropped(rig.victim, off.dropped)
         self._proof = off.landed, off.text
 
-    async def undo(self, rig: NetworkRig, host: str) -> None:
-        await rig.cloud.power_on(host)
-        await rig.plug(host)
+    async def undo(self, rig: NetworkRig) -> None:
+        await rig.cloud.power_on(rig.victim)
+        await rig.plug(rig.victim)
 
 
 class Cut(NetworkFault):
@@ -107,10 +113,10 @@ class Cut(NetworkFault):
         self.stops_packets = network == "data"
         self._ways = ways
 
-    async def inject(self, rig: NetworkRig, host: str) -> None:
-        others = [other for other in GUESTS if other != host]
-        ways = [DirectedLink(host, other) for other in others if self._ways != "in"]
-        ways += [DirectedLink(other, host) for other in others if self._ways != "out"]
+    async def begin(self, rig: NetworkRig) -> None:
+        others = [other for other in GUESTS if other != rig.victim]
+        ways = [DirectedLink(rig.victim, other) for other in others if self._ways != "in"]
+        ways += [DirectedLink(other, rig.victim) for other in others if self._ways != "out"]
         await (rig.site.cut_data if self.stops_packets else rig.site.cut)(ways)
 
     async def proof(self, rig: NetworkRig) -> tuple[bool, str]:
@@ -119,7 +125,7 @@ class Cut(NetworkFault):
         frames = await rig.site.stopped_data()
         return frames > 0, f"nft: {frames} tunnel frames were dropped"
 
-    async def undo(self, rig: NetworkRig, host: str) -> None:
+    async def undo(self, rig: NetworkRig) -> None:
         await (rig.site.cut_data(()) if self.stops_packets else rig.site.heal())
 
 
@@ -132,8 +138,10 @@ class CutLink(Cut):
         super().__init__("management", "both", role)
         self.name = f"cut-one-link-{role}"
 
-    async def inject(self, rig: NetworkRig, host: str) -> None:
-        await rig.site.cut(both(host, max(GUESTS.keys() - {host})))  # changes go through the first of the other hosts
+    async def begin(self, rig: NetworkRig) -> None:
+        await rig.site.cut(
+            both(rig.victim, max(GUESTS.keys() - {rig.victim}))
+        )  # changes go through the first of the other hosts
 
 
 class LoseQuorum(NetworkFault):
@@ -144,11 +152,11 @@ class LoseQuorum(NetworkFault):
     def __init__(self) -> None:
         super().__init__("store-without-quorum", "nb")
 
-    async def inject(self, rig: NetworkRig, host: str) -> None:
-        ends = await asyncio.gather(*(rig.cloud.stop_role(other, "store") for other in GUESTS.keys() - {host}))
+    async def begin(self, rig: NetworkRig) -> None:
+        ends = await asyncio.gather(*(rig.cloud.stop_role(other, "store") for other in GUESTS.keys() - {rig.victim}))
         landed = ends == [describe_ending(-signal.SIGKILL)] * 2
         self._proof = landed, f"waitpid: of three members, one {ends[0]} and one {ends[1]}"
 
-    async def undo(self, rig: NetworkRig, host: str) -> None:
-        for other in GUESTS.keys() - {host}:
+    async def undo(self, rig: NetworkRig) -> None:
+        for other in GUESTS.keys() - {rig.victim}:
             rig.cloud.servers[other].allow_restarts()

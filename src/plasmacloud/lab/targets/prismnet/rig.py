@@ -46,6 +46,8 @@ class CloudRig(BaseRig):
         super().__init__(plan, recorder)
         self.cloud = NetworkCloud(self.more, data, recorder.directory / LOGS, untimed=plan.untimed)
         self.site = self.cloud.site
+        self.victim = ""
+        """The host that the current trial's fault strikes."""
         self.client = Client(self.cloud.endpoints, tls=self.cloud.tls)
         self.workload: Flows = Flows(recorder)
         self._tasks: list[asyncio.Task[None]] = []

@@ -66,7 +66,8 @@ class NetworkSuite(Suite):
     def rig(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> AnyRig:
         rig = NetworkRig(plan, data, recorder)
         if any(fault.cuts_power for fault in self.faults):
-            rig.cloud.track_unsynced_writes()
+            for machine in rig.cloud.plan.store_machines:
+                rig.cloud.track_writes(machine.name, "store")
         return rig
 
     async def drive(self, rig: AnyRig) -> None:

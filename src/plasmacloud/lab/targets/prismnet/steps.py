@@ -10,7 +10,7 @@ from plasmacloud.lab.targets.prismnet.machines import GUESTS
 from plasmacloud.lab.targets.prismnet.observations import Expectation
 from plasmacloud.lab.targets.prismnet.probe import PORTS
 from plasmacloud.lab.targets.prismnet.rig import BETWEEN, OUTWARDS, ROUTER, STEADY, NetworkRig
-from plasmacloud.verify.events import CaughtUp, FaultInjected, FaultProof, ServiceResumed, TrialBegan, WindowClosed
+from plasmacloud.verify.events import CaughtUp, FaultProof, ServiceResumed, TrialBegan, WindowClosed
 
 _BEFORE_NS: Final = 500_000_000
 _HELD_NS: Final = 4_000_000_000
@@ -35,14 +35,13 @@ async def _trial(rig: NetworkRig, number: int, fault: NetworkFault) -> None:
     began_ns = time.monotonic_ns()
     await rig.traffic(rig.plan.min_traffic)
     state = await rig.whole(_BEFORE_NS / 1e9)
-    host = fault.victim(state)
+    host = rig.victim = fault.victim(state)
     expected = expect(number, fault, host, gateways(state)[ROUTER], port)
     rig.expect(expected)
     rig.record(TrialBegan, at_ns=began_ns, leader=host, leader_member=[*GUESTS].index(host) + 1, term=number)
 
     rig.doing(f"{host}: {fault.name}")
-    at_ns = rig.record(FaultInjected, fault=fault.name, nodes=(host,)).at_ns
-    await fault.inject(rig, host)
+    at_ns = await fault.inject(rig)
     through = next(other for other in GUESTS if other != host)
     if not fault.stops_store:
         await rig.allow(port, through)
@@ -55,7 +54,7 @@ async def _trial(rig: NetworkRig, number: int, fault: NetworkFault) -> None:
     closed_ns = rig.record(WindowClosed).at_ns
 
     rig.doing(f"restoring {host}")
-    await fault.undo(rig, host)
+    await fault.undo(rig)
     await rig.allow(port, through)
     ok = await flows.carry([*knocking], closed_ns, timeout=2 * deadline_s)
     await rig.whole()

@@ -2,7 +2,6 @@
 
 import random
 import time
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 from msgspec.structs import replace
@@ -27,18 +26,22 @@ if TYPE_CHECKING:
 class _MoveWithDisks(Migrate):
     """Alternates between migrating each of the host's VMs with its disk, and draining the host."""
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         await all_in_sync(rig)
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        commands = [("vm", "migrate", vm, "--with-disk") for vm in vms] if rig.trial % 2 else [("host", "drain", host)]
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        commands = (
+            [("vm", "migrate", vm, "--with-disk") for vm in rig.victim_vms]
+            if rig.trial % 2
+            else [("host", "drain", rig.victim)]
+        )
         for words in commands:
             rig.note(await rig.plasma(*words))
 
         def moved() -> bool:
             if rig.trial % 2:
-                return all(serving(rig, vm) == rig.host_of(vm) != host for vm in vms)
-            return all(serving(rig, vm) != host for vm in rig.vms)
+                return all(serving(rig, vm) == rig.host_of(vm) != rig.victim for vm in rig.victim_vms)
+            return all(serving(rig, vm) != rig.victim for vm in rig.vms)
 
         # The lab's watch may lag behind the command.
         landed = await rig.store.until(moved, timeout=rig.plan.allowing_stalls(0.0))
@@ -46,8 +49,8 @@ class _MoveWithDisks(Migrate):
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"the disks are served from {where}")
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        await (Migrate() if rig.trial % 2 else Drain()).undo(rig, host, vms)
+    async def undo(self, rig: VmRig) -> None:
+        await (Migrate() if rig.trial % 2 else Drain()).undo(rig)
 
 
 class VmStoragelessMigration(VmLiveMigration):
@@ -77,13 +80,13 @@ class _AnyFault(HostFault):
     async def prepare(self, rig: VmRig) -> None:
         await all_in_sync(rig)
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         self._drawn = random.Random(f"{rig.plan.seed} {rig.trial}").choice((PowerCut(), Freeze(), CutOff()))
         await all_in_sync(rig)
-        return await self._drawn.inject(rig, host, vms)
+        return await self._drawn.inject(rig)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        await self._drawn.undo(rig, host, vms)
+    async def undo(self, rig: VmRig) -> None:
+        await self._drawn.undo(rig)
         await all_in_sync(rig)
 
 

@@ -3,7 +3,7 @@
 import os
 import signal
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import HostFault
@@ -20,19 +20,19 @@ class KillGuests(HostFault):
 
     name = names.KILL_GUEST
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        pids = [guest.pid for guest in rig.hosts.guests() if guest.host == host]
+    async def inject(self, rig: VmRig) -> int:
+        pids = [guest.pid for guest in rig.hosts.guests() if guest.host == rig.victim]
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
         landed, text = await kill_processes(rig, pids)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
-        for vm in vms:
-            rig.keep_console(vm, host)
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Restart the VMs to reset their crash backoff, which would delay the next trial's restart within a minute."""
-        for vm in vms:
+        for vm in rig.victim_vms:
             rig.note(await rig.plasma("vm", "restart", vm))
 
 
@@ -45,24 +45,24 @@ class KillAgent(HostFault):
         self._killed: tuple[int, ...] = ()
         self._at_ns = 0
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        self._killed = rig.hosts.agents(host)
+    async def inject(self, rig: VmRig) -> int:
+        self._killed = rig.hosts.agents(rig.victim)
         self._at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=self._at_ns, fault=self.name, nodes=(host,))
+        rig.record(FaultInjected, at_ns=self._at_ns, fault=self.name, nodes=(rig.victim,))
         landed, text = await kill_processes(rig, self._killed)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
         return self._at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         async def is_back() -> bool:
-            return bool(set(rig.hosts.agents(host)) - set(self._killed))
+            return bool(set(rig.hosts.agents(rig.victim)) - set(self._killed))
 
         back = await rig.happens(is_back, timeout=_BACK_S)
         took_ms = (time.monotonic_ns() - self._at_ns) / 1e6 if back else None
-        rig.observe(names.AGENTS, AgentBack(rig.trial, host, took_ms))
+        rig.observe(names.AGENTS, AgentBack(rig.trial, rig.victim, took_ms))
         return back
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: the keeper has restarted the agent."""
 
 

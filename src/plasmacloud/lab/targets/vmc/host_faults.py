@@ -4,9 +4,9 @@ Faults of individual processes are in `guest_faults` and `keeper_faults`.
 """
 
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
+from plasmacloud.lab.faults.base import Fault
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.observations import ClusterState, GuestProcess, OldCopy
 from plasmacloud.lab.targets.vmc.rig import VmRig
@@ -16,34 +16,22 @@ from plasmacloud.verify.events import FaultInjected, FaultProof, NodeRestarted, 
 _END_S = 30.0
 
 
-class HostFault(ABC):
-    """Base class of the VM suites' faults. In all methods, ``vms`` are the VMs that were on ``host``."""
+class HostFault(Fault[VmRig]):
+    """A fault of the rig's ``victim``, with the steps that the VM suites take before and after it."""
 
-    name: str
-    cuts_power = False
-    """Whether the fault cuts power, in which case unsynced writes must be tracked from the start."""
-
-    async def prepare(self, rig: VmRig) -> None:  # noqa: B027 - few faults need more than the rig has
+    async def prepare(self, rig: VmRig) -> None:
         """Set up before the first trial, once the VMs are writing."""
 
-    async def arrange(self, rig: VmRig) -> None:  # noqa: B027
+    async def arrange(self, rig: VmRig) -> None:
         """Before each trial, put VMs and replicas where the fault needs them."""
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         """Wait until the host's VMs have recovered, by default by restarting. Returns False on timeout."""
-        hit = {vm: was.boot for vm, was in before.vms.items() if was.host == host}
+        hit = {vm: was.boot for vm, was in before.vms.items() if was.host == rig.victim}
         return await rig.workload.wait(
             lambda: all(rig.workload.newest[vm].boot > boot for vm, boot in hit.items()),
             timeout=rig.plan.recovery_deadline_s,
         )
-
-    @abstractmethod
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        """Inject the fault, record its proof, and return the time just before it, in ns."""
-
-    @abstractmethod
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        """Undo the fault."""
 
 
 class PowerCut(HostFault):
@@ -52,14 +40,14 @@ class PowerCut(HostFault):
     name = names.POWER_OFF
     cuts_power = True
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        at_ns = await cut_power(rig, self.name, [host])
-        for vm in vms:
-            rig.keep_console(vm, host)
+    async def inject(self, rig: VmRig) -> int:
+        at_ns = await cut_power(rig, self.name, [rig.victim])
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        await restore_power(rig, host)
+    async def undo(self, rig: VmRig) -> None:
+        await restore_power(rig, rig.victim)
 
 
 class Freeze(HostFault):
@@ -70,30 +58,30 @@ class Freeze(HostFault):
     def __init__(self) -> None:
         self._frozen_ns = 0
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         self._frozen_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=self._frozen_ns, fault=self.name, nodes=(host,))
-        proof = await rig.machines.freeze(host)
+        rig.record(FaultInjected, at_ns=self._frozen_ns, fault=self.name, nodes=(rig.victim,))
+        proof = await rig.machines.freeze(rig.victim)
         rig.record(FaultProof, fault=self.name, landed=proof.landed, evidence=proof.text)
         return self._frozen_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        old = guests_on(rig, host)
-        before = "".join(rig.machines.states(host).states.values())
-        at_ns = rig.machines.thaw(host)
-        after = "".join(rig.machines.states(host).states.values())
+    async def undo(self, rig: VmRig) -> None:
+        old = guests_on(rig, rig.victim)
+        before = "".join(rig.machines.states(rig.victim).states.values())
+        at_ns = rig.machines.thaw(rig.victim)
+        after = "".join(rig.machines.states(rig.victim).states.values())
         rig.record(
             NodeThawed,
             at_ns=at_ns,
-            node=host,
-            pid=rig.machines.pid(host),
+            node=rig.victim,
+            pid=rig.machines.pid(rig.victim),
             frozen_ms=(at_ns - self._frozen_ns) / 1e6,
             states_before=before,
             states_after=after,
         )
         await wait_for_stale_guests(rig, old, at_ns)
-        for vm in vms:
-            rig.keep_console(vm, host)
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
 
 
 class CutOff(HostFault):
@@ -104,21 +92,21 @@ class CutOff(HostFault):
     name = names.CUT_OFF
     lost: tuple[str, ...] = names.HOSTS
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        await rig.machines.cut(isolate(host, self.lost))
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        await rig.machines.cut(isolate(rig.victim, self.lost))
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         landed, text = await rig.machines.proof()
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
-        old = guests_on(rig, host)
+        old = guests_on(rig, rig.victim)
         at_ns = time.monotonic_ns()
         await rig.machines.heal()
         await wait_for_stale_guests(rig, old, at_ns)
-        for vm in vms:
-            rig.keep_console(vm, host)
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
 
 
 class Isolate(CutOff):
@@ -131,7 +119,7 @@ class Isolate(CutOff):
 async def cut_power(rig: VmRig, fault: str, hosts: Sequence[str]) -> int:
     """Cut the power of these machines at the same instant and record it. Returns the time just before, in ns."""
     pids = {host: rig.machines.pid(host) for host in hosts}
-    proofs = await rig.hosts.power_off_all(hosts)
+    proofs = await rig.hosts.cloud.power_off(*hosts)
     rig.record(FaultInjected, at_ns=proofs[0].at_ns, fault=fault, nodes=tuple(hosts))
     for proof in proofs:
         rig.record(ProcessEnded, at_ns=proof.gone_ns, node=proof.host, pid=pids[proof.host], status=proof.status)
@@ -144,7 +132,7 @@ async def cut_power(rig: VmRig, fault: str, hosts: Sequence[str]) -> int:
 async def restore_power(rig: VmRig, host: str) -> None:
     """Boot a machine that has lost power, and record it."""
     old = rig.machines.pid(host)
-    await rig.hosts.power_on(host)
+    await rig.hosts.cloud.power_on(host)
     rig.record(NodeRestarted, node=host, old_pid=old, new_pid=rig.machines.pid(host))
 
 

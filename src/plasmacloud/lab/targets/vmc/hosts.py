@@ -10,8 +10,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.waiting import Polling
@@ -26,9 +24,8 @@ from plasmacloud.sandbox.cloud.installation import install
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import STORE_PORT
 from plasmacloud.sandbox.cloud.server import RoleStatus
-from plasmacloud.sandbox.disks.power_cuts import PowerCuts
-from plasmacloud.sandbox.disks.protocol import Dropped, SyncAction, Syncs
-from plasmacloud.sandbox.network.machines import Machines, PowerOff
+from plasmacloud.sandbox.disks.protocol import SyncAction, Syncs
+from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.sandbox.network.processes import command_line, pid_namespace, processes_of
 from plasmacloud.sandbox.process_tree import send
 from plasmacloud.sandbox.tools import environment
@@ -62,7 +59,6 @@ class Hosts:
         self._logs = self.data / "logs"
         self._logs.mkdir(parents=True)
         self._saved_bytes: dict[Path, int] = {}
-        self._power_cuts = PowerCuts(self._logs)
         self.ceph: LocalCeph | None = None
         self.machines = Machines([*layout.servers, names.CLIENT, *[names.CEPH] * layout.ceph], self._logs, services)
         self.cloud = LocalCloud(layout.cloud_plan(self.data, self.machines.address), self._logs, self.machines)
@@ -79,14 +75,14 @@ class Hosts:
 
     async def start(self) -> None:
         """Form the cloud, and wait until all roles are ready. Raises `WaitTimeout`."""
-        if self.layout.tracks_writes:
-            self._power_cuts.enable(socket_path=self.data / "disks.socket")
         for name, server in self.cloud.servers.items():
-            if name in self.layout.members:
-                etcd = etcd_wrapper(self.cloud.plan, server.plan) if self.layout.etcd else ()
-                server.wrappers[STORE] = (*self._power_cuts.inside(name, server.plan.directory / STORE), *etcd)
-            if name in self.storages and not self.layout.shared:
-                server.wrappers[POOL] = self._power_cuts.inside(name, self.pool_directory(name))
+            if name in self.layout.members and self.layout.etcd:
+                server.wrappers[STORE] = etcd_wrapper(self.cloud.plan, server.plan)
+            if name in self.layout.members and self.layout.tracks_writes:
+                self.cloud.track_writes(name, STORE)
+            # A shared directory does not lose power with one of its servers.
+            if name in self.storages and self.layout.tracks_writes and not self.layout.shared:
+                self.cloud.track_writes(name, POOL)
             if name in self.storages and self.layout.small_disks:
                 self._mount_small_disk(name)
         if self.layout.ceph:
@@ -114,28 +110,8 @@ class Hosts:
         """Stop all machines."""
         self.machines.close()
         self.cloud.close()
-        self._power_cuts.close()
         if self.ceph is not None:
             self.ceph.close()
-
-    # -- power -------------------------------------------------------------------------------------------------
-
-    async def power_off(self, host: str) -> PowerOff:
-        """Kill everything on a machine at once, and drop its unsynced writes (see `Layout.tracks_writes`)."""
-        return (await self.power_off_all([host]))[0]
-
-    async def power_off_all(self, hosts: Sequence[str]) -> list[PowerOff]:
-        """Cut the power of several machines at the same instant. All are killed before any is rolled back."""
-        proofs = await self.cloud.power_off(*hosts)
-        return [replace(proof, dropped=await self._drop_unsynced(proof.host)) for proof in proofs]
-
-    async def _drop_unsynced(self, host: str) -> Dropped:
-        if self.layout.shared and host not in names.HOSTS:
-            return Dropped(problem="the machine keeps its data in a shared directory, which does not lose power")
-        return await self._power_cuts.drop_unsynced(host)
-
-    async def power_on(self, host: str) -> None:
-        await self.cloud.power_on(host)
 
     # -- roles -------------------------------------------------------------------------------------------------
 
@@ -225,9 +201,9 @@ class Hosts:
 
     async def disk_fault(self, host: str, action: SyncAction, *, delay_ms: float = 0.0) -> Syncs:
         """Apply an action to the pool directory of a machine. This needs `Layout.tracks_writes`."""
-        assert self._power_cuts.supervisor is not None
+        assert self.cloud.power_cuts.supervisor is not None
         directory = str(self.pool_directory(host).resolve())
-        return await self._power_cuts.supervisor.request(host, action, delay_ms=delay_ms, directory=directory)
+        return await self.cloud.power_cuts.supervisor.request(host, action, delay_ms=delay_ms, directory=directory)
 
     def fill_disk(self, host: str) -> int:
         """Use up the space of a machine's small disk, and return how many bytes are still free."""

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
@@ -33,15 +32,15 @@ class StorageDeath(HostFault):
         """Wait until another storage server is able to take over."""
         await all_in_sync(rig)
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         await self.spare_is_ready(rig)
-        self._off = serving(rig, vms[0])
+        self._off = serving(rig, rig.victim_vms[0])
         return await cut_power(rig, self.name, [self._off])
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
-        return await _wait_for_ticks(rig, host, before)
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
+        return await _wait_for_ticks(rig, rig.victim, before)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         await restore_power(rig, self._off)
         await self.spare_is_ready(rig)
 
@@ -51,21 +50,23 @@ class StorageCutOff(HostFault):
 
     name = names.STORAGE_CUT_OFF
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        await rig.machines.cut(both(host, names.STORAGE))
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        await rig.machines.cut(both(rig.victim, names.STORAGE))
         await asyncio.sleep(_CUT_S)
         stopped = sum(each.packets for each in (await rig.machines.stopped()).values())
-        evidence = f"{stopped} {rig.machines.unit} between {host} and {names.STORAGE} were dropped in {_CUT_S:g} s"
+        evidence = (
+            f"{stopped} {rig.machines.unit} between {rig.victim} and {names.STORAGE} were dropped in {_CUT_S:g} s"
+        )
         rig.record(FaultProof, fault=self.name, landed=stopped > 0, evidence=evidence)
         await rig.machines.heal()
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
-        return await _wait_for_ticks(rig, host, before)
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
+        return await _wait_for_ticks(rig, rig.victim, before)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: `inject` has healed the partition."""
 
 
@@ -74,7 +75,7 @@ class RestartControlPlane(HostFault):
 
     name = names.RESTART_CONTROL
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         agents = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
         members = rig.hosts.mark_for_kill(STORE, names.HOSTS)
         at_ns = time.monotonic_ns()
@@ -85,11 +86,11 @@ class RestartControlPlane(HostFault):
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         await rig.store_leader()
         return await all_tick(rig)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: the supervisors and keepers have restarted everything."""
 
 

@@ -3,7 +3,6 @@
 import os
 import signal
 import time
-from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
@@ -22,17 +21,17 @@ class KillKeeper(HostFault):
 
     name = names.KILL_KEEPER
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        keepers = rig.hosts.mark_for_kill(HOST, [host])
+    async def inject(self, rig: VmRig) -> int:
+        keepers = rig.hosts.mark_for_kill(HOST, [rig.victim])
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
         landed, text = await kill_processes(rig, keepers)
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=text)
-        for vm in vms:
-            rig.keep_console(vm, host)
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: the supervisor restarts the keeper."""
 
 
@@ -41,10 +40,10 @@ class FreezeKeeper(HostFault):
 
     name = names.FREEZE_KEEPER
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        keepers = rig.hosts.role_pids(HOST, [host])
+    async def inject(self, rig: VmRig) -> int:
+        keepers = rig.hosts.role_pids(HOST, [rig.victim])
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
         for pid in keepers:
             os.kill(pid, signal.SIGSTOP)
 
@@ -56,10 +55,10 @@ class FreezeKeeper(HostFault):
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"/proc: {states or 'no keeper process found'}")
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        old, at_ns = guests_on(rig, host), time.monotonic_ns()
-        for pid in rig.hosts.role_pids(HOST, [host]):
+    async def undo(self, rig: VmRig) -> None:
+        old, at_ns = guests_on(rig, rig.victim), time.monotonic_ns()
+        for pid in rig.hosts.role_pids(HOST, [rig.victim]):
             os.kill(pid, signal.SIGCONT)
         await wait_for_stale_guests(rig, old, at_ns)
-        for vm in vms:
-            rig.keep_console(vm, host)
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)

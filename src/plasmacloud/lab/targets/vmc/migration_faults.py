@@ -30,27 +30,30 @@ class Migrate(HostFault):
 
     name = names.MIGRATE
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        for vm in vms:
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        for vm in rig.victim_vms:
             rig.note(await rig.plasma("vm", "migrate", vm))
         # The lab's watch may lag behind the command.
-        await rig.store.until(lambda: host not in map(rig.host_of, vms), timeout=rig.plan.allowing_stalls(0.0))
-        moved = [vm for vm in vms if rig.host_of(vm) != host]
+        await rig.store.until(
+            lambda: rig.victim not in map(rig.host_of, rig.victim_vms), timeout=rig.plan.allowing_stalls(0.0)
+        )
+        moved = [vm for vm in rig.victim_vms if rig.host_of(vm) != rig.victim]
         rig.record(FaultProof, fault=self.name, landed=bool(moved), evidence=f"migrated: {', '.join(moved) or 'none'}")
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
-        hit = [vm for vm, was in before.vms.items() if was.host == host]
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
+        hit = [vm for vm, was in before.vms.items() if was.host == rig.victim]
         gone = await rig.store.until(
-            lambda: all(rig.host_of(vm) != host and _runs(rig, vm) for vm in hit), timeout=rig.plan.recovery_deadline_s
+            lambda: all(rig.host_of(vm) != rig.victim and _runs(rig, vm) for vm in hit),
+            timeout=rig.plan.recovery_deadline_s,
         )
         return gone and await rig.ticks(_TICKS)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        for vm in vms:
-            rig.keep_console(vm, host)
+    async def undo(self, rig: VmRig) -> None:
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
 
 
 class Drain(Migrate):
@@ -58,17 +61,19 @@ class Drain(Migrate):
 
     name = names.DRAIN
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        said = await _on_host(rig, "drain", host, "--wait", "0")
-        landed = await rig.store.until(lambda: host in rig.store.names("drains"), timeout=rig.deadline_s(_BEGINS_S))
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        said = await _on_host(rig, "drain", rig.victim, "--wait", "0")
+        landed = await rig.store.until(
+            lambda: rig.victim in rig.store.names("drains"), timeout=rig.deadline_s(_BEGINS_S)
+        )
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=said)
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        await super().undo(rig, host, vms)
-        rig.note(await _on_host(rig, "undrain", host))
+    async def undo(self, rig: VmRig) -> None:
+        await super().undo(rig)
+        rig.note(await _on_host(rig, "undrain", rig.victim))
 
 
 class MigrateAndFail(HostFault):
@@ -82,8 +87,8 @@ class MigrateAndFail(HostFault):
         self._storage = ""
         self._cut = False
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        vm = vms[0]
+    async def inject(self, rig: VmRig) -> int:
+        vm = rig.victim_vms[0]
         seed = random.Random(f"{rig.plan.seed}/{rig.trial}")
         failures: list[Callable[[VmRig, str, str], Awaitable[str]]] = [
             self._power_off_source,
@@ -103,14 +108,14 @@ class MigrateAndFail(HostFault):
         owner = rig.owner(vm)
         target = owner.next_host if owner is not None and owner.next_host else rig.host_of(vm)
         at_ns = time.monotonic_ns()
-        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(host,))
-        said = await failure(rig, host, target)
+        rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=(rig.victim,))
+        said = await failure(rig, rig.victim, target)
         evidence = f"{vm} was {_phase(rig, vm)}, {delay_s * 1e3:.0f} ms after it began migrating to {target}; {said}"
         rig.record(FaultProof, fault=self.name, landed=begun, evidence=evidence)
         rig.note(await migration)
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         """Wait until every VM runs on some host and writes again."""
         seen = dict(rig.workload.seen)
         over = await rig.workload.wait(
@@ -118,13 +123,13 @@ class MigrateAndFail(HostFault):
             timeout=rig.plan.recovery_deadline_s,
         )
         for vm, was in before.vms.items():
-            if was.host == host:
-                rig.keep_console(vm, host)  # the guest may still run here, so save its console before its disk
+            if was.host == rig.victim:
+                rig.keep_console(vm, rig.victim)  # the guest may still run here, so save its console before its disk
         return over
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         for off in self._off:
-            await rig.hosts.power_on(off)
+            await rig.hosts.cloud.power_on(off)
         self._off.clear()
         if self._cut:
             await rig.machines.heal()
@@ -137,7 +142,7 @@ class MigrateAndFail(HostFault):
 
     async def _power_off(self, rig: VmRig, host: str) -> str:
         self._off.append(host)
-        proof = await rig.hosts.power_off(host)
+        (proof,) = await rig.hosts.cloud.power_off(host)
         rig.record_dropped(host, proof.dropped)
         return proof.text
 

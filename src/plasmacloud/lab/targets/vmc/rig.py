@@ -55,6 +55,10 @@ class VmRig(BaseRig):
         self.machines = machines
         self.hosts = hosts
         self.vms = self.vm_names(plan)
+        self.victim = ""
+        """The host that the current trial's fault strikes."""
+        self.victim_vms: list[str] = []
+        """The VMs that ran on the struck hosts before the fault."""
         self.owns_hosts = True
         """Whether `stop` stops the machines. Otherwise they are left to the next scenario."""
         (self.directory / LOGS).mkdir(exist_ok=True)
@@ -227,7 +231,7 @@ class VmRig(BaseRig):
         return next((host for host in names.HOSTS if host in text), text)
 
     async def situation(self, host: str, *also_hit: str) -> ClusterState:
-        """Record and return the cluster's state before a fault on ``host``."""
+        """Make ``host`` the `victim`, and record and return the cluster's state before the fault."""
         store_leader, controller = await self.store_leader(), await self.controller()
         vms = {}
         for vm in self.vms:
@@ -239,6 +243,7 @@ class VmRig(BaseRig):
             self.trial, time.monotonic_ns(), time.time_ns(), host, store_leader, controller, vms, also_hit
         )
         self.observe(names.SITUATIONS, found)
+        self.victim, self.victim_vms = host, [vm for vm, was in vms.items() if found.hits(was.host)]
         return found
 
     def record_processes(self) -> None:

@@ -5,7 +5,6 @@ the VM's page in the web console, and deletes the VM.
 """
 
 import time
-from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Final
 
@@ -37,7 +36,7 @@ class RestartServices(HostFault):
         if not await self._works(rig):
             raise WaitTimeout("the end-to-end probe failed before any fault was injected")
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         component = COMPONENTS[(rig.trial - 1) % len(COMPONENTS)]
         if component == "agents":
             pids = [pid for each in names.HOSTS for pid in rig.hosts.agents(each)]
@@ -49,10 +48,10 @@ class RestartServices(HostFault):
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=f"{component}: {text}")
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         return await self._works(rig) and await all_tick(rig)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: the component has been restarted."""
 
     async def _works(self, rig: VmRig) -> bool:

@@ -61,11 +61,11 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
             if await rig.move_store_leader(victim) == victim:
                 break
     before = await rig.situation(victim)
-    hit = [vm for vm, was in before.vms.items() if was.host == victim]
+    hit = rig.victim_vms
 
     rig.doing(f"{victim}: {fault.name}")
-    at_ns = await fault.inject(rig, victim, hit)
-    ok = await fault.is_over(rig, victim, before)
+    at_ns = await fault.inject(rig)
+    ok = await fault.is_over(rig, before)
     rig.record(ServiceResumed, ok=ok, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
     copies = [await start_second_copy(rig, vm) for vm in hit] if rig.plan.options.get(SECOND_COPY) else []
     await rig.ticks(AFTERMATH_TICKS)
@@ -80,7 +80,7 @@ async def _trial(rig: VmRig, fault: HostFault, number: int, *, leader_too: bool)
 
     rig.doing(f"restoring {victim}")
     began_ns = time.monotonic_ns()
-    await fault.undo(rig, victim, hit)
+    await fault.undo(rig)
     await rig.all_members(timeout=_BACK_S)
     await rig.all_alive(timeout=_BACK_S)
     await rig.all_settled(timeout=_BACK_S)

@@ -3,7 +3,6 @@
 import asyncio
 import signal
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -62,8 +61,8 @@ class LoseStore(HostFault):
     async def arrange(self, rig: VmRig) -> None:
         await all_in_sync(rig)
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        lost = _two_of(host)
+    async def inject(self, rig: VmRig) -> int:
+        lost = _two_of(rig.victim)
         for each in lost:
             rig.hosts.cloud.servers[each].prevent_restarts()
         pids = rig.hosts.mark_for_kill(STORE, lost) if rig.trial % 2 else rig.hosts.role_pids(STORE, lost)
@@ -84,13 +83,13 @@ class LoseStore(HostFault):
         rig.record(FaultProof, fault=self.name, landed=landed and len(pids) == len(lost), evidence=evidence)
         return at_ns
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         await asyncio.sleep(float(rig.plan.options[_OUTAGE]))
         seen = dict(rig.workload.seen)
         await rig.ticks(1, timeout=_LAST_TICKS_S)
         still = tuple(vm for vm in rig.vms if rig.workload.seen[vm] == seen[vm])
-        send(signal.SIGCONT, rig.hosts.role_pids(STORE, _two_of(host)))
-        for each in _two_of(host):
+        send(signal.SIGCONT, rig.hosts.role_pids(STORE, _two_of(rig.victim)))
+        for each in _two_of(rig.victim):
             rig.hosts.cloud.servers[each].allow_restarts()
         await rig.store_leader()
         began_ns = time.monotonic_ns()
@@ -101,7 +100,7 @@ class LoseStore(HostFault):
         await asyncio.sleep(_AFTERMATH_S)
         return ok and await all_tick(rig)
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: `is_over` has brought the members back."""
 
 

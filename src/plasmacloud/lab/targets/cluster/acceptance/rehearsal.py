@@ -98,7 +98,7 @@ async def _bundle(rig: RehearsalRig) -> None:
 async def _lying_drive(rig: RehearsalRig) -> None:
     run = rig.accept("--yes", "--machine", "h3", "--only", "power-cut", "--pull-plug")
     await rig.follow(run, until="Pull the plug of h3")
-    disks, pool = rig.deployment.power_cuts.supervisor, rig.deployment.pool("h3")
+    disks, pool = rig.deployment.cloud.power_cuts.supervisor, rig.deployment.pool("h3")
     assert disks is not None
     await disks.request("h3", SyncAction.LIE, directory=str(pool.resolve()))
 

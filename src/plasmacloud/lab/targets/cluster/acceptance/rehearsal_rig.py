@@ -52,7 +52,7 @@ class RehearsalRig(OperatorRig):
 
     def accept(self, *options: str) -> ManagedProcess:
         """Start `plasma lab accept`. Its output and its evidence become part of this run's evidence."""
-        log = self._recorder.directory.absolute() / f"{len(self._runs) + 1}-{self.part}.log"
+        log = self.recorder.directory.absolute() / f"{len(self._runs) + 1}-{self.part}.log"
         limits = ("--within", "5m") if self.plan.untimed else ()
         argv, environment = self.cloud.command(
             "lab", "accept", "--out", log.with_suffix(""), *limits, *options, on=HOME

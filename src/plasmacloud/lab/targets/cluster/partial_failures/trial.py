@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.cluster.partial_failures.cases import Expectation, FaultCase
@@ -13,13 +13,13 @@ from plasmacloud.lab.targets.cluster.partial_failures.staging import delete_vms
 from plasmacloud.lab.targets.cluster.partial_failures.stalls import StallMeter
 from plasmacloud.lab.targets.cluster.storm.api import Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
-from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
+from plasmacloud.lab.targets.cluster.storm.faults.cluster_fault import ClusterFault
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable
-from plasmacloud.verify.events import AnyEvent, FaultInjected, FaultProof
+from plasmacloud.verify.events import AnyEvent
 
 _CONSOLE_S, _STATUS_S = 0.05, 0.5
 _WRITING_S: Final = 1.5
@@ -91,14 +91,8 @@ class Trial:
                 await asyncio.sleep(case.lasts_s)
                 await self._await([self._guests_write], time.monotonic() + self._patience_s)
 
-    @contextlib.asynccontextmanager
-    async def _fault(self, name: str, machine: str, variant: int = 0) -> AsyncIterator[None]:
-        self._record(FaultInjected, fault=name, nodes=(machine,))
-        async with FAULTS[name].inject(self._storm, Step(1, name, self._scene.vm, variant=variant), machine) as proof:
-            self._record(FaultProof, fault=name, landed=True, evidence=proof)
-            self._storm.journal.write(f"  fault {name} on {machine}: {proof}")
-            yield
-        self._storm.journal.write(f"  fault {name} on {machine} has ended")
+    def _fault(self, name: str, machine: str, variant: int = 0) -> contextlib.AbstractAsyncContextManager[int]:
+        return ClusterFault(Step(1, name, self._scene.vm, variant=variant), machine, self._record).active(self._storm)
 
     async def _watch(self) -> None:
         """Keep the fault up until the cluster has done all that it must, or has clearly failed to."""

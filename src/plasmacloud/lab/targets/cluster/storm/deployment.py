@@ -24,7 +24,6 @@ from plasmacloud.sandbox.cloud.plan import (
     MachinePlan,
     roles,
 )
-from plasmacloud.sandbox.disks.power_cuts import PowerCuts, describe
 from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import Machines
@@ -104,7 +103,6 @@ class Deployment:
         forwarded = {name: {port: _PORTS[role] for role, port in own.items()} for name, own in self.ports.items()}
         self.ceph: LocalCeph | None = None
         self.machines = Machines([*self.names, *[CEPH] * (Equipment.CEPH in equipment)], self.directory, forwarded)
-        self.power_cuts = PowerCuts(self.directory)
         self.tracked_roles: Sequence[str] = ("pool",)
         """The roles whose unsynced writes to the pool's directory a power cut drops."""
         self.dropped: list[tuple[str, Dropped]] = []
@@ -136,14 +134,11 @@ class Deployment:
     async def start(self) -> None:
         """Form the cluster. Raises `CloudError`."""
         self.machines.open()
-        self.power_cuts.enable(socket_path=self.directory / "disks.socket")
-        for name, server in self.servers.items():
+        for name in self.names:
             self._insert_hdd(name)
-            # One process intercepts all tracked writes. With more roles, it would stall them all on a busy computer.
-            if name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment:
-                server.wrapper = self.power_cuts.inside(name, self.pool(name))
-            else:
-                server.wrappers |= dict.fromkeys(self.tracked_roles, self.power_cuts.inside(name, self.pool(name)))
+            has_system_disk = name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment
+            for role in (None,) if has_system_disk else self.tracked_roles:
+                self.cloud.track_writes(name, role, self.pool(name))
             await self._configure_network(name)
         if Equipment.CEPH in self.equipment:
             await self._configure_network(CEPH)
@@ -180,7 +175,6 @@ class Deployment:
         """Stop all machines, save their logs and remove their data."""
         self.machines.close()
         self.cloud.close()
-        self.power_cuts.close()
         if self.ceph is not None:
             self.ceph.close()
         logs.mkdir(parents=True, exist_ok=True)
@@ -240,12 +234,8 @@ class Deployment:
         """Cut the power of machines at the same instant, drop their unsynced writes, and return the proof."""
         async with self.wiring:
             proofs = await self.cloud.power_off(*names)
-        dropped = {name: await self.power_cuts.drop_unsynced(name) for name in names}
-        self.dropped += dropped.items()
-        return "; ".join(
-            f"{proof.left} of {proof.processes} processes are left on {proof.host}, and {describe(dropped[proof.host])}"
-            for proof in proofs
-        )
+        self.dropped += [(proof.host, proof.dropped) for proof in proofs]
+        return "; ".join(proof.text for proof in proofs)
 
     async def power_on(self, name: str, *command: str | Path) -> None:
         """Boot a machine into `plasma server`, or into a ``cluster init`` or ``cluster join`` command."""

@@ -11,6 +11,7 @@ from plasmacloud.lab.targets.cluster.storm.api import Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
 from plasmacloud.lab.targets.cluster.storm.cleanup import delete_everything
 from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
+from plasmacloud.lab.targets.cluster.storm.faults.cluster_fault import ClusterFault
 from plasmacloud.lab.targets.cluster.storm.faults.disks import OLD_DIRECTORY, save_directories
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import (
@@ -29,7 +30,7 @@ from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
 from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
-from plasmacloud.verify.events import AnyEvent, FaultInjected, FaultProof
+from plasmacloud.verify.events import AnyEvent, FaultProof
 
 
 class Round:
@@ -145,18 +146,13 @@ class Round:
             for name in machines:
                 await locks.enter_async_context(storm.deployment.in_use[name])
             began_s = time.monotonic()
-            self._record(FaultInjected, fault=step.do, nodes=(machine,))
             try:
-                fault.check_equipment()
-                async with fault.inject(storm, step, machine) as proof:
-                    self._record(FaultProof, fault=step.do, landed=True, evidence=proof)
-                    storm.journal.write(f"  fault {step.do} on {machine} for {step.for_s:g} s: {proof}")
+                async with ClusterFault(step, machine, self._record).active(storm):
                     self._active.append(step.do)
                     self._overlapping.add(step.do)
                     landed.set()
                     await asyncio.sleep(step.for_s)
                 self._active.remove(step.do)
-                storm.journal.write(f"  fault {step.do} on {machine} has ended")
             except (NotApplicable, Unavailable) as error:
                 self._record(FaultProof, fault=step.do, landed=False, evidence=str(error))
                 storm.journal.write(f"  fault {step.do} on {machine} was not injected: {error}")

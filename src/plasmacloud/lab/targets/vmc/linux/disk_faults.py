@@ -44,7 +44,7 @@ class StorageFault(HostFault):
     async def arrange(self, rig: VmRig) -> None:
         await all_healthy(rig)
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         over = await all_tick(rig)
         rig.observe(ANSWERS, Answer(rig.trial, await ask_what_if(rig)))
         return over
@@ -74,16 +74,16 @@ class BrokenDisk(StorageFault):
         """Return this trial's fault, and the positions of its victims among the disk's replicas."""
         return self._actions[(rig.trial - 1) // 2 % len(self._actions)], [(rig.trial - 1) % 2]
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        action, positions = self.choose(rig, vms[0])
-        self._broken = [rig.replicas(vms[0])[position] for position in positions]
+    async def inject(self, rig: VmRig) -> int:
+        action, positions = self.choose(rig, rig.victim_vms[0])
+        self._broken = [rig.replicas(rig.victim_vms[0])[position] for position in positions]
         self._server_pids = {machine: rig.hosts.role_pid(machine, POOL) for machine in self._broken}
         at_ns = self.begin(rig, *self._broken)
         for machine in self._broken:
             await rig.hosts.disk_fault(machine, action, delay_ms=_SLOW_MS)
         if action is SyncAction.FULL:  # Its database may go on for minutes without needing new space.
-            self._filled = vms[0]
-            await rig.hosts.type(rig.host_of(vms[0]), vms[0], "fill")
+            self._filled = rig.victim_vms[0]
+            await rig.hosts.type(rig.host_of(rig.victim_vms[0]), rig.victim_vms[0], "fill")
 
         async def affected() -> list[int]:
             seen: list[Syncs] = [await rig.hosts.disk_fault(machine, SyncAction.LOOK) for machine in self._broken]
@@ -101,12 +101,17 @@ class BrokenDisk(StorageFault):
             await self._repair(rig)
         elif action is not SyncAction.FAIL:  # After one failed sync, the replica may be back before the lab looks.
             gone = await rig.store.until(
-                lambda: not {*self._broken} & {*rig.replicas(vms[0])}, timeout=rig.deadline_s(_HIT_S)
+                lambda: not {*self._broken} & {*rig.replicas(rig.victim_vms[0])}, timeout=rig.deadline_s(_HIT_S)
             )
-            expect(rig, "dropped", gone, f"after {action.value} on {self._broken}, in sync: {rig.replicas(vms[0])}")
+            expect(
+                rig,
+                "dropped",
+                gone,
+                f"after {action.value} on {self._broken}, in sync: {rig.replicas(rig.victim_vms[0])}",
+            )
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         for machine in filter(rig.machines.running, self._broken):
             pid = rig.hosts.role_pid(machine, POOL)
             running = pid is not None and pid == self._server_pids[machine]  # The supervisor would restart it.
@@ -137,14 +142,16 @@ class FullDisk(StorageFault):
     cuts_power = False
     _full = ""
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        self._full = rig.replicas(vms[0])[(rig.trial - 1) % 2]
+    async def inject(self, rig: VmRig) -> int:
+        self._full = rig.replicas(rig.victim_vms[0])[(rig.trial - 1) % 2]
         at_ns = self.begin(rig, self._full)
         free = await asyncio.to_thread(rig.hosts.fill_disk, self._full)
         rig.record(FaultProof, fault=self.name, landed=free == 0, evidence=f"{self._full} has {free} bytes free")
-        await rig.hosts.type(rig.host_of(vms[0]), vms[0], "fill")
-        gone = await rig.store.until(lambda: self._full not in rig.replicas(vms[0]), timeout=rig.deadline_s(_HIT_S))
-        expect(rig, "dropped", gone, f"after {self._full} filled up, in sync: {rig.replicas(vms[0])}")
+        await rig.hosts.type(rig.host_of(rig.victim_vms[0]), rig.victim_vms[0], "fill")
+        gone = await rig.store.until(
+            lambda: self._full not in rig.replicas(rig.victim_vms[0]), timeout=rig.deadline_s(_HIT_S)
+        )
+        expect(rig, "dropped", gone, f"after {self._full} filled up, in sync: {rig.replicas(rig.victim_vms[0])}")
         row = ""
 
         async def reported() -> bool:
@@ -160,9 +167,9 @@ class FullDisk(StorageFault):
         expect(rig, "called-full", "full" in row, f"pool list: {' '.join(row.split())}")
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         rig.hosts.free_disk(self._full)
-        await rig.hosts.type(rig.host_of(vms[0]), vms[0], "trim")
+        await rig.hosts.type(rig.host_of(rig.victim_vms[0]), rig.victim_vms[0], "trim")
         await all_healthy(rig)
 
 
@@ -177,12 +184,12 @@ class DiskStorm(BrokenDisk):
     def choose(self, rig: VmRig, vm: str) -> tuple[SyncAction, Sequence[int]]:
         return self._chance.choice(self._actions), [self._chance.randrange(len(rig.replicas(vm)))]
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         self._chance.seed(f"{rig.plan.seed} {rig.trial}")
         self._broken, self._off, at_ns = [], "", time.monotonic_ns()
         kind = self._chance.choice(("disk", "power", "both", "both"))
         if kind != "power":
-            at_ns = await super().inject(rig, host, vms)
+            at_ns = await super().inject(rig)
             await all_tick(rig)
         if kind != "disk":
             may_die = await ask_what_if(rig)
@@ -193,8 +200,8 @@ class DiskStorm(BrokenDisk):
                 expect(rig, "came-back", back, f"the guests {'commit' if back else 'stall'} while {self._off} is off")
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         if self._off:
             self._broken = [machine for machine in self._broken if machine != self._off]  # A power cut ends the fault.
             await restore_power(rig, self._off)
-        await super().undo(rig, host, vms)
+        await super().undo(rig)

@@ -1,7 +1,5 @@
 """The faults of the scenarios on three machines: power cuts that hit a VM together with the replicas of its disk."""
 
-from collections.abc import Sequence
-
 from plasmacloud.lab.targets.vmc import names
 from plasmacloud.lab.targets.vmc.host_faults import PowerCut, cut_power, restore_power
 from plasmacloud.lab.targets.vmc.infrastructure_faults import all_in_sync
@@ -35,20 +33,20 @@ class TotalPowerCut(PowerCut):
     async def arrange(self, rig: VmRig) -> None:
         await all_in_sync(rig)
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         await all_in_sync(rig)
         role = 0 if rig.trial % 2 else 1
-        self._lost = rig.replicas(vms[0])[role]
+        self._lost = rig.replicas(rig.victim_vms[0])[role]
         at_ns = await cut_power(rig, self.name, names.HOSTS)
         rig.note(f"{self._lost}, which has the {('primary', 'secondary')[role]} replica, stays off")
-        for vm in vms:
-            rig.keep_console(vm, host)
+        for vm in rig.victim_vms:
+            rig.keep_console(vm, rig.victim)
         for machine in names.HOSTS:
             if machine != self._lost:
                 await restore_power(rig, machine)
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         await restore_power(rig, self._lost)
 
 

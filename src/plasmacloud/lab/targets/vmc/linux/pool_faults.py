@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.base.errors import ExitCode
@@ -41,8 +40,8 @@ class InterruptedResync(StorageFault):
 
     name = names.RESYNC_INTERRUPTED
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        vm = vms[0]
+    async def inject(self, rig: VmRig) -> int:
+        vm = rig.victim_vms[0]
         restarted, other = rig.replicas(vm)[:: 1 if rig.trial % 2 else -1]
         at_ns, before = self.begin(rig, restarted), _allocated(rig, restarted, vm)
         await _stop_server(rig, restarted, vm)
@@ -60,7 +59,7 @@ class InterruptedResync(StorageFault):
         await restore_power(rig, other)
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         await all_healthy(rig)
 
 
@@ -71,10 +70,10 @@ class UnmountedDisk(StorageFault):
     cuts_power = False
     _machine = ""
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        machine = self._machine = rig.replicas(vms[0])[0]
+    async def inject(self, rig: VmRig) -> int:
+        machine = self._machine = rig.replicas(rig.victim_vms[0])[0]
         directory, at_ns = rig.hosts.pool_directory(machine), self.begin(rig, machine)
-        await _stop_server(rig, machine, vms[0])
+        await _stop_server(rig, machine, rig.victim_vms[0])
         directory.rename(directory.with_name(f"unmounted-{rig.trial}"))
         directory.mkdir()
         rig.record(FaultProof, fault=self.name, landed=True, evidence=f"the pool directory of {machine} is empty")
@@ -96,7 +95,7 @@ class UnmountedDisk(StorageFault):
         await rig.hosts.stop_server(machine)  # Otherwise the supervisor would try again after a minute.
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         directory = rig.hosts.pool_directory(self._machine)
         if rig.trial % 2:
             directory.rename(directory.with_name(f"mount-point-{rig.trial}"))
@@ -113,11 +112,11 @@ class Trim(StorageFault):
     name = names.TRIM
     cuts_power = False
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        vm, machines = vms[0], rig.replicas(vms[0])
+    async def inject(self, rig: VmRig) -> int:
+        vm, machines = rig.victim_vms[0], rig.replicas(rig.victim_vms[0])
         at_ns, sizes = self.begin(rig, *machines), []
         for command in ("trim", "fill", "trim"):
-            await rig.hosts.type(host, vm, command)
+            await rig.hosts.type(rig.victim, vm, command)
             sizes.append([_allocated(rig, machine, vm) for machine in machines])
         empty, filled, trimmed = sizes
         grew = all(then - now >= 0.9 * _FILL_BYTES for now, then in zip(empty, filled, strict=True))
@@ -128,7 +127,7 @@ class Trim(StorageFault):
         expect(rig, "trimmed", min(freed) >= 0.9 * _FILL_BYTES, f"fstrim freed {freed} bytes on {machines}")
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         """Do nothing: the guest has deleted its file."""
 
 
@@ -141,7 +140,7 @@ class ManyDisks(StorageFault):
     def _vms(self, rig: VmRig) -> list[str]:
         return [f"more{rig.trial}x{number}" for number in range(_MORE_VMS)]
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         at_ns, more, file = self.begin(rig, *rig.hosts.storages), self._vms(rig), rig.hosts.data / "more.toml"
         file.write_text("".join(f'[vm.{vm}]\nimage = "{names.IMAGE}"\ndisk = "128MiB"\n' for vm in more))
         rig.note(await rig.plasma("vm", "apply", str(file)))
@@ -152,7 +151,7 @@ class ManyDisks(StorageFault):
         expect(rig, "spread", even, f"replicas by machine: {dict(sorted(counts.items()))}")
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         more = self._vms(rig)
         for vm in more:
             rig.note(await rig.plasma("vm", "delete", vm, "--force"))

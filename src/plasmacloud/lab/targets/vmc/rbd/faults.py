@@ -2,7 +2,6 @@
 
 import asyncio
 import signal
-from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc.host_faults import Freeze, guests_on
@@ -24,16 +23,16 @@ class FreezeAndWakeGuest(Freeze):
         super().__init__()
         self._unfenced = unfenced
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         assert isinstance(rig, RbdRig)
         rig.note(f"Ceph's blocklist:\n{await asyncio.to_thread(rig.ceph.run, 'ceph', 'osd', 'blocklist', 'ls')}")
         if self._unfenced:
             await asyncio.to_thread(rig.ceph.run, "ceph", "osd", "blocklist", "clear")
             rig.note("the blocklist was cleared on purpose")
-        pids = [guest.pid for guest in guests_on(rig, host)]
+        pids = [guest.pid for guest in guests_on(rig, rig.victim)]
         send(signal.SIGCONT, pids)
         awake = [pid for pid in pids if not none_runs(thread_states(pid))]
-        expect(rig, "stale-guest-woke", bool(awake), f"{len(awake)} QEMU on {host} ran without its keeper")
+        expect(rig, "stale-guest-woke", bool(awake), f"{len(awake)} QEMU on {rig.victim} ran without its keeper")
         await asyncio.gather(asyncio.sleep(_ALONE_S), rig.ticks(_ALONE_COMMITS))
-        await super().undo(rig, host, vms)
+        await super().undo(rig)
         await rig.inspect_disks()

@@ -3,7 +3,6 @@
 import asyncio
 import time
 from abc import abstractmethod
-from collections.abc import Sequence
 from typing import Final
 
 from plasmacloud.lab.targets.vmc import names
@@ -25,7 +24,7 @@ class ZoneFault(HostFault):
     def choose(self, trial: int) -> tuple[str, str]:
         """Return the zone to hit in a trial, and the zone that leads the store at that moment."""
 
-    async def is_over(self, rig: VmRig, host: str, before: ClusterState) -> bool:
+    async def is_over(self, rig: VmRig, before: ClusterState) -> bool:
         boots = {vm: was.boot for vm, was in before.vms.items() if before.hits(was.host)}
         if not boots:
             await asyncio.sleep(_HOLD_S)
@@ -45,11 +44,11 @@ class RoomPowerCut(ZoneFault):
     def choose(self, trial: int) -> tuple[str, str]:
         return ((ROOM_A, ROOM_A), (ROOM_B, ROOM_A), (ROOM_B, ROOM_B), (ROOM_A, ROOM_B))[(trial - 1) % 4]
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
-        return await cut_power(rig, self.name, ZONES[zone_of(host)])
+    async def inject(self, rig: VmRig) -> int:
+        return await cut_power(rig, self.name, ZONES[zone_of(rig.victim)])
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
-        for machine in ZONES[zone_of(host)]:
+    async def undo(self, rig: VmRig) -> None:
+        for machine in ZONES[zone_of(rig.victim)]:
             await restore_power(rig, machine)
 
 
@@ -68,16 +67,16 @@ class LinkCut(ZoneFault):
     def choose(self, trial: int) -> tuple[str, str]:
         return (ROOM_A, ROOM_B) if trial % 2 else (ROOM_B, ROOM_A)
 
-    async def inject(self, rig: VmRig, host: str, vms: Sequence[str]) -> int:
+    async def inject(self, rig: VmRig) -> int:
         at_ns = time.monotonic_ns()
         rig.record(FaultInjected, at_ns=at_ns, fault=self.name, nodes=names.HOSTS)
         await rig.machines.cut(links_between(ROOM_A, ROOM_B))
         return at_ns
 
-    async def undo(self, rig: VmRig, host: str, vms: Sequence[str]) -> None:
+    async def undo(self, rig: VmRig) -> None:
         landed, evidence = await rig.machines.proof()
         rig.record(FaultProof, fault=self.name, landed=landed, evidence=evidence)
-        stale = [guest for guest in rig.hosts.guests() if guest.host in ZONES[zone_of(host)]]
+        stale = [guest for guest in rig.hosts.guests() if guest.host in ZONES[zone_of(rig.victim)]]
         at_ns = time.monotonic_ns()
         await rig.machines.heal()
         await wait_for_stale_guests(rig, stale, at_ns)

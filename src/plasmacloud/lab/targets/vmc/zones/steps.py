@@ -57,7 +57,7 @@ async def _until_any_zone_may_die(rig: ZoneRig) -> None:
 
 async def _trial(rig: ZoneRig, fault: ZoneFault, number: int) -> None:
     zone, leading_zone = fault.choose(number)
-    victim, leader = ZONES[zone][0], ZONES[leading_zone][0]
+    leader = ZONES[leading_zone][0]
 
     async def leads() -> bool:
         return await rig.move_store_leader(leader) == leader
@@ -70,11 +70,11 @@ async def _trial(rig: ZoneRig, fault: ZoneFault, number: int) -> None:
     replica_zones, delayed_frames = rig.replica_zones(), await rig.delayed_frames()
     await rig.poll(leads, timeout=START_S, what=f"{leader} still leads the store")
     before = await rig.situation(*ZONES[zone])
-    hit = [vm for vm, was in before.vms.items() if before.hits(was.host)]
+    hit = rig.victim_vms
 
     rig.doing(f"{zone}: {fault.name}")
-    at_ns = await fault.inject(rig, victim, hit)
-    recovered = await fault.is_over(rig, victim, before)
+    at_ns = await fault.inject(rig)
+    recovered = await fault.is_over(rig, before)
     rig.record(ServiceResumed, ok=recovered, waited_ms=(time.monotonic_ns() - at_ns) / 1e6)
     await rig.ticks(AFTERMATH_TICKS)
     for vm, was in before.vms.items():
@@ -88,7 +88,7 @@ async def _trial(rig: ZoneRig, fault: ZoneFault, number: int) -> None:
 
     rig.doing(f"restoring {zone}")
     began_ns = time.monotonic_ns()
-    await fault.undo(rig, victim, hit)
+    await fault.undo(rig)
     await rig.all_members()
     await rig.all_alive()
     await rig.all_settled()

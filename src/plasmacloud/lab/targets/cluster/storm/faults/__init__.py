@@ -1,7 +1,7 @@
 """The faults of an installed cluster. None destroys the last good copy of anything, so no loss is ever excused.
 
-A fault is a context manager that yields its proof, or raises `NotApplicable`. It need not clean up after an exception,
-because the machines are then discarded.
+Each kind has a script: a context manager that yields its proof, or raises `NotApplicable`. It need not clean up after
+an exception, because the machines are then discarded. `ClusterFault` runs a script as a `Fault`.
 """
 
 import signal
@@ -20,13 +20,13 @@ from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.disks.protocol import SyncAction
 
 
-class Fault(NamedTuple):
+class FaultKind(NamedTuple):
     """A kind of fault. One that is ``everywhere`` may affect all machines.
 
     One that ``destroys`` a replica waits until the cluster is whole, and the next operation waits for it to land.
     """
 
-    inject: Callable[[Storm, Step, str], AbstractAsyncContextManager[str]]
+    script: Callable[[Storm, Step, str], AbstractAsyncContextManager[str]]
     harm: Harm
     durations_s: tuple[float, ...] = (1, 2.5, 6, 14)
     everywhere: bool = False
@@ -58,51 +58,60 @@ _PROCESSES: Final = {
 _DISK_FAULTS: Final = {"disk-error": SyncAction.ERROR, "disk-full": SyncAction.FULL, "disk-stall": SyncAction.HANG}
 _SYSTEM_DISK_FAULTS: Final = {"stall": SyncAction.HANG, "read-only": SyncAction.READ_ONLY, "full": SyncAction.FULL}
 
-FAULTS: Final[dict[str, Fault]] = {
-    "power-cut": Fault(machines.power_cut, Harm.POWER_CUT, (5, 14)),
-    "blackout": Fault(partial(machines.power_cut, everywhere=True), Harm.POWER_CUT, (5,), everywhere=True),
-    "freeze-machine": Fault(machines.freeze_machine, Harm.SILENCES),
-    "kill-all-pools": Fault(partial(processes.kill_everywhere, POOL), Harm.SILENCES_STORAGE, (1, 4), everywhere=True),
-    "kill-all-stores": Fault(partial(processes.kill_everywhere, STORE), Harm.SILENCES, (1, 10), everywhere=True),
-    "kill-supervisor": Fault(processes.kill_supervisor, Harm.NONE, (2, 6)),
-    "kill-storage-worker": Fault(partial(processes.signal_worker, signal.SIGKILL), Harm.SILENCES_STORAGE, (1, 4)),
-    "freeze-storage-worker": Fault(partial(processes.signal_worker, signal.SIGSTOP), Harm.SILENCES_STORAGE),
+FAULTS: Final[dict[str, FaultKind]] = {
+    "power-cut": FaultKind(machines.power_cut, Harm.POWER_CUT, (5, 14)),
+    "blackout": FaultKind(partial(machines.power_cut, everywhere=True), Harm.POWER_CUT, (5,), everywhere=True),
+    "freeze-machine": FaultKind(machines.freeze_machine, Harm.SILENCES),
+    "kill-all-pools": FaultKind(
+        partial(processes.kill_everywhere, POOL), Harm.SILENCES_STORAGE, (1, 4), everywhere=True
+    ),
+    "kill-all-stores": FaultKind(partial(processes.kill_everywhere, STORE), Harm.SILENCES, (1, 10), everywhere=True),
+    "kill-supervisor": FaultKind(processes.kill_supervisor, Harm.NONE, (2, 6)),
+    "kill-storage-worker": FaultKind(partial(processes.signal_worker, signal.SIGKILL), Harm.SILENCES_STORAGE, (1, 4)),
+    "freeze-storage-worker": FaultKind(partial(processes.signal_worker, signal.SIGSTOP), Harm.SILENCES_STORAGE),
     **{
-        f"kill-{name}": Fault(partial(processes.kill, words), harm, (1, 4, 10))
+        f"kill-{name}": FaultKind(partial(processes.kill, words), harm, (1, 4, 10))
         for name, (words, harm, _) in _PROCESSES.items()
     },
     **{
-        f"freeze-{name}": Fault(partial(processes.freeze, words), harm, (2.5, 30) if name == "guest" else (2.5, 6, 14))
+        f"freeze-{name}": FaultKind(
+            partial(processes.freeze, words), harm, (2.5, 30) if name == "guest" else (2.5, 6, 14)
+        )
         for name, (words, _, harm) in _PROCESSES.items()
     },
-    **{name: Fault(partial(disks.break_disk, action), Harm.DAMAGES_STORAGE) for name, action in _DISK_FAULTS.items()},
-    "link-down": Fault(links.disconnect, Harm.SILENCES),
-    "ceph-link-down": Fault(links.disconnect_from_ceph, Harm.SILENCES, (2.5, 14, 40)),
-    "link-one-way": Fault(links.one_way, Harm.SILENCES),
-    "link-partial": Fault(links.break_pair, Harm.SILENCES, everywhere=True),
-    "link-flapping": Fault(links.flap, Harm.SILENCES, (6, 14)),
-    "link-lossy": Fault(links.lose_packets, Harm.SILENCES, (6, 14)),
-    "wrong-clock": Fault(machines.wrong_clock, Harm.NONE, (6, 14)),
-    disks.OLD_DIRECTORY: Fault(
+    **{
+        name: FaultKind(partial(disks.break_disk, action), Harm.DAMAGES_STORAGE)
+        for name, action in _DISK_FAULTS.items()
+    },
+    "link-down": FaultKind(links.disconnect, Harm.SILENCES),
+    "ceph-link-down": FaultKind(links.disconnect_from_ceph, Harm.SILENCES, (2.5, 14, 40)),
+    "link-one-way": FaultKind(links.one_way, Harm.SILENCES),
+    "link-partial": FaultKind(links.break_pair, Harm.SILENCES, everywhere=True),
+    "link-flapping": FaultKind(links.flap, Harm.SILENCES, (6, 14)),
+    "link-lossy": FaultKind(links.lose_packets, Harm.SILENCES, (6, 14)),
+    "wrong-clock": FaultKind(machines.wrong_clock, Harm.NONE, (6, 14)),
+    disks.OLD_DIRECTORY: FaultKind(
         partial(disks.while_down, disks.put_back), Harm.DAMAGES_STORAGE, (1,), everywhere=True, destroys=True
     ),
-    "damaged-file": Fault(
+    "damaged-file": FaultKind(
         partial(disks.while_down, disks.damage_file), Harm.DAMAGES_STORAGE, (1,), everywhere=True, destroys=True
     ),
-    "link-dying": Fault(links.flap_and_die, Harm.SILENCES, (14,)),
-    "mtu-black-hole": Fault(links.drop_jumbo_frames, Harm.SILENCES, (6, 30), needs=Equipment.JUMBO_FRAMES),
-    "switch-reboot": Fault(links.reboot_switch, Harm.SILENCES, (6, 14), everywhere=True),
-    "wrong-clock-at-boot": Fault(machines.boot_with_wrong_clock, Harm.POWER_CUT, (14,)),
-    "expired-certificate": Fault(machines.boot_with_expired_certificate, Harm.POWER_CUT, (14,)),
-    "broken-qemu": Fault(hosts.break_qemu, Harm.KILLS_GUESTS, (6, 30)),
-    "broken-agent": Fault(processes.break_agent, Harm.SILENCES_HOST, (6, 30)),
-    "crashing-keeper": Fault(processes.crash_keeper_repeatedly, Harm.KILLS_GUESTS, (6,)),
-    "kill-firmware": Fault(processes.kill_firmware, Harm.KILLS_GUESTS, needs=Equipment.TPM),
-    "missing-firmware": Fault(hosts.remove_firmware_elsewhere, Harm.NONE, (14,), everywhere=True, needs=Equipment.TPM),
-    "uplink-down": Fault(hosts.unplug_uplink, Harm.NONE, (2.5, 30), needs=Equipment.BRIDGES),
-    "bridge-recreated": Fault(hosts.recreate_bridge, Harm.NONE, needs=Equipment.BRIDGES),
+    "link-dying": FaultKind(links.flap_and_die, Harm.SILENCES, (14,)),
+    "mtu-black-hole": FaultKind(links.drop_jumbo_frames, Harm.SILENCES, (6, 30), needs=Equipment.JUMBO_FRAMES),
+    "switch-reboot": FaultKind(links.reboot_switch, Harm.SILENCES, (6, 14), everywhere=True),
+    "wrong-clock-at-boot": FaultKind(machines.boot_with_wrong_clock, Harm.POWER_CUT, (14,)),
+    "expired-certificate": FaultKind(machines.boot_with_expired_certificate, Harm.POWER_CUT, (14,)),
+    "broken-qemu": FaultKind(hosts.break_qemu, Harm.KILLS_GUESTS, (6, 30)),
+    "broken-agent": FaultKind(processes.break_agent, Harm.SILENCES_HOST, (6, 30)),
+    "crashing-keeper": FaultKind(processes.crash_keeper_repeatedly, Harm.KILLS_GUESTS, (6,)),
+    "kill-firmware": FaultKind(processes.kill_firmware, Harm.KILLS_GUESTS, needs=Equipment.TPM),
+    "missing-firmware": FaultKind(
+        hosts.remove_firmware_elsewhere, Harm.NONE, (14,), everywhere=True, needs=Equipment.TPM
+    ),
+    "uplink-down": FaultKind(hosts.unplug_uplink, Harm.NONE, (2.5, 30), needs=Equipment.BRIDGES),
+    "bridge-recreated": FaultKind(hosts.recreate_bridge, Harm.NONE, needs=Equipment.BRIDGES),
     **{
-        f"system-disk-{name}": Fault(
+        f"system-disk-{name}": FaultKind(
             partial(disks.break_system_disk, action), Harm.SILENCES, (2.5, 30), needs=Equipment.SYSTEM_DISK
         )
         for name, action in _SYSTEM_DISK_FAULTS.items()

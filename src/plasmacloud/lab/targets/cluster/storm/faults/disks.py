@@ -25,7 +25,7 @@ _YOUNGEST_COPY_S: Final = 12.0
 
 @asynccontextmanager
 async def break_disk(action: SyncAction, storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
-    supervisor = storm.deployment.power_cuts.supervisor
+    supervisor = storm.deployment.cloud.power_cuts.supervisor
     if supervisor is None or not (await supervisor.request(machine, SyncAction.LOOK)).running:
         raise NotApplicable("the storage server is down, or its system calls cannot be intercepted")
     directory = storm.deployment.pool(machine).resolve()
@@ -38,7 +38,7 @@ async def break_disk(action: SyncAction, storm: Storm, step: Step, machine: str)
 @asynccontextmanager
 async def break_system_disk(action: SyncAction, storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
     """Break the drive with a machine's store, logs and state files. The pool has a drive of its own."""
-    supervisor, pool = storm.deployment.power_cuts.supervisor, storm.deployment.pool(machine).resolve()
+    supervisor, pool = storm.deployment.cloud.power_cuts.supervisor, storm.deployment.pool(machine).resolve()
     assert supervisor is not None
     with storm.consoles.following_replicas():
         await supervisor.request(machine, action, directory=str(pool.parent), spared=str(pool))
