@@ -8,8 +8,8 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cluster.supervisor.machine_state import read_state
-from plasmacloud.cluster.supervisor.releases import Release
-from plasmacloud.operations.maintenance.installation import check_release, install
+from plasmacloud.cluster.supervisor.releases import Release, check_release
+from plasmacloud.operations.maintenance.installation import install
 from plasmacloud.sandbox.cloud.plan import roles
 from support.cloud import THREE_HOSTS, Cloud, cloud_timeout
 

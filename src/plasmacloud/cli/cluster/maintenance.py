@@ -63,8 +63,8 @@ def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, ag
 
     Exit codes: 1, rolled back; 3, nothing was done; 9, the machine is unhealthy and stays drained.
     """
-    from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release
-    from plasmacloud.operations.maintenance.installation import check_release, install, remove_unused
+    from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release, check_release
+    from plasmacloud.operations.maintenance.installation import install, remove_unused
     from plasmacloud.operations.maintenance.upgrade import Upgrade
     from plasmacloud.vmc.controller.drain import departures, planned_restarts
 

@@ -29,7 +29,7 @@ from plasmacloud.cluster.roles import (
     liveness_of,
     url_of,
 )
-from plasmacloud.cluster.supervisor.slow_guests import waits_for_slow_guests
+from plasmacloud.cluster.supervisor.slow_guests import has_no_guests, waits_for_slow_guests
 from plasmacloud.cluster.supervisor.supervisor import SLOW_GUESTS_S, Role, peer_wait_s
 from plasmacloud.cluster.systemd import drop_in_text
 
@@ -74,6 +74,7 @@ def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:
                 is_essential=name in ESSENTIAL,
                 has_guests=name == "host",
                 needs_time=partial(waits_for_slow_guests, Path(str(flags["data-dir"]))) if name == "host" else None,
+                is_idle=partial(has_no_guests, Path(str(flags["data-dir"]))) if name == "host" else None,
                 trial_flags=("--hold-cluster-version",) if name == "store" else (),
                 wrapper=_wrapper(name),
                 metrics=f"{url_of(flags, kind.page)}/metrics" if kind.page else "",

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -103,8 +104,9 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     from plasmacloud.cluster.machine_config import DEFAULT_FILE
 
     file = config or DEFAULT_FILE
+    flags = ("--log-level", log_level, "--log-format", log_format)
     if not check:
-        _become_accepted_release(file)
+        _become_release_in_force(file, (*flags, "--reload") if reload else flags)
     machine, roles = read_server(file)
     if check or reload:
         from plasmacloud.cluster.certificate_renewal import address_warnings, check_addresses
@@ -130,16 +132,17 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
         from plasmacloud.cluster.certificate_renewal import repair_at_startup
 
         repair_at_startup(Path(machine.pki), machine.name)
-    asyncio.run(make_supervisor(machine, file).run())
+    asyncio.run(make_supervisor(machine, file, flags).run())
 
 
-def make_supervisor(machine: "MachineConfig", file: Path) -> "Supervisor":
+def make_supervisor(machine: "MachineConfig", file: Path, flags: Sequence[str] = ()) -> "Supervisor":
     """Return the machine's supervisor. Under systemd, it keeps the unit in line with the configuration."""
     from plasmacloud.base.errors import PlasmaError
     from plasmacloud.base.logging import get_logger
     from plasmacloud.cli.cluster.roles import read_server, unit_drop_in
     from plasmacloud.cluster import systemd
     from plasmacloud.cluster.supervisor.peer_wait import follow_peers
+    from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
     from plasmacloud.cluster.supervisor.supervisor import Role, Supervisor
 
     def read() -> list[Role]:
@@ -152,27 +155,33 @@ def make_supervisor(machine: "MachineConfig", file: Path) -> "Supervisor":
         return roles
 
     return Supervisor(
-        machine.name, read, machine.run_dir, log_bytes=log_bytes(machine), peers=lambda: follow_peers(machine)
+        machine.name,
+        read,
+        machine.run_dir,
+        log_bytes=log_bytes(machine),
+        peers=lambda: follow_peers(machine),
+        switch=ReleaseSwitch(machine.run_dir, file, flags),
     )
 
 
-def _become_accepted_release(file: Path) -> None:
-    """Re-execute this command with the machine's accepted release, if that is another installation.
+def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
+    """Re-execute this command with the machine's release, if that is another installation.
 
     After `plasma upgrade`, the systemd unit still points to the original installation. Raises `ConfigError`.
     """
     from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.machine_config import read_machine
-    from plasmacloud.cluster.supervisor.releases import LINK, accepted_release
+    from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
+    from plasmacloud.cluster.supervisor.releases import LINK
 
     machine, _ = read_machine(file, lambda _roles: ())
-    python = accepted_release(machine.run_dir).python
-    if python != sys.executable:
+    switch = ReleaseSwitch(machine.run_dir, file, flags)
+    if (release := switch.wanted()).python != sys.executable:
         try:
-            os.execv(python, [python, "-m", "plasmacloud", *sys.argv[1:]])
-        except OSError as error:
+            switch.execute(release)
+        except ConfigError as error:
             hint = f"remove {machine.run_dir / LINK} to run this installation instead"
-            raise ConfigError(f"cannot run {python}, this machine's release: {error.strerror}", hint=hint) from error
+            raise ConfigError(str(error), hint=hint) from error
 
 
 def _reload(machine: "MachineConfig") -> None:

@@ -41,8 +41,10 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the supervisor is stopping all roles in order to exit."""
     waits_for_slow_guests: bool = False
     """Whether its host is stopping, and gives a guest more time than usual."""
+    program: str = ""
+    """The version of the supervisor itself. It is empty in release 0.4.0, whose supervisor needs a `replacement`."""
     can_halt: bool = False
-    """Whether it follows `halt` requests. A supervisor stays on its release until it is restarted."""
+    """Whether it follows `halt` requests. The `plasma cluster shutdown` of release 0.4.0 requires this."""
 
     @property
     def problems(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""Asks a stopping host whether it is waiting for guests whose own stop timeout is longer than the host's."""
+"""Asks a host whether it has guests, and whether it is waiting for those with a long stop timeout."""
 
 import asyncio
 import contextlib
@@ -18,10 +18,22 @@ class _Reply(msgspec.Struct):
 
     say: str
     waits_for_slow_guests: bool = False
+    guests: tuple[object, ...] = ()
 
 
 async def waits_for_slow_guests(host_directory: Path) -> bool:
     """Return the keeper's answer. A keeper that does not answer is not waiting, and so gets no more time."""
+    view = await _ask_keeper(host_directory)
+    return view is not None and view.waits_for_slow_guests
+
+
+async def has_no_guests(host_directory: Path) -> bool:
+    """Return whether the keeper confirms that it has no guests."""
+    view = await _ask_keeper(host_directory)
+    return view is not None and not view.guests
+
+
+async def _ask_keeper(host_directory: Path) -> _Reply | None:
     with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError), contextlib.ExitStack() as stack:
         directory = os.open(host_directory, os.O_PATH)  # The full path may be too long for a socket address.
         stack.callback(os.close, directory)
@@ -32,5 +44,5 @@ async def waits_for_slow_guests(host_directory: Path) -> bool:
             writer.write(b'{"order":"look","id":1}\n')
             async for line in reader:
                 if (reply := msgspec.json.decode(line, type=_Reply)).say == "view":
-                    return reply.waits_for_slow_guests
-    return False
+                    return reply
+    return None

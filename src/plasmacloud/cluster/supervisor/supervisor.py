@@ -14,6 +14,7 @@ from typing import IO
 
 import msgspec
 
+from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.memory.oom_score import PROTECTED, set_oom_score
@@ -35,6 +36,7 @@ from plasmacloud.cluster.supervisor.machine_state import (
 from plasmacloud.cluster.supervisor.peer_wait import EVERYTHING, FOR_SLOW_GUESTS
 from plasmacloud.cluster.supervisor.policy import Kill, RoleState, Start, Stop, Supervision
 from plasmacloud.cluster.supervisor.readiness import Probe
+from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
 from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, read_hold
@@ -75,6 +77,8 @@ class Role(msgspec.Struct, frozen=True, kw_only=True):
     needs_time: Callable[[], Awaitable[bool]] | None = None
     liveness_probe: liveness.Liveness | None = None
     is_essential: bool = False
+    is_idle: Callable[[], Awaitable[bool]] | None = None
+    """Asks a role that ``has_guests`` whether it has none at the moment."""
 
     def command(self, release: Release) -> tuple[str, ...]:
         """Return ``argv`` with the interpreter and trial flags of the given release."""
@@ -92,7 +96,8 @@ class Supervisor:
 
     ``read`` returns the currently configured roles, or raises `ConfigError`. ``directory`` holds the state files and is
     locked by one supervisor. ``log_bytes`` limits each role's log; with 0, roles inherit this process's output, such as
-    the journal. ``peers`` yields, during a shutdown, the roles that other machines still need.
+    the journal. ``peers`` yields, during a shutdown, the roles that other machines still need. ``switch`` makes
+    this process follow its roles to another release.
     """
 
     def __init__(
@@ -103,7 +108,9 @@ class Supervisor:
         *,
         log_bytes: int,
         peers: Callable[[], AsyncIterator[frozenset[str]]] | None = None,
+        switch: ReleaseSwitch | None = None,
     ) -> None:
+        self._switch = switch
         self._peers = peers
         self._peer_wait: asyncio.Task[None] | None = None
         self._stage = Stage.RUNNING
@@ -137,8 +144,10 @@ class Supervisor:
         trimming = asyncio.create_task(self._trim_logs())
         first = None
         try:
-            self._release = earlier.release if earlier is not None else release_in_force(self._directory)
+            self._release = earlier.release if earlier is not None else self._wanted_release()
             self._adopt(roles)
+            if earlier is not None and earlier.program != __version__:
+                await self._apply_own_flags()
             while self._leaving or not (self._ending and self._supervision.done):
                 self._follow_release()
                 self._follow_halt()
@@ -199,15 +208,23 @@ class Supervisor:
         log.info("configuration reloaded")
         self._restart_changed()
 
-    def _follow_release(self) -> None:
-        """Restart all roles when the release changes.
+    async def _apply_own_flags(self) -> None:
+        """Restart the adopted roles of this release that a supervisor of another release has given other flags."""
+        if (wanted := self._wanted_release()).environment == self._release.environment:
+            self._release = wanted
+            self._restart_changed([it.name for it in self._roles.values() if it.is_idle and await it.is_idle()])
 
-        The configuration is not re-read, so rollback cannot fail on it.
-        """
+    def _wanted_release(self) -> Release:
+        return self._switch.wanted() if self._switch is not None else release_in_force(self._directory)
+
+    def _follow_release(self) -> None:
+        """When the release changes, stop all roles, and execute that release to start them again."""
         if self._ending:
             return
-        wanted = release_in_force(self._directory)
+        wanted = self._wanted_release()
         if self._supervision.done:
+            if self._switch is not None:
+                self._switch.enter(wanted)
             self._release = wanted
             self._take_roles([*self._roles.values()])
         elif self._supervision.stopping or wanted == self._release:
@@ -231,12 +248,12 @@ class Supervisor:
             self._stage = stage
         self._supervision.halted = [name for name in self._roles if self._stage.stops(name)]
 
-    def _restart_changed(self) -> None:
+    def _restart_changed(self, idle: Sequence[str] = ()) -> None:
         for name, process in self._processes.items():
             role = self._roles[name]
             if not process.running() or role.is_current(process, self._release):
                 continue
-            if role.has_guests:
+            if role.has_guests and name not in idle:
                 log.warning("role needs a restart for its new flags; drain the host first", role=name)
             else:
                 self._changed.add(name)
@@ -419,6 +436,7 @@ class Supervisor:
             release=self._release,
             stopping=self._ending,
             waits_for_slow_guests=self._stop_extended,
+            program=__version__,
             can_halt=True,
             roles=tuple(
                 RoleReport(

@@ -10,7 +10,6 @@ import hashlib
 import os
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
 import zipfile
@@ -20,15 +19,20 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cluster.supervisor.releases import PACKAGED, Release, accept, accepted_release, runs_from_package
+from plasmacloud.cluster.supervisor.releases import (
+    PACKAGED,
+    Release,
+    accept,
+    accepted_release,
+    run_checked,
+    runs_from_package,
+)
 
 NAME_FILE: Final = "release-name"
 """The file in a packaged release that holds its name."""
 LOCK_IN_WHEEL: Final = "plasmacloud/requirements.lock"
-_COMMAND_S: Final = 900.0
 _COMPLETE: Final = "installed"
 """Marks a complete release. In the package's directory, the maintainer scripts remove it while dpkg is at work."""
-_LINES: Final = 5
 _BUILD_HINT: Final = "build the Debian package and the wheel with `./dev package` in a checkout"
 
 
@@ -83,12 +87,6 @@ def remove_unused(directory: Path, keep: Collection[Release]) -> list[str]:
     return removed
 
 
-def check_release(release: Release, config: Path) -> None:
-    """Raise `ConfigError` unless the release runs and accepts the machine's configuration file."""
-    check = ("-m", "plasmacloud", "server", "--check", "--config", str(config.absolute()))
-    _run("the new release cannot run this machine", release.python, *check)
-
-
 def _install_copy(source: Path, directory: Path) -> Path:
     """Copy the installed package's release, with hard links where possible. dpkg never writes into an existing file."""
 
@@ -113,12 +111,15 @@ def _install_copy(source: Path, directory: Path) -> Path:
 
 
 def _install_package(package: Path, directory: Path) -> Path:
-    if _run(f"cannot read {package.name}", "dpkg-deb", "--field", str(package), "Package").strip() != "plasmacloud":
+    if (
+        run_checked(f"cannot read {package.name}", "dpkg-deb", "--field", str(package), "Package").strip()
+        != "plasmacloud"
+    ):
         raise ConfigError(f"{package} is not a package of plasmacloud", hint=_BUILD_HINT)
     for leftover in directory.glob(".unpacking-*"):
         shutil.rmtree(leftover)
     with tempfile.TemporaryDirectory(prefix=".unpacking-", dir=directory) as scratch:
-        _run(f"cannot unpack {package.name}", "dpkg-deb", "--extract", str(package), scratch)
+        run_checked(f"cannot unpack {package.name}", "dpkg-deb", "--extract", str(package), scratch)
         unpacked = Path(scratch, PACKAGED.relative_to("/"))
         if not (python := unpacked / "bin" / "python").exists():
             raise ConfigError(
@@ -135,14 +136,16 @@ def _install_wheel(wheel: Path, directory: Path) -> Path:
                 lock = archive.read(LOCK_IN_WHEEL) if LOCK_IN_WHEEL in archive.namelist() else None
         except zipfile.BadZipFile as error:
             raise ConfigError(f"cannot read {wheel.name}: {error}") from error
-        _run("cannot create a virtual environment", sys.executable, "-m", "venv", str(environment))
+        run_checked("cannot create a virtual environment", sys.executable, "-m", "venv", str(environment))
         pip = (Release(str(environment)).python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
         if lock is None:  # `pip wheel` made it. Keep FlareDB working if this release has it.
-            _run(f"cannot install {wheel.name}", *pip, f"{wheel}[flaredb]" if find_spec("duckdb") else str(wheel))
+            run_checked(
+                f"cannot install {wheel.name}", *pip, f"{wheel}[flaredb]" if find_spec("duckdb") else str(wheel)
+            )
             return
-        _run(f"cannot install {wheel.name}", *pip, "--no-deps", str(wheel))
+        run_checked(f"cannot install {wheel.name}", *pip, "--no-deps", str(wheel))
         (locked := environment / "requirements.lock").write_bytes(lock)
-        _run(f"cannot install the dependencies of {wheel.name}", *pip, "--require-hashes", "-r", str(locked))
+        run_checked(f"cannot install the dependencies of {wheel.name}", *pip, "--require-hashes", "-r", str(locked))
 
     digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
     return _create(directory / f"{wheel.name.split('-')[1]}-{digest[:12]}", make)
@@ -185,13 +188,3 @@ def _running_programs() -> set[Path]:
         with contextlib.suppress(OSError):
             programs.add(Path(os.fsdecode(file.read_bytes().partition(b"\0")[0])))
     return programs
-
-
-def _run(failure: str, *argv: str) -> str:
-    try:
-        done = subprocess.run(argv, capture_output=True, errors="replace", stdin=subprocess.DEVNULL, timeout=_COMMAND_S)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise ConfigError(f"{failure}: {error}") from error
-    if done.returncode:
-        raise ConfigError("\n  ".join([f"{failure}:", *(done.stderr or done.stdout).strip().splitlines()[-_LINES:]]))
-    return done.stdout
