@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run
+from tools.mutation.sites import KINDS
 from tools.run_canary import MUST_FAIL
 
 from plasmacloud.lab.engine.plan import COMPLETE
@@ -26,6 +27,7 @@ from plasmacloud.lab.registry.suites import SUITES
 PARTS = {
     "versions": "the lowest allowed versions of the dependencies, and the newest Python",
     "compiled": "the complete mypyc build, and clusters that run it",
+    "mutation": "a test fails without each sync call and each permission check (python -m tools.mutation --help)",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
     "nested-kvm": "KVM, vhost-net, VLANs and OVN's kernel datapath, on Debian's kernel in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
@@ -45,6 +47,7 @@ def all_steps() -> Steps:
     steps: dict[str, Sequence[str]] = {
         "versions": (*tests, "versions"),
         "compiled": (*tests, "compiled"),
+        **{f"mutation/{kind}": (sys.executable, "-m", "tools.mutation", kind) for kind in KINDS},
         "third-party/tests": (*tests, "third-party"),
         "third-party/opentofu": (*client, "opentofu", _OUT),
         "third-party/ansible": (*client, "ansible", _OUT),

@@ -1,0 +1,54 @@
+"""The mutation step tells the calls that a test needs from those that none needs."""
+
+import tomllib
+
+import pytest
+from tools.long_command import ROOT
+from tools.mutation.__main__ import copy_with_switches, problems, try_mutants
+from tools.mutation.sites import KINDS
+
+PRODUCT = """
+def save(file):
+    file.fsync()
+    file.fdatasync()
+
+def delete(actor):
+    actor.require("vm.delete")
+"""
+TESTS = """
+from types import SimpleNamespace
+from product import save
+
+calls = []
+
+def test_prepare():
+    calls.append("open")
+
+def test_save():
+    save(SimpleNamespace(fsync=lambda: calls.append("fsync"), fdatasync=lambda: None))
+    assert calls == ["open", "fsync"]
+"""
+
+
+def test_only_a_failure_that_the_removal_causes_counts_as_a_detection(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    package, tests = tmp_path / "src" / "product", tmp_path / "test_product.py"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text(PRODUCT)
+    tests.write_text(TESTS)
+    (tmp_path / "pytest.ini").touch()
+    sites = copy_with_switches(package, tmp_path / "copy")
+    verdicts = try_mutants(tmp_path / "copy", sites, [str(tests)])
+    assert problems(sites, verdicts, {"*::file.fsync": "outdated"}) == [
+        "SURVIVED: __init__.py::save::file.fdatasync (line 4)",
+        "NOT REACHED: __init__.py::delete::actor.require (line 7)",
+        "LISTED, BUT NO SURVIVOR: *::file.fsync",
+    ]
+    assert problems(sites, verdicts, {"*::file.fdatasync": "redundant", "*::delete::*": "unused"}) == []
+    assert (package / "__init__.py").read_text() == PRODUCT
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_nearest_tests_exist(kind):
+    settings = tomllib.loads((ROOT / "tests" / "mutation" / f"{kind}.toml").read_text())
+    assert [path for path in settings["tests"] if not (ROOT / path.partition("::")[0]).exists()] == []

@@ -1,0 +1,92 @@
+"""Finds the sync calls and permission checks in a source file, and puts each behind a run-time switch."""
+
+import ast
+import re
+from collections import Counter
+from dataclasses import dataclass
+
+KINDS = ("sync", "permission")
+
+_NOTHING = "lambda *_, **__: None"
+_SYNCS = {
+    r"(.*\.)?(f(data)?sync|_?sync_director(y|ies)|sync_path|flush_and_wait)|.*\.sync": _NOTHING,
+    r".*\.sync_then": "lambda done: done(None)",
+    r"write_durably": "lambda path, data, mode=0o600: (path.touch(mode), path.write_bytes(data))",
+    r"create_directory_durably": "lambda path, mode=0o777: path.mkdir(mode, parents=True, exist_ok=True)",
+    r".*(RWF|O)_DSYNC": "0",
+}
+"""What replaces a name that is called or passed as an argument, by the pattern of the name."""
+_REFUSALS = {r"(?!reserve\.)(.*\.)?(require(_in|_lasting|_no_gain)?|authorize(_adoption)?)": _NOTHING}
+"""The same for permission checks that are statements."""
+_QUERIES = {
+    r"(.*\.)?(may|may_in|may_grant|_may_somewhere|_iam_allows|sees_\w+)": "lambda *_, **__: True",
+    r"visible_network_record": "lambda key, value, *_: value",
+    r"visible_\w+": "lambda everything, *_, **__: everything",
+}
+"""The same for permission checks whose result is used."""
+_KEYWORDS = re.compile(
+    r"(?<!a)sync|datasync|SYNC|durably|flush_and|require[(_]|authorize|may[(_]|_allows|sees_|visible_"
+)
+"""Every pattern above contains one of these. Files without any are not parsed."""
+
+
+@dataclass(frozen=True)
+class Site:
+    """A call that can be removed. Its name, ``FILE::FUNCTION::CALLEE``, has ``#2`` and so on for repeated callees."""
+
+    number: int
+    kind: str
+    file: str
+    line: int
+    name: str
+
+
+def instrument(file: str, source: str, first_number: int) -> tuple[str, list[Site]]:
+    """Return the source with its switches, and its sites, which are numbered from ``first_number``."""
+    if not _KEYWORDS.search(source):
+        return source, []
+    switches = _Switches(file, first_number)
+    tree = switches.visit(ast.parse(source))
+    return ast.unparse(tree) if switches.sites else source, switches.sites
+
+
+class _Switches(ast.NodeTransformer):
+    def __init__(self, file: str, first_number: int) -> None:
+        self.sites: list[Site] = []
+        self._file, self._first_number = file, first_number
+        self._scope: list[str] = []
+        self._seen: Counter[str] = Counter()
+
+    def _visit_scope(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) -> ast.AST:
+        self._scope.append(node.name)
+        self.generic_visit(node)
+        self._scope.pop()
+        return node
+
+    visit_FunctionDef = visit_AsyncFunctionDef = visit_ClassDef = _visit_scope
+
+    def visit_Expr(self, node: ast.Expr) -> ast.AST:
+        self.generic_visit(node)
+        if isinstance(node.value, ast.Call):
+            node.value.func = self._switch(node.value.func, "permission", _REFUSALS)
+        return node
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        self.generic_visit(node)
+        node.func = self._switch(self._switch(node.func, "sync", _SYNCS), "permission", _QUERIES)
+        node.args = [self._switch(argument, "sync", _SYNCS) for argument in node.args]
+        return node
+
+    def _switch(self, node: ast.expr, kind: str, replacements: dict[str, str]) -> ast.expr:
+        if not isinstance(node, ast.Name | ast.Attribute):
+            return node
+        callee = ast.unparse(node)
+        replacement = next((new for pattern, new in replacements.items() if re.fullmatch(pattern, callee)), None)
+        if replacement is None:
+            return node
+        name, number = f"{self._file}::{'.'.join(self._scope)}::{callee}", self._first_number + len(self.sites)
+        self._seen[name] += 1
+        suffix = f"#{self._seen[name]}" if self._seen[name] > 1 else ""
+        self.sites.append(Site(number, kind, self._file, node.lineno, name + suffix))
+        switch = f"({replacement}) if __import__('mutation_switch').is_removed({number}) else {callee}"
+        return ast.parse(switch, mode="eval").body
