@@ -34,6 +34,7 @@ from plasmacloud.cluster.registration import (
     keep_leader_off_witness,
     keep_link_peers,
     keep_registered,
+    keep_release_level,
     keep_releasing_replicas,
     keep_roster,
 )
@@ -217,6 +218,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
             asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints", machine)),
             asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_link_peers(client, machine)),
+            asyncio.create_task(keep_release_level(client)),
             asyncio.create_task(keep_roster(client, machine)),
             asyncio.create_task(keep_releasing_replicas(client, machine)),
             asyncio.create_task(keep_certificate(client, machine)),

@@ -6,6 +6,7 @@ renew its certificate.
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,6 +21,7 @@ from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, encode_registration
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
@@ -34,7 +36,9 @@ from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
 from plasmacloud.cluster.roles import STORE_PORT
 from plasmacloud.cluster.supervisor.machine_state import read_state
+from plasmacloud.cluster.supervisor.releases import release_in_force
 from plasmacloud.cluster.witness import CHECK_S, LeadershipReturn, read_witnesses
+from plasmacloud.control.cluster_level import keep_level
 
 LEASE_S: Final = 10
 _LOOK_S: Final = 2.0
@@ -62,6 +66,12 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     def admits(self) -> bool:
         """Whether the machine has the CA key and can admit others."""
         return self.pki is not None and (self.pki / "ca.key").exists()
+
+    def accepted_level(self) -> int:
+        """Return this release's level, unless the release is on trial or the machine is about to leave it."""
+        release = release_in_force(self.run_dir)
+        is_in_force = Path(release.environment or sys.prefix).resolve() == Path(sys.prefix).resolve()
+        return LEVEL if is_in_force and not release.on_trial else PREVIOUS_LEVEL
 
     def status(self) -> MachineStatus:
         state = read_state(self.run_dir)
@@ -117,9 +127,9 @@ async def keep_registered(client: Client, machine: Machine) -> None:
 async def _tell(client: Client, machine: Machine, lease: Lease) -> None:
     told = None
     while not lease.lost.is_set():
-        status = machine.status()
+        status = encode_registration(machine.status(), machine.accepted_level())
         if status != told:
-            await client.put(records.ALIVE + machine.name, records.encode(status), lease=lease.id)
+            await client.put(records.ALIVE + machine.name, status, lease=lease.id)
             told = status
         try:
             async with asyncio.timeout(_LOOK_S):
@@ -159,6 +169,11 @@ async def _ask_local_member(machine: Machine, known: list[str]) -> tuple[str, ..
             if not set(found).isdisjoint(known):
                 return found
     return ()
+
+
+async def keep_release_level(client: Client) -> None:
+    """Raise the cluster's release level when possible, until cancelled."""
+    await _persist("this machine's release does not fit the cluster", lambda: keep_level(client), _LOOK_S)
 
 
 async def keep_link_peers(client: Client, machine: Machine) -> None:

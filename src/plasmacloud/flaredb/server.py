@@ -16,6 +16,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.free_space import usable_space
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
+from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, Leadership, Txn, missing, put
@@ -24,6 +25,7 @@ from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.http_client import Url
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
+from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.control.loop import reconcile
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
@@ -94,6 +96,7 @@ async def serve(client: Client, config: FlareConfig) -> None:
     async with contextlib.AsyncExitStack() as stack:
         for address in (config.access.listen, config.peer.listen):
             bind(address).close()
+        await wait_for_store(lambda: check_release(client))
         secret = await wait_for_store(lambda: _found(client, config.copies))
         mirror = await wait_for_store(lambda: stack.enter_async_context(client.mirror([records.PREFIX])))
         now, path = RegionMap(mirror.view), config.data_dir.absolute()
@@ -149,6 +152,7 @@ class _RunningStore:
         await run_until_first_ends(
             self._store.run(),
             self._forwarder.run(),
+            keep_level(client),
             announce(client, f"{records.STORES}{self._links.own}", self._describe, every_s=0.5),
             run_as_leader(client, records.ELECTION, self._config.name, self._lead),
             repeat("connecting to the other stores", self._links.keep_connected, 0.25),
@@ -232,7 +236,7 @@ class _RunningStore:
 
     def _describe(self) -> bytes:
         config, merged = self._config, self._store.directory.label.merged
-        return msgspec.json.encode(
+        return encode_registration(
             MetricsStore(
                 id=self._links.own,
                 name=config.name,

@@ -15,6 +15,7 @@ from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.discovery import IDENTITY, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from plasmacloud.control.cluster_level import check_release_if_reachable
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
 from plasmacloud.iam.changes import change, read_now
@@ -31,6 +32,7 @@ async def serve(client: Client, access: Access, *, audit_days: int = AUDIT_DAYS)
 
     ``audit_days`` is the audit log retention. Raises `ConfigError` and `ClientError`.
     """
+    await check_release_if_reachable(client)
     passwords = Passwords()
     with bind(access.listen) as listener:
         async with (

@@ -13,6 +13,7 @@ from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
+from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, Leadership, Txn, mod_revision, put
 from plasmacloud.common.audit.writer import open_audit
@@ -20,6 +21,7 @@ from plasmacloud.common.authorization.verifier import open_verifier_at_once
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
+from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.lightningstor import records
@@ -99,6 +101,7 @@ async def serve(main: Client, config: S3Config, connect: Connect) -> None:
     """Serve until cancelled. Raises `ConfigError`, `ClientError`, or `StorageError` when the last disk fails."""
     for address in (config.access.listen, config.peer.listen):  # clients are refused, not held, until it serves
         bind(address).close()
+    await wait_for_store(lambda: check_release(main))
     if config.metadata_endpoints:
         await wait_for_store(lambda: link_store(main, connect, config.metadata_endpoints))
     while True:
@@ -223,6 +226,7 @@ class _RunningServer:
             *(repeat("measuring a disk", disk.measure, _LOOK_S) for disk in self._disks),
             *(repeat("scrubbing", scrubber.step, _LOOK_S) for scrubber in self._scrubbers),
             repeat("reading the zone", lambda: self._follow_zone(main), REFRESH_S),
+            keep_level(main),
             self._end_without_disks(),
         )
 
@@ -241,7 +245,7 @@ class _RunningServer:
         config = self._config
         free = {disk.id: -(-disk.free_bytes // _FREE_STEP) * _FREE_STEP for disk in self._disks if not disk.problem}
         working = [each.state for each, disk in zip(self._scrubbers, self._disks, strict=True) if not disk.problem]
-        return msgspec.json.encode(
+        return encode_registration(
             ObjectServer(
                 name=config.name,
                 url=config.access.url,

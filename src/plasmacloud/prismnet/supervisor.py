@@ -12,6 +12,7 @@ import msgspec
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.client import Client, ClientError, Txn, mod_revision, put
 from plasmacloud.common.network_model import records
@@ -19,6 +20,7 @@ from plasmacloud.common.network_model.interfaces import has_carrier, interfaces
 from plasmacloud.common.network_model.nics import VM_INTERFACE_PREFIX
 from plasmacloud.common.network_model.records import Host, HostStatus, ProcessStatus
 from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.prismnet.chassis import Chassis
@@ -127,6 +129,7 @@ class _Supervisor:
             repeat("registering", self._register, _TURN_S),
             repeat("updating the database membership", self._membership.step, _SLOW_TURN_S),
             repeat("writing the northbound database", controller.run, _TURN_S / 2),
+            keep_level(self._client),
             announce(self._client, records.STATUS + self._config.name, self._status, every_s=_TURN_S),
         )
 
@@ -134,6 +137,7 @@ class _Supervisor:
         """Register this host, waiting for the store if necessary. Raises `ConfigError`."""
         while self._registered is None:
             try:
+                await check_release(self._client)
                 await self._read_zone()
                 await self._register()
             except ClientError as error:
@@ -162,4 +166,4 @@ class _Supervisor:
         if chassis.setup_problem:
             pieces["vswitchd"] = ProcessStatus(f"cannot start: {chassis.setup_problem}")
         status = HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways, self._incarnation)
-        return msgspec.json.encode(status)
+        return encode_registration(status)

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.client import ClientError
+from plasmacloud.base.release_levels import LEVEL
+from plasmacloud.client import ClientError, Txn, put
+from plasmacloud.control.level_census import API_LEVELS
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -43,7 +45,8 @@ async def announced(client: "Client", service: str, url: str) -> AsyncIterator[N
                 await client.lease_keep_alive(lease)
             else:
                 lease = (await client.lease_grant(_TTL_S)).id
-                await client.put(key, url, lease=lease)
+                level = put(f"{API_LEVELS}{service}/{url}", str(LEVEL), lease=lease)
+                await client.txn(Txn().then(put(key, url, lease=lease), level))
         except ClientError as error:
             log.debug("cannot announce this server; retrying", problem=str(error))
             return 0

@@ -15,6 +15,7 @@ from plasmacloud.common.authorization.verifier import open_verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.discovery import API, announced
 from plasmacloud.common.http_api.uvicorn_server import HttpServer, bind
+from plasmacloud.control.cluster_level import check_release_if_reachable
 from plasmacloud.vmc.api.app import make_app
 from plasmacloud.vmc.api.waits import Waits
 from plasmacloud.vmc.ec2.app import Ec2Api
@@ -39,6 +40,7 @@ async def serve(
     unreachable. The store must then be reachable at startup, or `ClientError` is raised. Such a server announces
     its URL, or ``advertise``, for `plasma login` to find. ``application`` takes the arguments of `make_app`.
     """
+    await check_release_if_reachable(client)
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(bind(access.listen))
         verifier = audit = None

@@ -49,6 +49,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.storage_records import Copies as Copies
@@ -498,7 +499,7 @@ Record = TypeVar(
 
 
 def encode_record(record: AnyRecord) -> bytes:
-    return msgspec.json.encode(record)
+    return encode_registration(record) if isinstance(record, HostRecord | DiskServer) else msgspec.json.encode(record)
 
 
 def decode_record(value: bytes, kind: type[Record]) -> Record:

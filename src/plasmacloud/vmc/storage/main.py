@@ -19,6 +19,7 @@ from plasmacloud.base.signals import stop_on_signals
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.control.cluster_level import check_release_if_reachable, keep_level
 from plasmacloud.control.directory_identity import claim_in_store
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
@@ -144,6 +145,7 @@ async def _verify_and_serve(config: PoolConfig, client: Client, spawner: Spawner
     _configure_process()
     machine = config.host or config.advertise.host
     is_in_use = await asyncio.to_thread((config.data_dir / "server").exists)
+    await check_release_if_reachable(client)
     async with asyncio.TaskGroup() as tasks:
         claim = tasks.create_task(claim_in_store(client, DIRECTORIES, machine, config.data_dir, what="pool directory"))
         await asyncio.wait({claim}, timeout=_CLAIM_S if is_in_use else None)
@@ -190,4 +192,4 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             copy_disk=server.snapshots.copy_disk,
             stored=server.stored,
         ):
-            await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name))
+            await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name), keep_level(client))

@@ -14,6 +14,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import ClientError
 from plasmacloud.client.leases import boottime_s
+from plasmacloud.control.cluster_level import keep_level
 from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.host.agent.console_server import ConsoleServer
@@ -93,6 +94,7 @@ async def run_agent(config: AgentConfig) -> None:
             "registration": registration.run,
             "heartbeat": lambda: registration.then(registration.heartbeat.run),
             "health checks": lambda: registration.then(checks.run),
+            "release level": lambda: registration.then(lambda: keep_level(client)),
             "store outages": outages.run,
             "storage reachability": reach.run,
             "guests": look_after_guests,

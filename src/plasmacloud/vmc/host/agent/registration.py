@@ -10,6 +10,7 @@ from typing import Final
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.control.cluster_level import check_release
 from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
@@ -47,7 +48,9 @@ class Registration:
         self.done = asyncio.Event()
 
     async def run(self) -> None:
-        """Publish the record until cancelled. Raises `ClientError`."""
+        """Publish the record until cancelled. Raises `ClientError` or `LevelError`."""
+        if not self.done.is_set():
+            await check_release(self._client)
         said: HostRecord | None = None
         while True:
             self._reach.changed.clear()

@@ -10,6 +10,7 @@ from plasmacloud.common.authorization.projects import is_full_name, project_of, 
 from plasmacloud.common.network_model.addresses import Allocation, allocate
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.state import read_state
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import (
     bound_refusals,
@@ -91,6 +92,7 @@ async def admit(
     configure(spec, UNCHANGED)  # Some checks depend on the kind of network, which is known only now.
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+    await require_settings(client, before, spec)
     servers = now.placement.places.servers.values()
     for refusal in refusals(before, spec, now.inventory, servers, new_seed=new_seed, needs_images=not exempt):
         raise VmError(refusal.problem, hint=refusal.hint)

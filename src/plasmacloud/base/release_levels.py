@@ -1,0 +1,64 @@
+"""The release levels, and the level that each setting and format needs.
+
+A release's level is its minor version. The cluster has one stored level, which `control.cluster_level` raises once
+every machine has accepted a release. Only adjacent releases run together, so whatever `PREVIOUS_LEVEL` supports needs
+no check. Stored data of every release stays readable.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+
+LEVEL: Final = 5
+"""The level of this release."""
+PREVIOUS_LEVEL: Final = LEVEL - 1
+"""The level of the oldest release that may run beside this one."""
+
+FEATURE_LEVELS: Final[Mapping[str, int]] = {}
+"""The level of each setting and format that the previous release would misread, ignore or erase.
+
+A setting is listed as ``Struct.field``, and is in use when it differs from its default. A format has a descriptive
+name, which its writer passes to `cluster_level.require`.
+"""
+
+
+class LevelError(ConfigError):
+    """A request needs another release level than the cluster or this program has. Nothing was changed."""
+
+
+def release_of(level: int) -> str:
+    """Return the first release of a level."""
+    return f"0.{level}.0"
+
+
+def level_of(release: str) -> int:
+    """Return the level of a release such as ``0.4.1``. Raises `ValueError`."""
+    _, minor, *_ = release.split(".")
+    return int(minor)
+
+
+def settings_in(value: object) -> Iterator[str]:
+    """Yield the settings of `FEATURE_LEVELS` that a record uses, including those of the records within it."""
+    if isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            setting, content = f"{type(value).__name__}.{name}", getattr(value, name)
+            if setting in FEATURE_LEVELS and content != _default(value, name):
+                yield setting
+            if content and not isinstance(content, str | int):
+                yield from settings_in(content)
+    elif isinstance(value, tuple | list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from settings_in(item)
+
+
+def _default(record: msgspec.Struct, name: str) -> object:
+    field = next(field for field in msgspec.structs.fields(record) if field.name == name)
+    return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+
+
+def encode_registration(record: msgspec.Struct, level: int = LEVEL) -> bytes:
+    """Encode a server's registration as JSON, together with the level that the server accepts."""
+    return msgspec.json.encode({**msgspec.to_builtins(record), "release_level": level})

@@ -1,0 +1,145 @@
+"""Derives from the services' own records which servers the cluster has, and which release level each accepts.
+
+A server states its level in its leased registration, so it withdraws simply by starting the previous release. An
+offline server may return with either release, and therefore accepts nothing. The prefixes repeat those of the services,
+which this package may not import.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from plasmacloud.base.release_levels import release_of
+from plasmacloud.client import KeyValue
+
+MACHINES: Final = "/plasmacloud/cluster/v1/machines/"
+LIVE_MACHINES: Final = "/plasmacloud/cluster/v1/alive/"
+HOSTS: Final = "/plasmacloud/vmc/v1/hosts/"
+LIVE_HOSTS: Final = "/plasmacloud/vmc/v1/alive/"
+POOL_DIRECTORIES: Final = "/plasmacloud/vmc/directories/v1/"
+REPLICAS: Final = "/plasmacloud/vmc/v1/copies/"
+LIVE_STORAGE: Final = "/plasmacloud/vmc/v1/servers/"
+NETWORK_HOSTS: Final = "/plasmacloud/vnet/v1/hosts/"
+LIVE_NETWORK: Final = "/plasmacloud/vnet/v1/status/"
+OBJECT_DISKS: Final = "/plasmacloud/s3/v1/disks/"
+LIVE_OBJECTS: Final = "/plasmacloud/s3/v1/servers/"
+METRICS_STORES: Final = "/plasmacloud/flaredb/v1/known/"
+DRAINED_METRICS: Final = "/plasmacloud/flaredb/v1/drained/"
+LIVE_METRICS: Final = "/plasmacloud/flaredb/v1/stores/"
+LIVE_APIS: Final = "/plasmacloud/servers/v1/"
+API_LEVELS: Final = LIVE_APIS + "levels/"
+"""An announcement holds only a URL, so its server states the level under this prefix, on the same lease."""
+
+REGISTRATIONS: Final = (
+    LIVE_MACHINES,
+    HOSTS,
+    LIVE_HOSTS,
+    LIVE_STORAGE,
+    LIVE_NETWORK,
+    LIVE_OBJECTS,
+    LIVE_METRICS,
+    LIVE_APIS,
+)
+"""The prefixes that show the running servers."""
+MEMBERSHIPS: Final = (
+    MACHINES,
+    POOL_DIRECTORIES,
+    REPLICAS,
+    NETWORK_HOSTS,
+    OBJECT_DISKS,
+    METRICS_STORES,
+    DRAINED_METRICS,
+)
+"""The further prefixes that show the offline servers."""
+
+UNSTATED_LEVEL: Final = 4
+"""The last level whose release stated none."""
+_ADDED_FIELDS: Final = {
+    LIVE_MACHINES: ("key", "links"),
+    HOSTS: ("features", "heartbeat"),
+    LIVE_STORAGE: ("protocol", "histories"),
+    LIVE_OBJECTS: ("last_call", "authenticates"),
+    LIVE_METRICS: ("format", "site_revision"),
+}
+"""By registration: a field that release 0.3.0 added, and one that 0.4.0 added."""
+
+View = Mapping[str, KeyValue]
+
+
+class Participant(NamedTuple):
+    """A server, named after its machine if that is known. An offline server has no ``level`` and no ``lease``."""
+
+    name: str
+    level: int | None = None
+    lease: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.name} ({'offline' if self.level is None else release_of(self.level)})"
+
+
+def participants(view: View) -> list[Participant]:
+    """Return the running and the offline servers. A running `plasma server` speaks for its stopped roles."""
+    supervised = _below(view, LIVE_MACHINES)
+    return [each for each in _servers(view) if each.level is not None or each.name not in supervised]
+
+
+def _servers(view: View) -> Iterator[Participant]:
+    disks = map(_fields, _below(view, OBJECT_DISKS).values())
+    for prefix, members in (
+        (LIVE_MACHINES, set(_below(view, MACHINES))),
+        (LIVE_NETWORK, set(_below(view, NETWORK_HOSTS))),
+        (LIVE_OBJECTS, {str(disk["server"]) for disk in disks if "server" in disk}),
+        (LIVE_METRICS, _below(view, METRICS_STORES).keys() - _below(view, DRAINED_METRICS).keys()),
+    ):
+        for key, kv in _below(view, prefix).items():
+            name = str(_fields(kv).get("name", key))
+            members.discard(name)
+            yield Participant(name, _level(prefix, kv), kv.lease)
+        yield from map(Participant, members)
+    yield from _hosts(view)
+    yield from _storage_servers(view)
+    levels = {kv.lease: int(kv.value) for kv in _below(view, API_LEVELS).values() if kv.value.isdigit()}
+    for key, kv in _below(view, LIVE_APIS).items():
+        if not (LIVE_APIS + key).startswith(API_LEVELS):
+            yield Participant(key.partition("/")[2], levels.get(kv.lease, UNSTATED_LEVEL), kv.lease)
+
+
+def _hosts(view: View) -> Iterator[Participant]:
+    for name, kv in _below(view, HOSTS).items():
+        alive = view.get(LIVE_HOSTS + name)
+        if alive is not None and _fields(alive).get("incarnation") == _fields(kv).get("incarnation"):
+            yield Participant(name, _level(HOSTS, kv), alive.lease)
+        else:
+            yield Participant(name)
+
+
+def _storage_servers(view: View) -> Iterator[Participant]:
+    members = {key.partition(":/")[0] for key in _below(view, POOL_DIRECTORIES)}
+    for disk in map(_fields, _below(view, REPLICAS).values()):
+        if not disk.get("deleted"):
+            members.update(filter(None, (disk.get("server"), disk.get("replica"), *disk.get("others", ()))))
+    for key, kv in _below(view, LIVE_STORAGE).items():
+        server, name = _fields(kv), key.partition("/")[2]
+        address = str(server.get("address", name))
+        members -= {name, server.get("host"), address.rpartition(":")[0].strip("[]")}
+        yield Participant(server.get("host") or address, _level(LIVE_STORAGE, kv), kv.lease)
+    yield from map(Participant, members)
+
+
+def _level(prefix: str, kv: KeyValue) -> int:
+    fields = _fields(kv)
+    if isinstance(level := fields.get("release_level"), int):
+        return level
+    return UNSTATED_LEVEL - sum(name not in fields for name in _ADDED_FIELDS.get(prefix, ()) if fields)
+
+
+def _below(view: View, prefix: str) -> dict[str, KeyValue]:
+    return {key.removeprefix(prefix): kv for key, kv in view.items() if key.startswith(prefix)}
+
+
+def _fields(kv: KeyValue) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(kv.value, type=dict[str, Any])
+    except (msgspec.MsgspecError, UnicodeError):
+        return {}

@@ -1,0 +1,171 @@
+"""The cluster's release level on a real store, with the records that the services write."""
+
+import json
+
+import msgspec
+import pytest
+from client_calls import run_with_client
+
+from plasmacloud import __version__
+from plasmacloud.base.release_levels import FEATURE_LEVELS, LEVEL, LevelError, encode_registration, level_of
+from plasmacloud.cluster import records as machines
+from plasmacloud.common.http_api import discovery
+from plasmacloud.common.network_model import records as networks
+from plasmacloud.control import cluster_level
+from plasmacloud.control.cluster_level import LEVEL_KEY, advance, check_release, read_level, require_settings, set_hold
+from plasmacloud.flaredb import records as metrics
+from plasmacloud.lightningstor import records as objects
+from plasmacloud.vmc.model import records as vms
+from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.storage.main import DIRECTORIES
+
+HOST = vms.HostRecord(name="n2", incarnation="i", boot_id="b", accelerator="tcg", qemu="7", cpus=1, memory_mib=1)
+SERVERS = {
+    "machine": (
+        {machines.MACHINES + "n2": machines.MachineRecord(name="n2", address="a", key="k", roles=())},
+        {machines.ALIVE + "n2": machines.MachineStatus(name="n2", program="", url="")},
+    ),
+    "host": ({vms.HOSTS + "n2": HOST}, {vms.ALIVE + "n2": vms.HostLease(incarnation="i")}),
+    "empty storage server": (
+        {DIRECTORIES + "n2:/pool": vms.Drain()},
+        {vms.SERVERS + "p/s": vms.DiskServer(name="s", pool="p", address="a:1", host="n2")},
+    ),
+    "replica": (
+        {vms.COPIES + "d": vms.Copies(vm="v", uuid="u", pool="p", epoch=1, server="n2")},
+        {vms.SERVERS + "p/n2": vms.DiskServer(name="n2", pool="p", address="a:1", host="n2")},
+    ),
+    "network": ({networks.HOSTS + "n2": networks.Host("a", "a")}, {networks.STATUS + "n2": networks.HostStatus({})}),
+    "objects": (
+        {objects.DISKS + "d": objects.ObjectDisk(id="d", server="n2", path="/", size_bytes=1)},
+        {objects.SERVERS + "n2": objects.ObjectServer(name="n2", url="", peer="", free_bytes={})},
+    ),
+    "metrics": (
+        {metrics.KNOWN + "n2": metrics.KnownStore(id=7, path="/", identity="i")},
+        {metrics.STORES + "7": metrics.MetricsStore(id=7, name="n2")},
+    ),
+}
+"""By kind of server: the records that outlive it, and those on its lease."""
+
+
+@pytest.fixture
+def run(shared_cluster):
+    with shared_cluster.client() as client:
+        client.delete("/plasmacloud/", prefix=True)
+    return lambda scenario: run_with_client(shared_cluster, scenario)
+
+
+async def start(client, kind, encode=encode_registration):
+    """Register a server and return its lease. Release 0.4.0 encodes its records with `msgspec.json.encode`."""
+    lease = (await client.lease_grant(600)).id
+    for records, attached in zip(SERVERS[kind], (0, lease), strict=True):
+        for key, record in records.items():
+            await client.put(key, encode(record), lease=attached)
+    return lease
+
+
+def test_the_level_is_that_of_this_release():
+    assert level_of(__version__) == LEVEL
+
+
+@pytest.mark.parametrize("kind", SERVERS)
+def test_the_level_waits_for_an_old_server_even_while_it_is_offline(run, kind):
+    async def scenario(client):
+        lease = await start(client, kind, msgspec.json.encode)
+        await check_release(client)
+        assert (await advance(client, without=["n2"])).obstacle.endswith(": n2 (0.4.0)")
+        await client.lease_revoke(lease)
+        assert (await advance(client)).obstacle.endswith(": n2 (offline)")
+        assert await read_level(client) == 4
+        lease = await start(client, kind)
+        assert (await advance(client)).level == await read_level(client) == LEVEL
+        await client.lease_revoke(lease)
+        assert not (await advance(client)).obstacle
+
+    run(scenario)
+
+
+def test_the_level_waits_for_an_old_api_server(run):
+    async def scenario(client):
+        await client.put(f"{discovery.PREFIX}api/http://a", "http://a", lease=(await client.lease_grant(600)).id)
+        assert (await advance(client)).obstacle.endswith(": http://a (0.4.0)")
+        async with discovery.announced(client, "api", "http://a"):
+            assert (await advance(client)).level == LEVEL
+
+    run(scenario)
+
+
+def test_a_hold_and_the_maintenance_lock_each_keep_the_level(run):
+    async def scenario(client):
+        await start(client, "machine")
+        assert (await set_hold(client, True)).level == 4
+        async with client.lock(machines.MAINTENANCE):
+            assert (await set_hold(client, False)).level == 4
+        assert (await advance(client)).level == (await set_hold(client, True)).level == LEVEL
+
+    run(scenario)
+
+
+def test_an_operator_can_give_up_an_offline_machine(run):
+    async def scenario(client):
+        await client.lease_revoke(await start(client, "metrics"))
+        assert (await advance(client, without=["n2"])).level == LEVEL
+
+    run(scenario)
+
+
+def test_an_old_server_that_registers_during_the_rise_prevents_it(run, monkeypatch):
+    async def scenario(client):
+        execute = client.txn
+
+        async def interleaved(txn):
+            if not txn.read_only:
+                await start(client, "objects", msgspec.json.encode)
+            return await execute(txn)
+
+        monkeypatch.setattr(client, "txn", interleaved)
+        assert (await advance(client)).level == await read_level(client) == 4
+
+    run(scenario)
+
+
+def test_a_new_setting_is_refused_with_the_machines_that_lag(run, monkeypatch):
+    monkeypatch.setitem(FEATURE_LEVELS, "Devices.firmware", LEVEL)
+    plain = vms.VmSpec(name="db", uuid="u", image="i")
+    changed = msgspec.structs.replace(plain, devices=Devices(firmware="uefi"))
+
+    async def scenario(client):
+        await start(client, "host", msgspec.json.encode)
+        await require_settings(client, None, plain)
+        await require_settings(client, changed, changed)
+        with pytest.raises(LevelError, match=r"firmware needs release level 5, .*n2 \(0.4.0\)"):
+            await require_settings(client, plain, changed)
+        await start(client, "host")
+        await require_settings(client, plain, changed)
+
+    run(scenario)
+
+
+def test_a_server_refuses_a_cluster_with_a_higher_level(run):
+    async def scenario(client):
+        await client.put(LEVEL_KEY, str(LEVEL + 1))
+        with pytest.raises(LevelError, match="too old"):
+            await check_release(client)
+        assert (await advance(client)).level == LEVEL + 1
+
+    run(scenario)
+
+
+def test_a_server_refuses_a_running_peer_of_0_3_but_outwaits_a_stopped_one(run, monkeypatch):
+    key, record = objects.SERVERS + "n2", json.dumps({"name": "n2", "last_call": 9})
+
+    async def scenario(client):
+        await client.put(key, record, lease=(await client.lease_grant(2)).id)
+        await check_release(client)
+        assert not (await client.get(key)).kvs
+        await client.put(key, record, lease=(await client.lease_grant(600)).id)
+        monkeypatch.setattr(cluster_level, "_EXPIRY_MARGIN_S", -600)
+        with pytest.raises(LevelError, match=r"cannot run beside n2 \(0.3.0\)") as refusal:
+            await check_release(client)
+        assert "to 0.4.0 first" in refusal.value.hint
+
+    run(scenario)
