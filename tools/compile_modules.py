@@ -2,6 +2,21 @@
 
 Everything is made in a directory beside the final one, tried out there, and renamed: there is a whole build or none.
 Builds of other versions of the sources are removed. Needs a C compiler and the headers of the interpreter.
+
+The code of a compiled module must follow these rules:
+
+- Built-in and compiled types are checked at run time: an `int` for a `bool`, or a `bytearray` for `bytes`, raises
+  `TypeError`. Beware of `Any` from untyped libraries. h11 returns `bytearray`, which is one reason why the HTTP/1.1
+  connection is not compiled.
+- Put `msgspec.Struct` classes in separate modules, because mypyc silently drops class keywords such as `frozen=True`. A
+  test checks this.
+- Compile every subclass of a compiled class. A subclass cannot narrow an attribute's type, and only one base class may
+  have attributes.
+- To accept several classes, use a `Protocol` (such as `Call` in `rpc/server/routes.py`). A `cast` is checked at run
+  time.
+- Use `math.fsum` for floats, because a compiled `sum` starts with the integer 0 and stays with integers.
+- Do not rely on a local variable to keep a `SharedFile` open, because a variable is released after its last use.
+- Do not add attributes to instances or replace methods from outside.
 """
 
 import argparse
@@ -159,7 +174,7 @@ def try_out() -> None:
 def main() -> None:
     """The command line."""
     parser = argparse.ArgumentParser(
-        prog="./dev compile", description="Compile the hot modules; see docs/how-to/compile-hot-modules.md."
+        prog="./dev compile", description="Compile the hot modules; see docs/contributors/index.md."
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="compilers at a time")
     parser.add_argument("--make", type=Path, help=argparse.SUPPRESS)

@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tools.long_command import ROOT, interrupt_on_signals, run
+from tools.manual import figures
 from tools.mutation.sites import KINDS
 from tools.run_canary import MUST_FAIL
 
@@ -32,6 +33,7 @@ PARTS = {
     "nested-kvm": "KVM, vhost-net, VLANs and OVN's kernel datapath, on Debian's kernel in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
     "lab": "every scenario of the lab, with its time limits (needs an idle machine)",
+    "figures": "rewrite the manual's results from the lab part, and measure its benchmarks again",
 }
 _PACKAGE_TEST_TOOLS = ("systemd-container", "debootstrap", "e2fsprogs")
 _STEP_S = 3 * 3600.0
@@ -60,6 +62,9 @@ def all_steps() -> Steps:
     for target, names in COMPLETE.on_targets.items():
         general = (name for name in names if not SCENARIOS[name].only_on)
         steps |= {f"lab/{name}-on-{target}": (*lab, name, f"--target={target}") for name in general}
+    write = (sys.executable, "-m", "tools.manual.figures")
+    steps["figures/results"] = (*write, "results", *select(steps, ["lab"]))
+    steps |= {f"figures/{name}": (*write, name) for name in figures.benchmark_commands()}
     return steps
 
 
@@ -71,12 +76,12 @@ def select(steps: Steps, names: Sequence[str]) -> Steps:
 
 
 def sources_digest(root: Path = ROOT) -> str:
-    """Return a hash of all files that git does not ignore, including uncommitted changes."""
+    """Return a hash of all files that git does not ignore, including uncommitted changes, except the figures."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     listing = subprocess.run(command, cwd=root, stdout=subprocess.PIPE, text=True, check=True, timeout=60).stdout
     digest = hashlib.sha256()
     for name in sorted(listing.split("\0")):
-        if (root / name).is_file():
+        if (root / name).is_file() and root / name not in figures.OUTPUTS:
             digest.update(name.encode() + hashlib.sha256((root / name).read_bytes()).digest())
     return digest.hexdigest()
 

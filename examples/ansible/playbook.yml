@@ -1,4 +1,4 @@
-# An application server on a network of its own. See docs/how-to/use-terraform-and-ansible.md.
+# An application server on a network of its own. See docs/vms/console-cli-terraform.md.
 #
 #   ansible-playbook playbook.yml -e endpoint=https://cloud.example.org:7380/ec2/PROJECT -e image=debian \
 #     -e public_key_file=$HOME/.ssh/id_ed25519.pub

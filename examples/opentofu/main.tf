@@ -1,4 +1,4 @@
-# A web server with a data volume, on a network of its own. See docs/how-to/use-terraform-and-ansible.md.
+# A web server with a data volume, on a network of its own. See docs/vms/console-cli-terraform.md.
 
 terraform {
   required_providers {

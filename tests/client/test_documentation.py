@@ -1,4 +1,4 @@
-"""The programs of docs/how-to/use-the-python-client.md, each run by itself as a reader would, and what they print."""
+"""The programs of docs/standalone/python-client.md, each run by itself as a reader would, and what they print."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ from plasmacloud.base.pki import init_authority, issue
 from support.store import ChainFire, Store
 from support.wait import DEADLINE_S
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "use-the-python-client.md"
+PAGE = Path(__file__).parents[2] / "docs" / "standalone" / "python-client.md"
 ENDPOINT = '"127.0.0.1:2379"'
 PROGRAMS = dict(re.findall(r"^## \d+\. ([^\n]+)\n.*?^```python\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE))
 WITH_TLS = "Use TLS and handle errors"

@@ -28,4 +28,4 @@ def test_the_runbooks_match_the_alerts_and_findings():
 
 def test_a_finding_is_printed_with_its_runbook():
     lines = list(advice_lines(run_checks(DoctorInputs(now_s=0)), runbooks=True))
-    assert lines[-1] == "    runbook: docs/how-to/runbooks.md#no-store-backup"
+    assert lines[-1] == "    runbook: docs/protect/monitoring-and-runbooks.md#no-store-backup"

@@ -12,7 +12,7 @@ from support.cloud import cloud_timeout, require_namespaces, require_qemu
 from support.up import Up
 from support.wait import wait_until
 
-PAGE = Path(__file__).parents[2] / "docs" / "tutorial.md"
+PAGE = Path(__file__).parents[2] / "docs" / "start" / "tutorial.md"
 
 
 @pytest.mark.extended

@@ -1,13 +1,13 @@
-"""What the manual says of rules and faults is what the code has."""
+"""The lists of rules and faults in the simulator's docstrings match its code."""
 
 import ast
 import re
 from pathlib import Path
 
 import plasmacloud.sim
+from plasmacloud.sim import faults, invariants
 from plasmacloud.sim.options import FaultKind
 
-MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "simulator.md"
 CODE = Path(plasmacloud.sim.__path__[0])
 
 
@@ -25,16 +25,15 @@ def rules() -> set[str]:
     return found
 
 
-def table(heading: str) -> set[str]:
-    """What the first columns of a section's table say in code type."""
-    section = MANUAL.read_text().split(f"## {heading}\n")[1].split("\n## ")[0]
-    cells = [line.split("|")[1] for line in section.splitlines() if line.startswith("| `")]
+def listed(docstring: str) -> set[str]:
+    """Return the names with which the items of a docstring's list begin."""
+    cells = [" ".join(item.split()).partition(": ")[0] for item in docstring.split("\n- ")[1:]]
     return {name for cell in cells for name in re.findall("`(.*?)`", cell)}
 
 
-def test_every_rule_is_in_the_manual_and_no_other() -> None:
-    assert table("The rules") == rules()
+def test_every_rule_is_documented_and_no_other() -> None:
+    assert listed(invariants.__doc__) == rules()
 
 
-def test_every_fault_is_in_the_manual_and_no_other() -> None:
-    assert table("The faults") == {kind.value for kind in FaultKind}
+def test_every_fault_is_documented_and_no_other() -> None:
+    assert listed(faults.__doc__) == {kind.value for kind in FaultKind}

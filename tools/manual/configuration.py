@@ -14,7 +14,7 @@ from .tables import prose, table
 _INTRODUCTION = """\
 # Configuration keys
 
-These are all keys of the role tables in `/etc/plasma/server.toml`. [Machine configuration](machine-configuration.md)
+These are all keys of the role tables in `/etc/plasma/server.toml`. [Machine configuration](machines.md)
 explains the file and its top-level settings. Each key is also a flag of the role's command.
 
 *Derived* means that `plasma server` computes the value from the machine's name, address, certificates and data

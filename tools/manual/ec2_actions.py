@@ -8,7 +8,7 @@ from plasmacloud.vmc.ec2.listing import Listing
 _INTRODUCTION = """\
 # EC2 actions
 
-Every action of the [EC2 API](ec2-api.md) needs `vm.read` in the project. Permissions in parentheses depend on the
+Every action of the [EC2 API](ec2.md) needs `vm.read` in the project. Permissions in parentheses depend on the
 request: `network.change` when an instance's groups or address change, `vm.export` when a snapshot is read,
 `vm.read-cloud-init` for user data, and for tags the permission to change the resource.
 

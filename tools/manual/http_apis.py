@@ -19,14 +19,14 @@ _INTRODUCTION = """\
 
 These are all routes of PlasmaCloud's own APIs. Each server describes their parameters, bodies and errors at
 `/schema/openapi.json`, from which you can generate a client. The last column has the [IAM
-action](../how-to/manage-users.md) that a route needs, and the lowest role that includes it. A request with side
+action](../cluster/users-and-projects.md) that a route needs, and the lowest role that includes it. A request with side
 effects needs their actions too.
 """
 _ACCESS = make_access(listen="127.0.0.1:1")
 _ANY = MagicMock()
 _APIS: dict[str, tuple[str, Callable[[], object]]] = {
     "VM API": (
-        "`plasma vm serve` listens on port 7380. [VM HTTP API](vm-api.md) explains waiting, events and errors.",
+        "`plasma vm serve` listens on port 7380. [VM HTTP API](vms.md#http-api) explains waiting, events and errors.",
         lambda: cloud.make_app(_ANY, _ANY, _ACCESS, _ANY),
     ),
     "IAM API": (

@@ -27,7 +27,7 @@ _INTRODUCTION = """\
 
 These are the metrics that PlasmaCloud's servers export at `/metrics`, apart from the usual `process_*` and
 `python_*`. Each machine merges those of its roles at port 7350 and adds the label `role`. [Set up
-monitoring](../how-to/set-up-monitoring.md) has the scrape configuration and the alerts.
+monitoring](../protect/monitoring-and-runbooks.md) has the scrape configuration and the alerts.
 """
 
 

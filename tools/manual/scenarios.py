@@ -16,7 +16,8 @@ from .tables import prose, table
 _INTRODUCTION = """\
 # Lab scenarios
 
-Run any of these scenarios with `plasma lab run NAME`. `plasma lab list` also shows which targets this machine can run.
+[The lab](../standalone/lab.md) runs any of these scenarios with `plasma lab run NAME`.
+`plasma lab list` also shows which targets this machine can run.
 """
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from plasmacloud.base.address import Address
 
 JOB: Final = "plasma"
-RUNBOOKS: Final = "docs/how-to/runbooks.md"
+RUNBOOKS: Final = "docs/protect/monitoring-and-runbooks.md"
 """The page with the runbooks, in a checkout or below /usr/share/doc/plasmacloud."""
 
 

@@ -2,5 +2,5 @@
 
 The members run the production code: consensus, log, snapshots, state machine, membership, forwarding, and the transport
 with its handshake. Only the clock, network and disk are replaced (through `plasmacloud.chainfire.environment` and the
-event loop), and the replacements inject faults. ``docs/reference/simulator.md`` describes the parts.
+event loop), and the replacements inject faults. ``docs/contributors/simulator.md`` describes the parts.
 """

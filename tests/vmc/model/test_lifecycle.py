@@ -7,7 +7,7 @@ import pytest
 from plasmacloud.vmc.model.lifecycle import TABLE, Event, IllegalEvent, after, diagram
 from plasmacloud.vmc.model.records import Phase
 
-MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "vm-states.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "vms.md"
 
 
 def test_a_failover_in_the_words_of_the_table() -> None:

@@ -1,4 +1,4 @@
-"""The steps that follow docs/how-to/set-up-networks.md with Linux guests."""
+"""The steps that follow docs/cluster/vm-networks.md with Linux guests."""
 
 import contextlib
 import functools

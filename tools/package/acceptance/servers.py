@@ -24,7 +24,7 @@ def install(cluster: Cluster) -> None:
     on_each(cluster.machines, lambda machine: _install_package(machine, "old.deb"))
     first = cluster.first
     first.run("plasma version")
-    first.read("test -s /usr/share/doc/plasmacloud/docs/how-to/runbooks.md")
+    first.read("test -s /usr/share/doc/plasmacloud/docs/protect/monitoring-and-runbooks.md")
     _join_others(cluster, first.run(f"plasma cluster init --address {first.address} --systemd"))
     first.run("plasma cluster members")
     expect("/lib/systemd/system/" in first.run("systemctl show plasma -p FragmentPath"), "the package's unit is unused")

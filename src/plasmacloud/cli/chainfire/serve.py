@@ -27,7 +27,7 @@ Examples:
   A single node, data in ./n1:
     plasma chainfire serve --name n1 --data-dir n1
 \b
-  One of three (run the same with n2 and n3 on the other machines; certificates: plasma pki, docs/how-to/set-up-tls.md):
+  One of three (run the same with n2 and n3 on the other machines; certificates: docs/standalone/chainfire.md):
     plasma chainfire serve --name n1 --data-dir /var/lib/chainfire --tls /etc/plasma/pki --client-auth \\
       --listen-client 10.0.0.1:2379 --listen-peer 10.0.0.1:2380 \\
       --initial-cluster n1=10.0.0.1:2380,n2=10.0.0.2:2380,n3=10.0.0.3:2380

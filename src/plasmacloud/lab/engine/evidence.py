@@ -90,7 +90,7 @@ def describe_run(
         kernel=f"{platform.system()} {platform.release()}",
         machine=platform.machine(),
         cpu_count=len(os.sched_getaffinity(0)),
-        cpu_model=_cpu_model(),
+        cpu_model=cpu_model(),
         memory_mib=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 2**20,
         load_average=round(os.getloadavg()[0], 2),
         file_system=_file_system(out),
@@ -115,7 +115,7 @@ def _git(where: Path, *arguments: str) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
 
 
-def _cpu_model() -> str:
+def cpu_model() -> str:
     try:
         match = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     except OSError:

@@ -12,6 +12,7 @@ import msgspec
 
 from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.metrics import OF_FAULT, PARTS, in_order, metric_label
+from plasmacloud.lab.engine.result import DegradedState
 from plasmacloud.verify.checks import Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize
@@ -25,6 +26,7 @@ class RunIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
     cpu_count: int | None = None
     cpu_model: str | None = None
     coverage: Coverage | None = None
+    plasmacloud: str | None = None
 
     def __str__(self) -> str:
         return f"the run of {self.started[:10]}" + (f" on {self.commit[:10]}" if self.commit else "")
@@ -43,6 +45,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     acknowledged: int
     lost: int
     distributions: dict[str, list[float]]
+    degraded: list[DegradedState] = []
 
 
 class RunReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,10 +74,10 @@ COMPONENTS: Final = (
         "**Not survived**: a VM whose disk has a single replica stalls until its storage server is back "
         "(`plasma vm show` warns about this). If two hosts fail at once, their VMs restart on other hosts as far as "
         "capacity allows, and the rest wait.\n\n"
-        "**What to do**: [replace a failed disk](../how-to/replace-a-disk.md). "
+        "**What to do**: [replace a failed disk](../cluster/pools-and-drives.md). "
         "Start a failed host when it is repaired; VMs do not move back automatically "
         "(`plasma host undrain --bring-back`, `plasma host balance`). If the host is permanently lost, run "
-        "`plasma host remove`. [More](../concepts/failover-and-fencing.md)",
+        "`plasma host remove`. [More](failure-behaviour.md)",
     ),
     Component(
         "The whole cluster",
@@ -83,11 +86,15 @@ COMPONENTS: Final = (
             "cluster-upgrade",
             "cluster-upgrade-previous",
             "cluster-links",
+            "cluster-acceptance",
+            "cluster-storm",
+            "cluster-year",
+            "partial-failures",
             "disaster-recovery",
             "site-loss",
         ),
         "**Not survived**: if all disks are lost, so is everything written since the last backup.\n\n"
-        "**What to do**: [restore the cluster](../how-to/restore.md).",
+        "**What to do**: [restore the cluster](../protect/disaster-recovery.md).",
     ),
     Component(
         "ChainFire (cluster store)",
@@ -95,8 +102,8 @@ COMPONENTS: Final = (
         "**Not survived**: loss of quorum. Writes fail until quorum is restored; no acknowledged write is lost.\n\n"
         "**What to do**: while quorum holds, only restart the members that exited. If a member is permanently lost, "
         "run `plasma chainfire member remove` and join a new one. If quorum is permanently lost, run "
-        "`plasma chainfire recover` on the survivor, or restore [a backup](../how-to/restore.md). "
-        "[More](../how-to/operate-chainfire.md)",
+        "`plasma chainfire recover` on the survivor, or restore [a backup](../protect/disaster-recovery.md). "
+        "[More](../standalone/chainfire.md)",
     ),
     Component(
         "LightningStor (object storage)",
@@ -104,7 +111,7 @@ COMPONENTS: Final = (
         "**Not survived**: no requests are served while two of three hosts or the cluster store are down. Objects may "
         "be lost if two disks fail permanently before healing has finished.\n\n"
         "**What to do**: restart the host. After replacing a failed disk, run `plasma disk replaced DIR`. "
-        "[More](../how-to/use-object-storage.md)",
+        "[More](../data/objects.md)",
     ),
     Component(
         "FlareDB (metrics)",
@@ -112,7 +119,7 @@ COMPONENTS: Final = (
         "**Not survived**: a region with two of its three stores down accepts no samples and answers no queries. If "
         "both stores are permanently lost, run `plasma flaredb salvage` on the third, or restore a backup.\n\n"
         "**What to do**: restart the host. After replacing a failed disk, run `plasma disk replaced DIR`. "
-        "[More](../how-to/store-metrics.md)",
+        "[More](../data/metrics.md)",
     ),
     Component(
         "PrismNet (virtual networks)",
@@ -121,7 +128,7 @@ COMPONENTS: Final = (
         "are not applied, so a VM that starts or migrates has no network. NAT connections may break when their gateway "
         "fails.\n\n"
         "**What to do**: restart the host. If it is permanently lost, run `plasma network remove-host`; if two hosts "
-        "are, run `plasma network rebuild`. [Results by fault](network-failures.md)",
+        "are, run `plasma network rebuild`. [More](failure-behaviour.md)",
     ),
     Component(
         "IAM",
@@ -129,14 +136,14 @@ COMPONENTS: Final = (
         "**Not survived**: a service rejects all requests if it starts while the cluster store is down, or has not "
         "reached the store for 24 hours.\n\n"
         "**What to do**: start an IAM server on any host; the servers are stateless. "
-        "[More](iam-failures.md)",
+        "[More](failure-behaviour.md)",
     ),
     Component(
         "Leader election on PostgreSQL",
         ("val13",),
         "**Not survived**: loss of the only PostgreSQL server. There is no leader until a standby is promoted.\n\n"
         "**What to do**: restart PostgreSQL or promote a standby. Elections resume automatically, with higher epochs. "
-        "[More](../how-to/operate-election-servers.md)",
+        "[More](../standalone/election.md)",
     ),
 )
 
@@ -174,15 +181,16 @@ def render_page(report: RunReport) -> str:
     results = [result for result in report.results if not result.reference]
     run = report.run
     machine = f" with {run.cpu_count} CPUs ({run.cpu_model})" if run.cpu_count and run.cpu_model else ""
+    release = f", which measured release {run.plasmacloud}" if run.plasmacloud else ""
     passed = sum(result.verdict is Verdict.PASS for result in results)
     text = (
         "# Measured failures\n\n"
-        f"`plasma lab docs` generated this page from {run}. In the tables, {passed} of {len(results)} "
-        "scenarios passed. [The lab](../how-to/run-the-lab.md) ran all machines, guests and clients on one "
-        f"computer{machine}.\n\n"
+        f"`plasma lab docs` generated this page from {run}{release}. In the tables, {passed} of {len(results)} "
+        "scenarios passed. [The lab](../standalone/lab.md) ran all machines, guests and clients on one "
+        f"computer{machine}. `plasma lab run SCENARIO` repeats a row.\n\n"
         "Each time is the median, followed by the maximum and the number of measurements. An "
-        "[outage](../concepts/how-the-lab-measures.md#outage-rto) lasts until the next acknowledged write, so for a VM "
-        "it includes the guest's boot. A *tick* is one write of a [test guest](built-in-guests.md).\n"
+        "[outage](../standalone/lab.md#outage-rto) lasts until the next acknowledged write, so for a VM "
+        "it includes the guest's boot. A *tick* is one write of a [test guest](../standalone/lab.md#built-in-guests).\n"
     )
     for component in COMPONENTS:
         own = [result for result in results if _component(result) is component]

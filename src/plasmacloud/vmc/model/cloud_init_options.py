@@ -22,7 +22,7 @@ class CloudInitOptions(msgspec.Struct, frozen=True, kw_only=True):
             restart=True,
             flag="--ssh-key",
             metavar="KEY",
-            see="#cloud-init",
+            see="vms.md#cloud-init",
         ),
     ] = None
     guest_user: Annotated[
@@ -34,7 +34,7 @@ class CloudInitOptions(msgspec.Struct, frozen=True, kw_only=True):
             restart=True,
             check=check_user,
             metavar="NAME",
-            see="#user-and-password",
+            see="vms.md#user-and-password",
         ),
     ] = None
     guest_password: Annotated[
@@ -46,7 +46,7 @@ class CloudInitOptions(msgspec.Struct, frozen=True, kw_only=True):
             secret=True,
             flag="--guest-password-file",
             metavar="FILE",
-            see="#user-and-password",
+            see="vms.md#user-and-password",
         ),
     ] = None
 

@@ -96,19 +96,19 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             default_text="any",
             check=check_class,
             metavar="CLASS",
-            see="../how-to/use-several-drives.md",
+            see="../cluster/pools-and-drives.md#add-a-drive",
         ),
     ] = None
     disks: Annotated[
         dict[str, WantedDisk] | None,
-        Setting("Disks", "Further disks by name. One that is left out is detached.", see="#disks"),
+        Setting("Disks", "Further disks by name. One that is left out is detached.", see="vms.md#disks"),
     ] = None
     disk_iops: Annotated[
         DiskLimit | None,
         Setting(
             "Disk IOPS limit",
             "The most reads and writes per second on each disk. 0 means no limit.",
-            see="../how-to/add-disks-and-nics.md#limit-iops-and-bandwidth",
+            see="../vms/manage.md#limit-iops-and-bandwidth",
         ),
     ] = None
     disk_mibps: Annotated[
@@ -116,7 +116,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Disk bandwidth limit (MiB/s)",
             "The most MiB per second that each disk reads and writes. 0 means no limit.",
-            see="../how-to/add-disks-and-nics.md#limit-iops-and-bandwidth",
+            see="../vms/manage.md#limit-iops-and-bandwidth",
         ),
     ] = None
     cdrom: Annotated[
@@ -142,12 +142,14 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=check_mac,
             metavar="MAC",
-            see="#nics",
+            see="vms.md#nics",
         ),
     ] = None
     vlan: Annotated[
         Vlan | None,
-        Setting("VLAN", "VLAN of the first NIC, which must be on a bridge. 0 is untagged.", restart=True, see="#nics"),
+        Setting(
+            "VLAN", "VLAN of the first NIC, which must be on a bridge. 0 is untagged.", restart=True, see="vms.md#nics"
+        ),
     ] = None
     nic_model: Annotated[
         NicModel | None,
@@ -155,7 +157,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     ] = None
     nics: Annotated[
         dict[str, WantedNic] | None,
-        Setting("NICs", "Further NICs, named nic1 to nic7.", see="#nics"),
+        Setting("NICs", "Further NICs, named nic1 to nic7.", see="vms.md#nics"),
     ] = None
     nic_names: Annotated[
         tuple[str, ...] | None,
@@ -166,7 +168,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             check=check_nic_names,
             metavar="NAMES",
             comma_separated=True,
-            see="#nic-names",
+            see="vms.md#nic-names",
         ),
     ] = None
     ip: Annotated[
@@ -177,7 +179,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=check_interfaces,
             metavar="ADDRESS/PREFIX",
-            see="#static-addresses",
+            see="vms.md#static-addresses",
         ),
     ] = None
     gateway: Annotated[
@@ -188,7 +190,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=check_addresses,
             metavar="ADDRESS",
-            see="#static-addresses",
+            see="vms.md#static-addresses",
         ),
     ] = None
     dns: Annotated[
@@ -199,7 +201,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=check_addresses,
             metavar="ADDRESS",
-            see="#static-addresses",
+            see="vms.md#static-addresses",
         ),
     ] = None
     dns_search: Annotated[
@@ -210,7 +212,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             restart=True,
             check=check_domains,
             metavar="DOMAIN",
-            see="#static-addresses",
+            see="vms.md#static-addresses",
         ),
     ] = None
     firmware: Annotated[
@@ -220,12 +222,12 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "uefi-secure enforces Secure Boot with Microsoft's keys.",
             default_text="bios, unless the guest needs UEFI",
             restart=True,
-            see="#firmware-and-tpm",
+            see="vms.md#firmware-and-tpm",
         ),
     ] = None
     tpm: Annotated[
         bool | None,
-        Setting("TPM 2.0", "Give the VM a TPM 2.0.", restart=True, see="#firmware-and-tpm"),
+        Setting("TPM 2.0", "Give the VM a TPM 2.0.", restart=True, see="vms.md#firmware-and-tpm"),
     ] = None
     watchdog: Annotated[
         bool | None,
@@ -233,7 +235,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "Watchdog",
             "Give the VM a watchdog, which resets a hung guest.",
             restart=True,
-            see="../how-to/check-guest-health.md#add-a-watchdog",
+            see="../vms/manage.md#add-a-watchdog",
         ),
     ] = None
     health_check: Annotated[
@@ -244,7 +246,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "Append ,timeout=2m for another timeout.",
             check=lambda text: "" if text == "none" else text,
             metavar="CHECK",
-            see="../how-to/check-guest-health.md#add-a-health-check",
+            see="../vms/manage.md#add-a-health-check",
         ),
     ] = None
     guest_type: Annotated[
@@ -253,7 +255,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "Guest type",
             "windows adds Hyper-V enlightenments, a local-time clock and a second CD drive.",
             restart=True,
-            see="../how-to/run-windows.md",
+            see="../vms/images-and-installers.md#install-windows",
         ),
     ] = None
     driver_cdrom: Annotated[
@@ -277,7 +279,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "Stop timeout",
             "How long the guest may take to shut down before it is powered off, such as 5m. 0s selects the default.",
             default_text="the host's, or 10m for Windows",
-            see="../how-to/manage-vms.md#give-a-guest-time-to-shut-down",
+            see="../vms/manage.md#give-a-guest-time-to-shut-down",
         ),
     ] = None
     require_live_migration: Annotated[
@@ -285,7 +287,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Require live migration",
             "Never restart the VM for a drain. If it cannot migrate live, it stays on its host.",
-            see="../how-to/maintain-a-host.md",
+            see="../cluster/machines.md#reboot-a-host",
         ),
     ] = None
     tags: Annotated[
@@ -319,7 +321,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     ] = 0
     pool: Annotated[
         str,
-        Setting("Pool", "Storage pool of the disks.", immutable=True, see="../concepts/vm-storage.md"),
+        Setting("Pool", "Storage pool of the disks.", immutable=True, see="../contributors/vm-storage.md"),
     ] = "default"
     running: Annotated[bool, Setting("Running", "Whether the VM should run.")] = True
     priority: Annotated[
@@ -346,7 +348,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             "Network of the first NIC: a VM network, bridge:NAME, none, or user for outbound access through the host.",
             restart=True,
             metavar="NAME",
-            see="#network-modes",
+            see="vms.md#network-modes",
         ),
     ] = "none"
     screen: Annotated[
@@ -361,7 +363,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             default_text="the newest that all hosts have",
             restart=True,
             metavar="VERSION",
-            see="#virtual-hardware",
+            see="vms.md#virtual-hardware",
         ),
     ] = None
     cpu_model: Annotated[
@@ -372,7 +374,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             default_text="the best that all hosts have",
             restart=True,
             metavar="NAME",
-            see="../how-to/live-migrate-a-vm.md",
+            see="../vms/live-migration.md",
         ),
     ] = None
     cloud_init: Annotated[
@@ -382,7 +384,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             "A file of user data for cloud-init, or a directory with user-data, meta-data and network-config.",
             restart=True,
             metavar="FILE",
-            see="#cloud-init",
+            see="vms.md#cloud-init",
         ),
     ] = None
 

@@ -39,11 +39,6 @@ def test_every_changing_route_of_the_vm_api_is_an_operation_or_exempt():
     assert all(EXEMPT_ROUTES.values())
 
 
-def test_the_manual_lists_every_operation_and_fault():
-    page = (ROOT / "docs/reference/cluster-storm.md").read_text()
-    assert [name for name in (*OPERATIONS, *FAULTS) if f"`{name}`" not in page] == []
-
-
 def test_a_seed_determines_the_schedule_and_a_file_preserves_it(tmp_path):
     (file := tmp_path / "schedule.jsonl").write_text(encode(drawn(1, 5)))
     assert read_schedule(file) == drawn(1, 5)

@@ -1,7 +1,6 @@
 """How the lab measures and judges the cases of ``partial-failures``."""
 
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -18,9 +17,8 @@ from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
 from plasmacloud.lab.targets.cluster.storm.faults.machines import expire_certificate
 
 
-def test_every_case_uses_a_fault_of_the_storm_and_is_in_the_manual():
-    page = (Path(__file__).parents[4] / "docs/reference/lab-partial-failures.md").read_text()
-    assert [name for name, case in CASES.items() if case.fault not in FAULTS or f"`{name}`" not in page] == []
+def test_every_case_uses_a_fault_of_the_storm():
+    assert [name for name, case in CASES.items() if case.fault not in FAULTS] == []
     assert PartialFailures.default_trials == len(CASES)
 
 

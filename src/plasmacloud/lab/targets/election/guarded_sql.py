@@ -1,6 +1,6 @@
 """Fenced writes as a third-party program makes them: the documented fence query, then the write, in one transaction.
 
-The lab deliberately does not use the servers' library. It sends the SQL that `docs/how-to/use-leader-election.md`
+The lab deliberately does not use the servers' library. It sends the SQL that `docs/standalone/election.md`
 gives to authors of other programs.
 """
 

@@ -1,1 +1,6 @@
-"""The Patroni suite: unmodified Patroni and PostgreSQL on three nodes, with a three-member store as the DCS."""
+"""The Patroni suite: unmodified Patroni and PostgreSQL on three nodes, with a three-member store as the DCS.
+
+After each trial, the failed nodes restart and all replicas resume streaming. Patroni uses its minimum timers: `ttl` 20
+s, `loop_wait` 1 s and `retry_timeout` 3 s. After a crash, replicas wait for the leader key to expire, so the `ttl`
+accounts for most of the outage.
+"""

@@ -1,1 +1,16 @@
-"""Measures how a cluster handles machines that are sick but not dead. It uses the cluster storm's faults and model."""
+"""Measures how a cluster handles machines that are sick but not dead. It uses the cluster storm's faults and model.
+
+Three machines in namespaces run `plasma server` with the roles store, pool, host and api, with TLS and the default
+timers. Each case launches three new VMs with two replicas. Their guest is the storm's boot sector, which writes 512
+bytes and reads 4 KiB twice a second. `--seed` decides which machine is struck. The fault stays until the cluster has
+done all that it must, or for about 40 s. The lab then repairs it, waits until any machine may die, compares every
+replica with the acknowledged writes, and deletes the VMs.
+
+The system disk is the data directory of `h3` without its pool. The lab intercepts writes and syncs there, but not reads
+or changes to directories, and the file system still reports free space. Console logs cannot be written meanwhile, so
+the lab follows the guests' progress in their replicas. The disks have only 3 MiB, so no case interrupts a long resync.
+
+In `EVIDENCE/partial-failures`, `outcomes.jsonl` has the measurements and the statement that named each cause.
+`transcript.txt` has every request, fault and change of the status. If a cluster does not heal, the lab saves its VM
+records in `records-N.txt` and forms a new one. The logs of each cluster are in `logs/round-N/`.
+"""

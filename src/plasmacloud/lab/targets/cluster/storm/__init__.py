@@ -2,4 +2,22 @@
 
 `generator` draws a `schedule` from `operations` and `faults`, and `rounds` executes it on a `rig`. The pure `model`
 says what must be true, and `healing`, `audit` and `cleanup` compare the cluster with it.
+
+Each round enables eight operations and three faults, and uses up to four VMs, in some rounds in a second project. Four
+times, it runs about five operations under one or two faults, waits for the cluster to heal, and *audits* it. It then
+starts the stopped VMs, restores the backups that it has not read yet, and deletes everything. An object and a metric
+sample are written every two seconds throughout. A round ends early if data is wrong or the cluster does not heal. The
+next round gets a new cluster if the old one cannot be emptied.
+
+A request with an unknown outcome may have all of its effects or none. No fault destroys the last good copy, so no loss
+is excused.
+
+A starved computer interrupts the cluster by itself. If the lab is delayed by 1.5 s, it therefore excuses expired leases
+and full copies until the next audit. `--untimed` always does so, and raises both thresholds to 120. Above a load
+average of four per core, the deadlines also stretch with the load, up to eightfold.
+
+The operations that switch machines off, and those for recovery, first wait for the current faults to end. After
+`restore-store`, settings may be older but data may not. Deleting everything must then also free the disks, snapshots
+and images that are newer than the backup, and the next round gets a new cluster. The machines run no OVN and the guests
+send no packets, so the network operations test only the records. The EC2 API and the console are not used.
 """

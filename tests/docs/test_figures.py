@@ -1,0 +1,70 @@
+"""The manual's figures are what was measured, and the release check renews them."""
+
+import subprocess
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from tools.manual.figures import RESULTS, benchmark_commands, results_page, write_benchmark, write_results
+
+from plasmacloud import __version__
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.lab.engine.plan import BASIC, COMPLETE
+from plasmacloud.lab.report.behavior import RunIdentity, RunReport, read_report, render_page, with_later
+from plasmacloud.verify.checks import Verdict
+
+FACTS = RESULTS.with_suffix(".json")
+
+
+def test_the_page_matches_the_committed_report() -> None:
+    generated = RESULTS.read_text().partition("\n## Measured separately\n")[0]
+    assert results_page(read_report(FACTS)) == generated
+
+
+def test_the_page_comes_from_one_complete_run() -> None:
+    report = read_report(FACTS)
+    assert not report.repeated
+    assert {result.target for result in report.results} >= set(COMPLETE.on_targets)
+    assert {result.scenario for result in report.results} >= {*BASIC, *COMPLETE.suites}
+
+
+def test_a_scenario_that_was_run_again_has_its_new_result_and_says_so() -> None:
+    report = read_report(FACTS)
+    again = replace(report.results[0], verdict=Verdict.FAIL)
+    page = render_page(with_later(report, RunReport(run=RunIdentity("2030-01-02T03", "abc"), results=[again])))
+    assert f"`{again.scenario}` comes from the run of 2030-01-02 on abc." in page
+    (row,) = [line for line in page.splitlines() if line.startswith(f"| `{again.scenario}` |")]
+    assert "**FAIL**" in row
+
+
+def saved(folder, reports):
+    for number, report in enumerate(reports):
+        (path := folder / f"{number}.json").write_bytes(msgspec.json.encode(report))
+        yield path
+
+
+def test_the_reports_of_single_steps_are_merged_without_the_canaries(tmp_path):
+    report = read_report(FACTS)
+    canary = replace(report.results[0], target="vmc-canary", verdict=Verdict.FAIL)
+    steps = [replace(report, results=[result]) for result in (*report.results, canary)]
+    write_results(saved(tmp_path, steps), page := tmp_path / "results.md")
+    assert page.read_text() == results_page(report)
+
+
+def test_reports_of_different_commits_are_not_merged(tmp_path):
+    report = read_report(FACTS)
+    other = replace(report, run=replace(report.run, commit="abc"))
+    with pytest.raises(PlasmaError, match="different commits"):
+        write_results(saved(tmp_path, [report, other]), tmp_path / "results.md")
+    assert not list(tmp_path.glob("results.*"))
+
+
+def test_a_benchmark_replaces_only_its_own_table_and_only_if_it_succeeds(tmp_path):
+    failing = "<!-- figures/bad -->\n`false`, release 0.1.0:\n\nkept\n<!-- end -->\n"
+    (page := tmp_path / "page.md").write_text(f"<!-- figures/good -->\n`echo 42`:\n\noutdated\n<!-- end -->\n{failing}")
+    write_benchmark("good", page)
+    with pytest.raises(subprocess.CalledProcessError):
+        write_benchmark("bad", page)
+    assert page.read_text().startswith(f"<!-- figures/good -->\n`echo 42`, release {__version__}, on ")
+    assert page.read_text().endswith(f":\n\n```text\n42\n```\n\n<!-- end -->\n{failing}")
+    assert benchmark_commands(page) == {"good": "echo 42", "bad": "false"}

@@ -1,0 +1,98 @@
+"""Write the manual's measured figures. `./dev release-check figures` runs this for each name.
+
+The name `results` writes the results page from the release check's lab steps. Any other name runs the command of that
+table on the benchmarks page, and replaces the table by its output.
+"""
+
+import argparse
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from tools.run_canary import MUST_FAIL
+
+from plasmacloud import __version__
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.lab.engine.evidence import cpu_model
+from plasmacloud.lab.report.behavior import RunReport, encode_facts, read_report, render_faults, render_page
+from plasmacloud.lab.targets.iam.table import render_states
+
+from .assembly import DOCS, ROOT
+
+RESULTS = DOCS / "reference" / "results.md"
+BENCHMARKS = DOCS / "contributors" / "benchmarks.md"
+OUTPUTS = (RESULTS, RESULTS.with_suffix(".json"), BENCHMARKS)
+_TABLE = re.compile(r"<!-- figures/(?P<name>\S+) -->\n`(?P<command>[^`]+)`.*?(?=<!-- end -->)", re.DOTALL)
+_BENCHMARK_S = 2 * 3600
+_NETWORK_FAULTS = """
+## Network faults
+
+In `plasma lab run --target prismnet`, a guest on each of three hosts sends fifty packets a second, so no interruption
+measures below 20 ms. *New rule effective* runs from the fault until a rule, added right after it, has opened its last
+flow. *Interruption* is that of the worst flow that does not depend on the failed component. Times are in milliseconds,
+median / longest.
+
+"""
+_IAM_FAULTS = """
+## IAM faults
+
+In `plasma lab run iam-failover`, each fault lasts four seconds, and callers observe the following.
+
+"""
+
+
+def results_page(report: RunReport) -> str:
+    states = [state for result in report.results for state in result.degraded]
+    return render_page(report) + _NETWORK_FAULTS + render_faults(report) + _IAM_FAULTS + render_states(states)
+
+
+def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
+    """Write the page, and its data beside it. Failed scenarios are shown, except the canaries, which must fail."""
+    runs = [read_report(path) for path in reports]
+    if len({(each.run.commit, each.run.cpu_count, each.run.cpu_model) for each in runs}) != 1:
+        raise PlasmaError("the lab's reports come from different commits or machines")
+    results = [result for each in runs for result in each.results if result.target not in MUST_FAIL]
+    facts = page.with_suffix(".json")
+    facts.write_bytes(encode_facts(RunReport(run=runs[0].run, results=results)))
+    page.write_text(results_page(read_report(facts)))
+
+
+def benchmark_commands(page: Path = BENCHMARKS) -> dict[str, str]:
+    return {table["name"]: table["command"] for table in _TABLE.finditer(page.read_text())}
+
+
+def write_benchmark(name: str, page: Path = BENCHMARKS) -> None:
+    """Measure one table again. If its command fails, the page stays as it is."""
+    command = benchmark_commands(page)[name]
+    output = subprocess.check_output(shlex.split(command), cwd=ROOT, text=True, timeout=_BENCHMARK_S)
+    measured = (
+        f"<!-- figures/{name} -->\n`{command}`, release {__version__}, on {os.cpu_count()} CPUs ({cpu_model()}):\n\n"
+        f"```text\n{output.replace(f'{ROOT}/', '').rstrip()}\n```\n\n"
+    )
+    page.write_text(_TABLE.sub(lambda table: measured if table["name"] == name else table[0], page.read_text()))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tools.manual.figures", description=__doc__)
+    parser.add_argument("name", choices=["results", *benchmark_commands()])
+    parser.add_argument("steps", nargs="*", metavar="STEP", help="for results: the lab steps of the release check")
+    given = parser.parse_args()
+    if (given.name == "results") != bool(given.steps):
+        parser.error("results needs at least one STEP, and a benchmark takes none")
+    try:
+        if given.steps:
+            write_results(ROOT / "build/release-check" / step / "evidence/report.json" for step in given.steps)
+        else:
+            write_benchmark(given.name)
+    except PlasmaError as error:
+        sys.exit(f"{error}; run ./dev release-check --resume lab first")
+    except subprocess.SubprocessError as error:
+        sys.exit(f"{error} The page was not changed.")
+
+
+if __name__ == "__main__":
+    main()
