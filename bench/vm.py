@@ -86,7 +86,7 @@ def main() -> None:
     if options.only in (None, "machines"):
         for figure in on_machines(options.trials):
             print(figure, flush=True)
-        print("\nA lost host elsewhere, as documented and not measured here: docs/reference/benchmarks.md\n" + _OTHERS)
+        print("\nA lost host elsewhere, as documented and not measured here:\n" + _OTHERS)
 
 
 def on_records(directory: Path, options: argparse.Namespace) -> list[Figure]:

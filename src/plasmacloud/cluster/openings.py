@@ -48,7 +48,7 @@ def plan_closing(facts: Openness, own_key: str, *, force: bool) -> list[MachineR
     if plain := [machine.name for machine, status in running if not status.certificate_until_ns]:
         raise PlasmaError(
             f"the cluster cannot be closed, because these machines have no certificate: {', '.join(plain)}",
-            hint="set `pki` in their configuration files; see docs/how-to/set-up-tls.md",
+            hint="set `pki` in their configuration files; see docs/cluster/tls.md",
         )
     if old := [machine.name for machine, status in running if not status.key]:
         raise PlasmaError(

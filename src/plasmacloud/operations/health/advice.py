@@ -45,7 +45,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     """A problem and what to do about it. The sentence is ``subject`` followed by ``says``.
 
     ``down``: something has already failed, rather than being at risk. ``cures``: the command fixes the problem, rather
-    than showing details. ``runbook``: the anchor of the problem's section in docs/how-to/runbooks.md.
+    than showing details. ``runbook``: the anchor of the problem's section in docs/protect/monitoring-and-runbooks.md.
     """
 
     subject: str

@@ -13,4 +13,13 @@ the lab follows the guests' progress in their replicas. The disks have only 3 Mi
 In `EVIDENCE/partial-failures`, `outcomes.jsonl` has the measurements and the statement that named each cause.
 `transcript.txt` has every request, fault and change of the status. If a cluster does not heal, the lab saves its VM
 records in `records-N.txt` and forms a new one. The logs of each cluster are in `logs/round-N/`.
+
+`cases` has the requirements of each case. These are the faults whose names do not describe them:
+
+- `link-dying`: the link is down for 1.5 s, and fails 5 s later.
+- `link-lossy`: a machine loses 20 % of its packets in each direction.
+- `link-partial`: a host reaches its VM's secondary replica, but not the primary.
+- `link-flapping`: a link goes down and up every 4 s, three times.
+- `mtu-black-hole`: the machines use an MTU of 9000, and one switch port drops packets above 1500 bytes.
+- `switch-reboot`: all links are down for 40 s, and return over 12 s.
 """
