@@ -7,6 +7,7 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc import qemu_programs
+from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 
 
 @pytest.fixture(autouse=True)
@@ -43,6 +44,15 @@ def test_the_path_comes_first_and_needs_no_arguments(tmp_path):
     assert (qemu.arguments, qemu.environment) == ((), {})
 
 
+def test_a_running_host_notices_an_update_and_ignores_a_broken_program(tmp_path):
+    install(tmp_path / "path", "qemu-system-x86_64", says="version 7.2.9")
+    installed = InstalledQemu(qemu_programs.find_qemu(), "tcg", tmp_path)
+    for says, status in (("version 7.2.10", 0), ("missing library", 127)):
+        install(tmp_path / "path", "qemu-system-x86_64", says=says, status=status)
+        installed.refresh()
+        assert installed.current.qemu.version == (7, 2, 10)
+
+
 def test_a_program_that_does_not_start_is_passed_over(tmp_path):
     install(tmp_path / "path", "qemu-system-x86_64", status=1)
     install(tmp_path / "checkout/.qemu/usr/bin", "qemu-system-x86_64")
@@ -61,7 +71,6 @@ def test_the_wheel_is_used_where_its_programs_start(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="does not run here"):
         qemu_programs.find_qemu()
 
-    qemu_programs._find.cache_clear()
     install(tmp_path / "wheel/bin", "qemu-system-x86_64")
     install(tmp_path / "wheel/bin/lib/qemu", "accel-tcg-x86_64.so")
     qemu = qemu_programs.find_qemu()

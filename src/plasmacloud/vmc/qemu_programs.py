@@ -35,6 +35,7 @@ GUEST_GROUP = TOOL_USER + 1
 _SYSTEM = "qemu-system-x86_64"
 _STORAGE = "qemu-storage-daemon"
 _IMG = "qemu-img"
+_INNER = ("usr/bin", "bin", ".")
 _FIRMWARE = ("share/qemu", "share/seabios", "lib/ipxe/qemu")
 _LIBRARIES = "lib/x86_64-linux-gnu"
 _START_S = 20.0
@@ -91,16 +92,33 @@ class Qemu(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find_qemu() -> Qemu:
-    """Return the first installation that runs. Raises `ConfigError` with install instructions if there is none."""
+    """Return the first installation that runs. Raises `ConfigError` with install instructions if there is none.
+
+    The result is cached until a package update changes one of the programs.
+    """
     named = os.environ.get(VARIABLE)
-    return _find(named, os.environ.get("PATH", ""), sys.prefix)
+    directories = [Path(named, inner) for inner in _INNER] if named else [it for it, _ in _places(Path(sys.prefix))]
+    programs = (directory / name for directory in directories for name in (_SYSTEM, _STORAGE, _IMG))
+    return _find(named, os.environ.get("PATH", ""), sys.prefix, file_versions(programs))
+
+
+def file_versions(paths: Iterable[Path | str]) -> tuple[tuple[int, ...], ...]:
+    """Return a value that changes whenever one of the files is created, changed, replaced or removed."""
+    versions: list[tuple[int, ...]] = []
+    for path in paths:
+        try:
+            status = os.stat(path)
+            versions.append((status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns))
+        except OSError:
+            versions.append(())
+    return tuple(versions)
 
 
 @functools.lru_cache
-def _find(named: str | None, _path: str, prefix: str) -> Qemu:
+def _find(named: str | None, _path: str, prefix: str, _versions: object) -> Qemu:
     if named:
         directory = Path(named)
-        inner = next((inner for inner in ("usr/bin", "bin") if (directory / inner / _SYSTEM).exists()), ".")
+        inner = next((inner for inner in _INNER if (directory / inner / _SYSTEM).exists()), ".")
         try:
             return _try(directory / inner, VARIABLE)
         except ConfigError as error:

@@ -26,6 +26,7 @@ def incompatibility(source: Host, target: Host, cpu_model: str = "", qemu: str =
     ``cpu_model`` is what the guest runs with. Without a named model, it sees the host's processor, or an emulated one
     that differs between QEMU versions. Under KVM it always sees the host's vendor. A newer QEMU accepts the migration
     stream of an older one, but not the reverse. ``qemu`` is the version of the guest's process, if it is known.
+    Only the first two numbers of a version count, because bug-fix releases keep the migration format.
     """
     here, there = source.record, target.record
     if here is None or there is None:
@@ -44,7 +45,7 @@ def incompatibility(source: Host, target: Host, cpu_model: str = "", qemu: str =
         # Equal names do not mean equal features: microcode and firmware settings show in the lists of models.
         if here.cpu != there.cpu or (there.cpu_models and not set(here.cpu_models) <= set(there.cpu_models)):
             return f"has a different CPU model than {source.name}"
-    elif qemu != there.qemu:
+    elif qemu.split(".")[:2] != there.qemu.split(".")[:2]:
         return f"emulates with QEMU {there.qemu}, {source.name} with {qemu}"
     if _version(there.qemu) < _version(qemu):
         return f"has QEMU {there.qemu}, {source.name} the newer {qemu}"
@@ -57,7 +58,7 @@ def guest_incompatibility(vm: Vm, source: Host, target: Host) -> str:
 
 
 def _version(text: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in text.split(".") if part.isdecimal())
+    return tuple(int(part) for part in text.split(".")[:2] if part.isdecimal())
 
 
 def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:

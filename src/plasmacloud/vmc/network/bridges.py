@@ -67,10 +67,15 @@ def _driver(control: socket.socket, name: str) -> str:
 
 
 @functools.cache
+def _try_tap() -> None:
+    """Create a temporary TAP interface. Only a success is cached, because the tun module may be loaded later."""
+    os.close(open_tap("plasma%d"))
+
+
 def _may_make_taps() -> bool:
-    """Return whether TAP interfaces can be created, by creating a temporary one."""
+    """Return whether TAP interfaces can be created."""
     try:
-        os.close(open_tap("plasma%d"))
+        _try_tap()
     except OSError:
         return False
     return True

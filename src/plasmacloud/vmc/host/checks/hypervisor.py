@@ -1,13 +1,12 @@
 """Checks that QEMU starts and that KVM is available. Guests that are already running depend on neither."""
 
 import fcntl
-import os
 import subprocess
 from collections.abc import Callable, Set
 from typing import Final
 
 from plasmacloud.control.conditions import Condition, Effect
-from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.qemu_programs import Qemu, file_versions
 
 _KVM_GET_API_VERSION: Final = 0xAE00
 _LIBRARY_CACHE: Final = "/etc/ld.so.cache"
@@ -39,15 +38,8 @@ class QemuCheck:
         broken = Condition(kind="qemu", message=message, effect=Effect.MIGRATE, blocks_starts=True)
         return [broken] if self._problem else []
 
-    def _file_versions(self) -> list[tuple[int, ...]]:
-        versions: list[tuple[int, ...]] = []
-        for path in (self._qemu.system, _LIBRARY_CACHE):
-            try:
-                status = os.stat(path)
-                versions.append((status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns))
-            except OSError:
-                versions.append(())
-        return versions
+    def _file_versions(self) -> object:
+        return file_versions((self._qemu.system, _LIBRARY_CACHE))
 
     def _run(self) -> str:
         try:
