@@ -12,7 +12,7 @@ from plasmacloud.vmc.host import protocol
 def test_the_supervisor_speaks_the_protocol_of_the_keeper(tmp_path, monkeypatch):
     async def keeper(reader, writer):
         request = protocol.decode_request(await reader.readline())
-        view = protocol.View(incarnation="1", epoch=1, may_run=True, waits_for_slow_guests=True)
+        view = protocol.View(incarnation="1", epoch=1, may_run=True, stopping=True)
         writer.write(protocol.encode(protocol.Answer(id=request.id)) + protocol.encode(view))
         writer.close()
 

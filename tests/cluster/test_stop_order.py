@@ -12,7 +12,7 @@ from plasmacloud.cli.cluster.startup import parse_roles
 from plasmacloud.cluster import systemd
 from plasmacloud.cluster.supervisor.halt import Halt, Stage, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, RoleReport
-from plasmacloud.cluster.supervisor.peer_wait import needed_roles
+from plasmacloud.cluster.supervisor.peer_wait import is_cluster_stop, needed_roles
 from plasmacloud.cluster.supervisor.policy import RoleState, Start, Stop, Supervision
 from plasmacloud.operations.maintenance.machine import ResyncWatch
 from plasmacloud.operations.maintenance.shutdown import start_order
@@ -86,14 +86,26 @@ def test_every_role_can_be_chosen() -> None:
     assert parse_roles("notify,network,store") == ("store", "network", "notify")
 
 
-def test_the_unit_waits_for_all_configured_mounts(tmp_path: Path) -> None:
+def test_the_unit_waits_for_all_drives_but_survives_their_loss(tmp_path: Path) -> None:
     (file := tmp_path / "server.toml").write_text(
         'name = "n1"\n[pool]\ndata-dir = "/mnt/pool"\n[objects]\ndata-dir = ["/mnt/a", "/mnt/b"]\n'
         '[backup]\nto = "/mnt/my-nas/plasma"\n'
     )
     lines = unit_drop_in(read_server(file)[1]).splitlines()
-    assert {f"RequiresMountsFor=/mnt/{name}" for name in ("pool", "a", "b")} <= set(lines)
-    assert r"After=mnt-my\x2dnas-plasma.mount mnt-my\x2dnas.mount mnt.mount" in lines
+    assert [line for line in lines if line.startswith("Requires")] == ["RequiresMountsFor=/var/lib/plasma/server"]
+    mounts = r"mnt-a.mount mnt-b.mount mnt-my\x2dnas-plasma.mount mnt-my\x2dnas.mount mnt-pool.mount mnt.mount"
+    assert {f"Wants={mounts}", f"After={mounts}"} <= set(lines)
+
+
+@pytest.mark.parametrize(("setting", "is_required"), [("bootstrap = true", True), ('join = ["n2:2379"]', False)])
+def test_a_store_that_would_found_a_new_cluster_requires_its_drive(tmp_path: Path, setting, is_required) -> None:
+    (file := tmp_path / "server.toml").write_text(f'name = "n1"\n[store]\ndata-dir = "/mnt/store"\n{setting}\n')
+    assert ("RequiresMountsFor=/mnt/store" in unit_drop_in(read_server(file)[1])) == is_required
+
+
+@pytest.mark.parametrize(("stopping", "expected"), [("a", False), ("aw", False), ("ab", True), ("abw", True)])
+def test_replicas_are_held_when_both_servers_stop_whatever_the_witness_does(stopping, expected) -> None:
+    assert is_cluster_stop({"a": ROLES, "b": ROLES, "w": ("store", "cluster")}, set(stopping)) == expected
 
 
 def test_needrestart_leaves_the_unit_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

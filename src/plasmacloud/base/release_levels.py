@@ -17,7 +17,9 @@ LEVEL: Final = 5
 PREVIOUS_LEVEL: Final = LEVEL - 1
 """The level of the oldest release that may run beside this one."""
 
-FEATURE_LEVELS: Final[Mapping[str, int]] = {}
+FEATURE_LEVELS: Final[Mapping[str, int]] = {
+    "on-host-stop": 5,
+}
 """The level of each setting and format that the previous release would misread, ignore or erase.
 
 A setting is listed as ``Struct.field``, and is in use when it differs from its default. A format has a descriptive

@@ -51,5 +51,9 @@ async def release_when_back(client: Client, run_dir: Path, tls: TlsFiles | None)
             await client.txn(Txn().when(mod_revision(REPLICA_HOLD) == found.mod_revision).then(delete(REPLICA_HOLD)))
             return
         urls = msgspec.json.decode(found.value, type=dict[str, str]).values()
-        was_back = all(map(is_back, await asyncio.gather(*(ask_state(url, tls) for url in urls))))
+        states = await asyncio.gather(*(ask_state(url, tls) for url in urls))
+        was_back = all(map(is_back, states))
+        has_storage = any(role.name == "pool" for state in (own, *states) if state for role in state.roles)
+        if not has_storage or any(state is not None and state.stopping for state in states):
+            deadline_s = loop.time() + LONGEST_S  # A witness that has stayed up does not count the shutdown itself.
         await asyncio.sleep(_LOOK_S)

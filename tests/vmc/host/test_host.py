@@ -16,6 +16,7 @@ from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.model.records import (
     ALIVE,
     DEATHS,
+    HOST_STOPPED,
     HOSTS,
     ConfirmedDeath,
     HostRecord,
@@ -183,16 +184,27 @@ def test_a_guest_whose_disk_stays_away_does_not_fill_the_log(world: World) -> No
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP])
-def test_a_stopped_host_powers_its_guests_down_and_gives_its_lease_back(world: World, signum: signal.Signals) -> None:
+def test_a_stopping_host_waits_for_its_drain_and_gives_its_lease_back(world: World, signum: signal.Signals) -> None:
     world.launch()
-    report = world.wait_until(RunState.RUNNING)
+    world.wait_for_ticks()
     world.host.process.signal(signum)
+    wait_until(lambda: world.read(HOSTS + "h1", HostRecord).stopping, "the host announces its stop")
+    world.wait_for_ticks()
+    world.set_phase(Phase.STOPPING)
+    assert world.wait_until(RunState.ENDED).status == "powered off"
+    world.set_phase(Phase.RUNNING, host="h2")
     assert world.host.process.wait(DEADLINE_S) == 0
-    assert not Path(f"/proc/{report.pid}").exists()
     assert world.incarnation() == "", "others need not wait for the lease to run out"
-    assert without_devices(world.report()) == without_devices(report), (
-        "that the host stops is no reason for the VM to stop for good"
-    )
+
+
+def test_a_stopping_host_that_no_controller_drains_shuts_its_guests_down(world: World) -> None:
+    world.launch()
+    world.wait_until(RunState.RUNNING)
+    world.host.process.signal(signal.SIGTERM)
+    assert world.host.process.wait(DEADLINE_S) == 0
+    assert "cause=guest-shutdown" in world.host.log.read_text()
+    report = world.report()
+    assert (report.status, report.clean) in (("", False), (HOST_STOPPED, False)), "the VM must start again"
 
 
 def test_another_host_of_the_same_name_is_refused_and_changes_nothing(world: World) -> None:

@@ -233,14 +233,14 @@ def test_a_guest_follows_its_disk_before_anything_else(state: GuestState) -> Non
     ids=["stop", "short wait", "restart", "later drain", "stop during a drain"],
 )
 def test_a_request_extends_the_shutdown_timeout(running, next_host, requested_s, expected_s) -> None:
-    spec = msgspec.structs.replace(SPEC, running=running, shutdown_timeout_s=requested_s)
+    spec = msgspec.structs.replace(SPEC, running=running, restarts=1, shutdown_timeout_s=requested_s)
     owner = msgspec.structs.replace(OWNER, phase=Phase.STOPPING, next_host=next_host)
     assert shutdown_timeout_s(VmRecords(spec=spec, owner=owner), 30) == expected_s
 
 
-@pytest.mark.parametrize(("next_host", "expected_s"), [("h1", 900), ("h2", 300)])
-def test_a_drain_uses_the_timeout_of_the_vm_but_not_that_of_an_earlier_request(next_host, expected_s) -> None:
-    spec = msgspec.structs.replace(SPEC, stop_timeout_s=300, shutdown_timeout_s=900)
+@pytest.mark.parametrize(("next_host", "restarts", "expected_s"), [("h1", 1, 900), ("h1", 0, 300), ("h2", 0, 300)])
+def test_a_drain_uses_the_timeout_of_the_vm_but_not_that_of_an_earlier_request(next_host, restarts, expected_s) -> None:
+    spec = msgspec.structs.replace(SPEC, stop_timeout_s=300, shutdown_timeout_s=900, restarts=restarts)
     owner = msgspec.structs.replace(OWNER, next_host=next_host)
     assert shutdown_timeout_s(VmRecords(spec=spec, owner=owner), 30) == expected_s
 

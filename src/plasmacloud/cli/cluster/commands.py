@@ -21,7 +21,9 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "failover": Lazy(
             "plasmacloud.cli.cluster.failover:failover", "Set how long hosts may be unreachable, or suspend failover."
         ),
-        "migration": Lazy("plasmacloud.cli.cluster.migration:migration", "Limit the bandwidth of live migrations."),
+        "migration": Lazy(
+            "plasmacloud.cli.cluster.migration:migration", "Show and change the settings of live migration."
+        ),
         "shutdown": Lazy("plasmacloud.cli.cluster.power:shutdown", "Stop all VMs and services, in order."),
         "start": Lazy("plasmacloud.cli.cluster.power:start", "Start the cluster after a shutdown."),
         "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Remove a machine from the cluster."),

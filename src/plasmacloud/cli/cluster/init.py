@@ -22,6 +22,7 @@ from plasmacloud.cli.cluster.startup import (
 from plasmacloud.cli.common.lazy import examples
 
 if TYPE_CHECKING:
+    from plasmacloud.client import Client
     from plasmacloud.cluster.machine_config import MachineConfig
 
 _ENOUGH = 3
@@ -155,6 +156,8 @@ def init(
 
     async def when_ready(machine: "MachineConfig") -> None:
         async with connect(machine) as client:
+            if not is_being_restored(machine):
+                await _set_defaults(client, machine)
             await forget_other_machines(client, machine)
             finish_restore(machine)
             if zone:
@@ -173,6 +176,16 @@ def init(
                 click.echo(f"Add {flag} to each join command, with that machine's address in the network of {own}.")
 
     start(config, when_ready, systemd=systemd)
+
+
+async def _set_defaults(client: "Client", machine: "MachineConfig") -> None:
+    """Write the settings that only new clusters get. Repeating the command on an existing one changes nothing."""
+    from plasmacloud.client import Txn, missing, put
+    from plasmacloud.cluster.records import MACHINES
+    from plasmacloud.vmc.model.migration_settings import HOST_STOP_KEY, HostStop
+
+    is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY))
+    await client.txn(is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record)))
 
 
 def _ways_to_sign_in(machine: "MachineConfig", roles: tuple[str, ...], user: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""`plasma cluster migration`: the bandwidth limit of live migrations."""
+"""`plasma cluster migration`: the settings of live migration."""
 
 import click
 
@@ -6,32 +6,66 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.vmc.model.migration_settings import read_bandwidth, write_bandwidth
+from plasmacloud.client import Client
+from plasmacloud.vmc.model.migration_settings import (
+    HostStop,
+    read_bandwidth,
+    read_host_stop,
+    write_bandwidth,
+    write_host_stop,
+)
 
 
 @click.group(epilog=examples("plasma cluster migration show", "plasma cluster migration set --bandwidth 80MiB"))
 def migration() -> None:
-    """Limit the bandwidth of live migrations."""
+    """Show and change the settings of live migration."""
 
 
 @migration.command(epilog=examples("plasma cluster migration show -o json"))
 @cluster_command
 def show(settings: Settings) -> None:
-    """Show the bandwidth limit."""
-    _print(settings, settings.run(read_bandwidth))
+    """Show the bandwidth limit, and what happens to the guests of a host that stops."""
+    _print(settings, *settings.run(_read))
 
 
-@migration.command("set", epilog=examples("plasma cluster migration set --bandwidth 80MiB"))
-@click.option("--bandwidth", type=Size(), required=True, help="Bytes per second, at least 20MiB. 0 removes the limit.")
+@migration.command(
+    "set",
+    epilog=examples(
+        "plasma cluster migration set --bandwidth 80MiB", "plasma cluster migration set --on-host-stop migrate"
+    ),
+)
+@click.option(
+    "--bandwidth", type=Size(), help="Bytes per second for each migration, at least 20MiB. 0 removes the limit."
+)
+@click.option(
+    "--on-host-stop",
+    type=click.Choice([policy.value for policy in HostStop]),
+    help="When a host stops or reboots: migrate its guests live and return them afterwards, or shut them down and "
+    "start them on other hosts.",
+)
 @cluster_command
-def set_bandwidth(settings: Settings, bandwidth: int) -> None:
-    """Set the bandwidth limit of each migration, including those in progress."""
-    settings.run(lambda client: write_bandwidth(client, bandwidth))
-    _print(settings, bandwidth)
+def change(settings: Settings, bandwidth: int | None, on_host_stop: str | None) -> None:
+    """Change the settings. They also apply to migrations and stops in progress."""
+    if bandwidth is None and on_host_stop is None:
+        raise click.UsageError("pass --bandwidth or --on-host-stop")
+
+    async def write(client: Client) -> tuple[int, HostStop]:
+        if bandwidth is not None:
+            await write_bandwidth(client, bandwidth)
+        if on_host_stop is not None:
+            await write_host_stop(client, HostStop(on_host_stop))
+        return await _read(client)
+
+    _print(settings, *settings.run(write))
 
 
-def _print(settings: Settings, bandwidth: int) -> None:
+async def _read(client: Client) -> tuple[int, HostStop]:
+    return await read_bandwidth(client), await read_host_stop(client)
+
+
+def _print(settings: Settings, bandwidth: int, policy: HostStop) -> None:
     if settings.output == "table":
         click.echo(f"bandwidth  {f'{format_size(bandwidth)}/s for each migration' if bandwidth else 'unlimited'}")
+        click.echo(f"host stop  {policy}")
     else:
-        emit({"bandwidth_bytes_per_s": bandwidth or None}, settings.output)
+        emit({"bandwidth_bytes_per_s": bandwidth or None, "on_host_stop": policy.value}, settings.output)

@@ -102,15 +102,22 @@ def _wrapper(role: str) -> tuple[str, ...]:
 
 
 def unit_drop_in(roles: Sequence[Role]) -> str:
-    """Return the systemd settings for these roles: the mounts to wait for, and the time to stop."""
+    """Return the systemd settings for these roles: the mounts to wait for, and the time to stop.
 
-    def directories(*flags: str) -> list[str]:
-        given = [value for role in roles for flag, value in pairwise(role.argv) if flag in flags]
+    systemd stops a unit whose required mount disappears, so a role's drive is required only if that role would take
+    an empty mount point for a new installation.
+    """
+
+    def directories(*flags: str, of: Sequence[Role] = roles) -> list[str]:
+        given = [value for role in of for flag, value in pairwise(role.argv) if flag in flags]
         return [path for path in dict.fromkeys(map(os.path.expanduser, given)) if path.startswith("/")]
 
     stops_within_s = sum(role.stops_within_s for role in roles) + peer_wait_s(roles) + SLOW_GUESTS_S
     drives = [value.partition(":")[2] for role in roles for flag, value in pairwise(role.argv) if flag == "--drive"]
-    return drop_in_text(directories("--data-dir"), [*directories("--to"), *drives], stops_within_s=stops_within_s)
+    optional = [*directories("--data-dir", "--to"), *drives]
+    unguarded = [it for it in roles if it.name == "network" or (it.name == "store" and "--join" not in it.argv)]
+    required = [*directories("--run-dir"), *directories("--data-dir", of=unguarded)]
+    return drop_in_text(required, optional, stops_within_s=stops_within_s)
 
 
 def _find(name: str, given: Flags) -> list[Mistake]:

@@ -159,12 +159,12 @@ class _DrainWatcher:
     async def run(self, cloud: "Cloud", reason: str, wait_s: float, *, keep_disks: bool) -> "Progress":
         """Return the final progress of the drain. Raises `WaitTimeout` on timeout."""
         from plasmacloud.cli.vm.disk_wait import wait_for_drained_disks
-        from plasmacloud.vmc.controller.drain import progress
+        from plasmacloud.vmc.controller.drain import DrainWait, progress
         from plasmacloud.vmc.model.inventory import InventoryReader
 
         clock = asyncio.get_running_loop().time
         began_s = clock()
-        reader = InventoryReader()
+        reader, wait = InventoryReader(), DrainWait()
         in_force = False
         async with cloud.mirror("inventory") as mirror:
             before = reader.read(mirror.view)
@@ -175,7 +175,7 @@ class _DrainWatcher:
                 revision, now = mirror.revision, reader.read(mirror.view)
                 self.passed_s = clock() - began_s
                 self._note_vms(now)
-                drained = self._name in now.hosts and now.hosts[self._name].closed
+                drained = self._name in now.hosts and now.hosts[self._name].drained
                 so_far = progress(now, self._name, self._began_with)
                 if drained and not in_force:
                     to_move = sorted([*so_far.leaving, *so_far.moved])
@@ -184,7 +184,7 @@ class _DrainWatcher:
                 if in_force and not drained:
                     raise Undrained(f"the drain of {self._name} was cancelled by another request")
                 before, in_force = now, drained
-                if in_force and not so_far.leaving:
+                if in_force and (wait.is_over(so_far, clock()) or (self.passed_s >= wait_s and not so_far.leaving)):
                     if needed := await wait_for_drained_disks(cloud, self._name, wait_s - self.passed_s):
                         self._say(
                             self._name,
@@ -198,7 +198,7 @@ class _DrainWatcher:
                         f"{', '.join(map(safe, so_far.leaving))} not moved yet",
                         hint=f"the drain continues; see `plasma vm list --host {self._name}`",
                     )
-                await mirror.changed(revision, wait_s - self.passed_s)
+                await mirror.changed(revision, min(1.0, wait_s - self.passed_s))
 
     def _note_vms(self, inventory: "Inventory") -> None:
         self._began_with |= {vm.name for vm in inventory.vms.values() if vm.owner and vm.owner.host == self._name}

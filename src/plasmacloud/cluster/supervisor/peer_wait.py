@@ -6,7 +6,7 @@ are shutting down, and its store member waits for their storage. No machine wait
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -38,21 +38,32 @@ def needed_roles(others: Iterable[MachineState]) -> frozenset[str]:
     return EVERYTHING if "host" in running else frozenset({"store"}) if running & STORAGE_ROLES else frozenset()
 
 
+def is_cluster_stop(roles: Mapping[str, Collection[str]], stopping: Collection[str]) -> bool:
+    """Return whether no guest can keep running, because all hosts or all storage servers are stopping.
+
+    ``roles`` has the roles of each live machine. A witness has neither role, so it makes no difference.
+    """
+    groups = ({name for name in roles if role in roles[name]} for role in ("host", "pool"))
+    return len(stopping) > 1 and any(group and group.issubset(stopping) for group in groups)
+
+
 async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
-    """Yield `needed_roles` again and again. If all machines are stopping, first hold the replicas in place."""
-    loop, is_held = asyncio.get_running_loop(), False
+    """Yield `needed_roles` again and again. In a stop of the cluster, first hold the replicas in place."""
+    loop, stopping, held = asyncio.get_running_loop(), {machine.name}, set[str]()
     together_until_s = loop.time() + _TOGETHER_S
     with contextlib.suppress(PlasmaError, msgspec.MsgspecError):
         tls = None if machine.tls is None else ClientTls(machine.tls)
         async with Client(f"@{machine.endpoints_file}", tls=tls, timeout=ANSWER_S) as client:
             found = await client.get(records.ALIVE, prefix=True, serializable=True)
-            urls = {each.name: each.url for each in (records.decode(kv.value, records.MachineStatus) for kv in found)}
-            while asked := [ask_state(url, machine.tls) for name, url in urls.items() if name != machine.name]:
+            alive = [records.decode(kv.value, records.MachineStatus) for kv in found]
+            roles = {each.name: [role.name for role in each.roles] for each in alive}
+            while asked := [ask_state(each.url, machine.tls) for each in alive if each.name != machine.name]:
                 early, others = loop.time() < together_until_s, list(filter(None, await asyncio.gather(*asked)))
-                together = all(each.stopping for each in others)
-                if together and others and not is_held:
-                    is_held = True
+                stopping -= {each.name for each in others}  # A machine that no longer answers keeps its last state.
+                stopping |= {each.name for each in others if each.stopping}
+                if is_cluster_stop(roles, stopping) and not stopping <= held:
                     with contextlib.suppress(ClientError):
-                        await hold_replicas(client, urls)
-                yield EVERYTHING if early and not together else needed_roles(others)
+                        await hold_replicas(client, {each.name: each.url for each in alive if each.name in stopping})
+                        held |= stopping
+                yield EVERYTHING if early and not all(each.stopping for each in others) else needed_roles(others)
                 await asyncio.sleep(_LOOK_S)

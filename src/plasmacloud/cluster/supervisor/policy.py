@@ -4,7 +4,7 @@ Roles start in order. Each waits until the earlier ones are ready or have had `S
 store member without a quorum cannot block a host that uses other members. A role that exits is restarted with
 increasing backoff. A role that rejects its configuration, or whose disk fails, is retried every `REFUSED_S` in case an
 operator has fixed it; no role is ever given up. Roles stop one at a time in reverse order, and are killed if they
-exceed their stop timeout.
+exceed their stop timeout. The host role goes first, so that its drain begins at once and the services run meanwhile.
 
 Times are seconds on a monotonic clock.
 """
@@ -17,6 +17,7 @@ from plasmacloud.base.restart_policy import Ending, Restarts
 
 START_WAIT_S = 60.0
 REFUSED_S = 60.0
+_STOPS_FIRST = "host"
 UNRESPONSIVE = "it is not responding"
 
 
@@ -175,7 +176,7 @@ class Supervision:
         return None
 
     def _next_stop(self, now: float) -> Stop | Kill | None:
-        for name, role in reversed(self._roles.items()):
+        for name, role in sorted(self._roles.items(), key=lambda each: each[0] == _STOPS_FIRST)[::-1]:
             if not role.running or not (self._stopping or name in self.halted):
                 continue
             if role.asked_at is None:

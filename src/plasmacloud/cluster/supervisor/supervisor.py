@@ -48,8 +48,8 @@ _TEST_READY_S = 10.0
 _TRIM_S = 10.0
 _LEAST_PEER_WAIT_S = 90.0
 _EXTEND_EVERY_S = 1.0
-SLOW_GUESTS_S = 1200.0
-"""The longest time for which a keeper waits for slow guests."""
+SLOW_GUESTS_S = 1500.0
+"""The longest time for which a keeper waits for its guests to migrate or shut down."""
 
 log = get_logger("server")
 

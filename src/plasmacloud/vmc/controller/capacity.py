@@ -68,6 +68,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             cpus=vm.spec.cpus,
             memory_mib=vm.spec.memory_mib,
             avoid=host,
+            home=vm.owner.returns_to if vm.owner else "",
             priority=vm.spec.priority,
             spread=vm.spec.spread_group,
             segment=vm.spec.segment,

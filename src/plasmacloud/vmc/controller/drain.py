@@ -3,7 +3,7 @@
 A drained host's VMs leave one at a time, by live migration if possible. A move starts only when another host has
 capacity for the VM, and that capacity stays reserved until the VM runs there. A VM that fits nowhere else therefore
 keeps running where it is. A shutdown may take hours, so live migrations continue meanwhile, but drains never shut down
-two guests at once.
+two guests at once. `host_stops` uses the same plan for a host that is stopping.
 """
 
 from collections.abc import Collection, Mapping
@@ -11,11 +11,12 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.vmc.controller.capacity import demands, host_capacities, reasons_to_leave
 from plasmacloud.vmc.controller.migration import can_migrate, guest_incompatibility, was_booted
 from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.lifecycle import Cause
+from plasmacloud.vmc.model.lifecycle import Cause, restarts_in_place
 from plasmacloud.vmc.model.records import MAX_PRIORITY, Phase, RunState
 
 _NAMED_HOSTS: Final = 5
@@ -49,11 +50,11 @@ def planned_restarts(inventory: Inventory, choices: Mapping[str, Choice]) -> lis
 
 def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | None:
     """Choose the next VM to leave a drained host, and its target. Only the idle VMs in ``settled`` are eligible."""
-    moving = [vm for vm in inventory.vms.values() if _leaves(vm) and not _restarts_in_place(vm)]
+    moving = [vm for vm in inventory.vms.values() if is_moving(vm) and not restarts_in_place(vm.spec, vm.owner)]
     if any(vm.owner is not None and vm.owner.phase is not Phase.STOPPING for vm in moving):
         return None
     for host in inventory.hosts.values():
-        if host.drain is None or host.lease is None:
+        if host.drain is None or host.lease is None or host.stopping:
             continue
         for name, choice in departures(inventory, host.name).items():
             vm = inventory.vms[name]
@@ -61,6 +62,23 @@ def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | N
             if is_ready and (not moving or can_migrate(vm, inventory, choice.host)):
                 return choice
     return None
+
+
+def lapse_s() -> float:
+    """Return how long a drain waits for a lease, before it restarts a guest that could otherwise have migrated."""
+    return failure_timeout_s(10.0)
+
+
+def is_unsettled(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a VM's plan may be due to a lapsed lease: its guest is stalled, or its pool or a host is away."""
+    if vm.spec is None or vm.owner is None:
+        return False
+    hosts = (host for host in inventory.hosts.values() if host.name == vm.owner.host or not host.closed)
+    return (
+        vm.spec.pool not in inventory.pools
+        or (vm.owner.phase is Phase.RUNNING and not vm.matches_spec)
+        or any(host.agent_is_silent or not (host.ready or host.confirmed_dead) for host in hosts)
+    )
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +90,23 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     moved: dict[str, str]  # the new host of each VM
     restarted: tuple[str, ...] = ()  # the moved VMs whose guests have booted again
     powered_off: tuple[str, ...] = ()  # those of them whose guests did not shut down
+    unsettled: bool = False  # whether a VM that stays or is down `is_unsettled`
+
+
+class DrainWait:
+    """Tells an observer of a drain when its result is final."""
+
+    def __init__(self) -> None:
+        self._unsettled_since_s: float | None = None
+
+    def is_over(self, so_far: Progress, now_s: float) -> bool:
+        """Return whether no more VMs will move. Ask about once a second, even if nothing has changed."""
+        if so_far.leaving or not so_far.unsettled:
+            self._unsettled_since_s = None
+            return not so_far.leaving
+        if self._unsettled_since_s is None:
+            self._unsettled_since_s = now_s
+        return now_s >= self._unsettled_since_s + 2 * lapse_s()
 
 
 def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Progress:
@@ -83,7 +118,7 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
         if owner is None or (owner.host != host and vm.name not in began_with):
             continue
         is_evacuated = owner.phase in _STARTING and owner.cause == Cause.HOST_UNHEALTHY.value
-        if _leaves(vm) or is_evacuated or (owner.host == host and vm.name not in stuck):
+        if is_moving(vm) or is_evacuated or (owner.host == host and vm.name not in stuck):
             leaving.append(vm.name)
         elif owner.host == host:
             staying[vm.name] = stuck[vm.name]
@@ -94,7 +129,13 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
     restarted = tuple(name for name in moved if (owner := inventory.vms[name].owner) and was_booted(owner))
     powered_off = tuple(name for name in restarted if (owner := inventory.vms[name].owner) and owner.after_power_cut)
     return Progress(
-        leaving=tuple(leaving), staying=staying, down=down, moved=moved, restarted=restarted, powered_off=powered_off
+        leaving=tuple(leaving),
+        staying=staying,
+        down=down,
+        moved=moved,
+        restarted=restarted,
+        powered_off=powered_off,
+        unsettled=any(is_unsettled(inventory.vms[name], inventory) for name in (*staying, *down)),
     )
 
 
@@ -132,7 +173,7 @@ def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:
     vm = inventory.vms[demand.vm]
     assert vm.owner is not None
     incompatible = frozenset(host for host in inventory.hosts if not can_migrate(vm, inventory, host))
-    if _restarts_in_place(vm):  # It cannot stay, so it chooses first.
+    if restarts_in_place(vm.spec, vm.owner):  # It cannot stay, so it chooses first.
         demand = msgspec.structs.replace(demand, priority=MAX_PRIORITY + 1)
     elif _requires_live_migration(vm) and vm.owner.phase is Phase.RUNNING:
         demand = msgspec.structs.replace(demand, among=frozenset(inventory.hosts) - incompatible)
@@ -175,20 +216,15 @@ def _runs(vm: Vm, incarnation: str) -> bool:
     return vm.owner.phase is Phase.RUNNING and vm.owner.incarnation == incarnation and vm.matches_spec
 
 
-def _restarts_in_place(vm: Vm) -> bool:
-    """Return whether a VM is shutting down because its user has requested a restart."""
-    return vm.owner is not None and bool(vm.owner.host) and vm.owner.next_host == vm.owner.host
-
-
 def _restarts_on_drained_host(vm: Vm, inventory: Inventory) -> bool:
-    host = inventory.hosts.get(vm.owner.host) if vm.owner is not None and _restarts_in_place(vm) else None
+    host = inventory.hosts.get(vm.owner.host) if vm.owner is not None and restarts_in_place(vm.spec, vm.owner) else None
     return host is not None and host.closed and not vm.illegible and _should_run_on(vm, host.name)
 
 
-def _leaves(vm: Vm) -> bool:
+def is_moving(vm: Vm) -> bool:
     """Return whether a VM is in the middle of a planned move and not yet running on its new host."""
     owner = vm.owner
     if owner is None:
         return False
-    moved = (Cause.HOST_DRAINED.value, Cause.MIGRATED.value)
+    moved = (Cause.HOST_DRAINED.value, Cause.HOST_RETURNED.value, Cause.MIGRATED.value)
     return bool(owner.next_host) or (owner.phase in _STARTING and owner.cause in moved)

@@ -11,8 +11,8 @@ import msgspec
 
 from plasmacloud.vmc.controller.migration import explain_timeout, time_limit_s, transfer
 from plasmacloud.vmc.model.inventory import Vm
-from plasmacloud.vmc.model.lifecycle import Cause, Event
-from plasmacloud.vmc.model.records import Owner, Phase, Report, RunState
+from plasmacloud.vmc.model.lifecycle import Cause, Event, restarts_in_place
+from plasmacloud.vmc.model.records import HOST_STOPPED, Owner, Phase, Report, RunState
 from plasmacloud.vmc.model.snapshots import is_copy
 
 
@@ -269,8 +269,7 @@ def _leaving(vm: Vm, host: HostState) -> Step:
     """Return the step for a VM that is stopping only in order to be restarted."""
     report = vm.current_report
     if report is not None and report.state is RunState.ENDED:
-        assert vm.owner is not None
-        return NeedHost(cause=Cause.RESTARTED if vm.owner.next_host == vm.owner.host else Cause.HOST_DRAINED)
+        return NeedHost(cause=Cause.RESTARTED if restarts_in_place(vm.spec, vm.owner) else Cause.HOST_DRAINED)
     if host in (HostState.LOST, HostState.RESTARTED):
         return NeedHost(cause=_cause_of(host), keep_host=host is HostState.LOST)
     return NOTHING
@@ -293,6 +292,8 @@ def _cause_of(host: HostState) -> Cause:
 
 def _ended(owner: Owner, report: Report, failures: int, rules: Rules) -> Step:
     """Return the step for a VM that has exited: a clean power-off is final, and a crash is retried up to a limit."""
+    if report.status == HOST_STOPPED:
+        return NeedHost(cause=Cause.HOST_DRAINED)
     if report.clean:
         return Change(event=Event.ENDED, keep_host=False, reason=f"the guest exited: {report.status}")
     failures += 1

@@ -9,6 +9,7 @@ Each edit compares the version of the owner record that it was based on. A VM's 
 chain, however many controllers believe that they lead, and however stale their views are.
 """
 
+import contextlib
 from typing import Final
 
 import msgspec
@@ -103,6 +104,7 @@ class OwnerEditor:
             cpu_model=vm.spec.cpu_model,
             failures=need.failures,
             failed_hosts=failed_hosts(vm, need.failures),
+            returns_to=self._returns_to(before, need.cause.value, choice.host),
             after_power_cut=before.phase is Phase.STOPPING
             and report is not None
             and report.status == records.POWER_CUT,
@@ -134,7 +136,7 @@ class OwnerEditor:
         assert before is not None
         if not choice.host:
             owner = msgspec.structs.replace(
-                before, migrations=vm.spec.migrations, stayed=choice.why, requested_targets=()
+                before, migrations=vm.spec.migrations, stayed=choice.why, requested_targets=(), returns_to=""
             )
             return self._edit(vm, owner, f"stays on {owner.host}: {choice.why}")
         lease = records.decode_record(self._view[records.ALIVE + choice.host].value, records.HostLease)
@@ -152,6 +154,8 @@ class OwnerEditor:
         if cause is Cause.HOST_UNHEALTHY:
             targets = (*before.evacuation_targets, choice.host)[-_KEPT_FAILED_HOSTS:]
             owner = msgspec.structs.replace(owner, evacuation_targets=targets)
+        elif cause is Cause.HOST_RETURNED:
+            owner = msgspec.structs.replace(owner, return_attempts=before.return_attempts + 1)
         elif cause is Cause.MIGRATED:
             targets = () if vm.spec.migrate_to else (*before.requested_targets, choice.host)
             owner = msgspec.structs.replace(owner, requested_targets=targets)
@@ -180,6 +184,12 @@ class OwnerEditor:
         owner = msgspec.structs.replace(vm.owner, evacuation_targets=())
         return self._edit(vm, owner, f"{owner.host} is healthy again")
 
+    def forget_return(self, vm: Vm) -> Edit:
+        """Leave a VM on the host to which the stop of another has moved it."""
+        assert vm.owner is not None
+        owner = msgspec.structs.replace(vm.owner, returns_to="", return_attempts=0)
+        return self._edit(vm, owner, f"does not return to {vm.owner.returns_to}")
+
     def hand_over(self, vm: Vm) -> Edit:
         """Begin the migration's generation. From here on it is a regular start, but with the guest's memory."""
         before, departure = vm.owner, vm.departure
@@ -203,6 +213,8 @@ class OwnerEditor:
             evacuation_targets=(),
             requested_targets=(),
             after_power_cut=False,
+            returns_to=self._returns_to(before, move.cause, before.next_host),
+            return_attempts=0,
         )
         proof = (records.DEPARTURES + vm.name, records.ALIVE + owner.host, records.DRAINS + owner.host)
         why = f"generation {owner.generation} continues on {owner.host}"
@@ -224,6 +236,7 @@ class OwnerEditor:
                 failures=need.failures,
                 failed_hosts=failed_hosts(vm, need.failures),
                 next_generation=before.next_generation,
+                returns_to=self._returns_to(before, need.cause.value, ""),
             )
         if owner == before:
             return None
@@ -254,6 +267,15 @@ class OwnerEditor:
             elif owner.phase is Phase.MIGRATING and move.generation - KEPT_MOVES > owner.generation:
                 ops += (delete(records.move_key(vm.name, move.generation - KEPT_MOVES)),)  # an aborted migration
         return Edit(compares=(*unchanged(self._view, *decided_on), *compares), ops=ops, why=f"{vm.name}: {why}")
+
+    def _returns_to(self, before: Owner, cause: str, target: str) -> str:
+        """Return `Owner.returns_to` after a move to ``target``. A user's migration overrides the return."""
+        home = "" if cause == Cause.MIGRATED.value else before.returns_to
+        if not home and cause == Cause.HOST_DRAINED.value:
+            with contextlib.suppress(KeyError, msgspec.MsgspecError):
+                if records.decode_record(self._view[records.HOSTS + before.host].value, records.HostRecord).stopping:
+                    home = before.host
+        return "" if home == target else home
 
     def _confirmed(self, host: str) -> str:
         """Return who confirmed a host dead, and why. The move keeps this after the host's return clears the record."""

@@ -82,6 +82,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     failed_on: tuple[str, ...] = ()  # a host for each failed attempt; those with the fewest are preferred
     needs_restart_on: frozenset[str] = frozenset()  # the hosts that it cannot migrate to, which are the last resort
     optional: bool = False  # it runs well where it is, so it does not move to a host that it would have to leave
+    home: str = ""  # see `Owner.returns_to`
     disk_hosts: tuple[str, ...] = ()  # the hosts with its replicas; the first that fits is preferred
 
 
@@ -135,6 +136,7 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
             _of_its_kind(demand, room),
             crowding(room.zone, occupied),
             bool(room.conditions) and any(each.kind == PROBATION for each in room.conditions),
+            room.host != demand.home,
             fullness(with_demand(room, demand)) - (_DISK_ADVANTAGE if room.host == disk_host else 0.0),
             room.host,
         )
@@ -268,6 +270,8 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
     parts += [
         f"{it.host} {each.summary}" for it in fitting[:_NAMED] for each in conditions_for(demand, it, Effect.NOTE)
     ]
+    if fitting[0].host == demand.home:
+        parts.append(f"it ran on {demand.home} until that host stopped")
     if fitting[0].host in demand.disk_hosts:
         parts.append(f"{fitting[0].host} has a replica of its disk")
     by_zone = Counter(zones_of_group(demand, rooms))

@@ -17,8 +17,9 @@ from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.control.reconciler import Decision, View
 from plasmacloud.vmc.controller import returning_hosts
 from plasmacloud.vmc.controller.capacity import demands, host_capacities, reasons_to_leave, reserved_host
-from plasmacloud.vmc.controller.drain import next_departure
+from plasmacloud.vmc.controller.drain import is_unsettled, lapse_s, next_departure
 from plasmacloud.vmc.controller.evacuation import Evacuations
+from plasmacloud.vmc.controller.host_stops import HostStops, placement_delay_s
 from plasmacloud.vmc.controller.migration import can_migrate, choose_target, has_untried_target
 from plasmacloud.vmc.controller.next_step import (
     Change,
@@ -41,6 +42,7 @@ from plasmacloud.vmc.controller.storage_partition import cut_off_vms, rescue_del
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, failover_settings_in
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
+from plasmacloud.vmc.model.migration_settings import host_stop_in
 from plasmacloud.vmc.model.network_names import bridge_of, lacking_for
 from plasmacloud.vmc.model.records import ALIVE, Phase
 from plasmacloud.vmc.model.transactions import Edit, transactions
@@ -90,6 +92,8 @@ class Controller:
         self._since_outage_s = since_outage_s
         self._since_quorum_loss_s = since_quorum_loss_s
         self._evacuations = Evacuations(self._rules)
+        self._stops = HostStops()
+        self._unmigratable: FirstSeen[str] = FirstSeen()
         self._histories = HostHistories()
         self._reader = InventoryReader()
         self._missing: FirstSeen[str] = FirstSeen()
@@ -131,7 +135,9 @@ class Controller:
             except Exception:  # a bug triggered by one VM must not block the others
                 log.error("internal error while reconciling a VM; skipping it", vm=vm.name, exc_info=True)
                 continue
-            if isinstance(step, NeedHost):
+            if isinstance(step, NeedHost) and (delay_s := placement_delay_s(vm, inventory, self._here_s())):
+                again.append(delay_s)
+            elif isinstance(step, NeedHost):
                 needs[vm.name] = step
             elif isinstance(step, Remove):
                 edits.append(editor.remove(vm))
@@ -146,6 +152,7 @@ class Controller:
         needs, again = needs | rescues, again + due_s
         disturbed = self._is_disturbed(settings)
         again += self._evacuations.observe(inventory, now, lease_s=settings.lease_s, paused=disturbed)
+        again += self._stops.observe(inventory, now)
         histories, due_s = self._histories.update(
             view, inventory, now, lost=lost, failed_starts=_outdone_hosts(inventory), excused=disturbed
         )
@@ -154,11 +161,33 @@ class Controller:
         if others_s:
             return Decision(tuple(transactions(edits)), min([*again, others_s]))
         placed = list(_place(needs, inventory, editor, lost, now, self._rules.starts_at_once))
-        edits += placed
-        if not placed and len(lost) == len(missing):  # VMs without a host take precedence over drains
+        # Each kind of move plans with the same free capacity, so a round makes only the most urgent kind.
+        policy = host_stop_in(view)
+        moves = placed or self._stops.departures(inventory, settled, policy, editor, now)
+        if not moves and len(lost) == len(missing):
             evacuation = self._evacuations.next_edit(inventory, settled, editor, now) if idle else None
-            edits += [evacuation] if evacuation else _drain(inventory, settled, editor, now)
-        return Decision(tuple(transactions(edits)), min(again, default=None))
+            moves, due_s = ([evacuation], []) if evacuation else self._drain(inventory, settled, editor, now)
+            again += due_s
+            if idle and not moves:
+                moves = list(self._stops.returns(inventory, settled, policy, editor))
+        return Decision(tuple(transactions([*edits, *moves])), min(again, default=None))
+
+    def _drain(
+        self, inventory: Inventory, settled: Collection[str], editor: OwnerEditor, now: Moment
+    ) -> tuple[list[Edit], list[float]]:
+        """Move the next VM off a drained host, by live migration or else by a restart. Also return when to retry."""
+        choice = next_departure(inventory, settled)
+        if choice is None or can_migrate(inventory.vms[choice.vm], inventory, choice.host):
+            self._unmigratable.look((), now)
+            return [editor.migrate(inventory.vms[choice.vm], choice, Cause.HOST_DRAINED)] if choice else [], []
+        vm = inventory.vms[choice.vm]
+        assert vm.owner is not None
+        left_s = self._unmigratable.look([vm.name], now)[vm.name].s + lapse_s() - now.s
+        if left_s > 0 and is_unsettled(vm, inventory):
+            return [], [left_s]
+        reason = f"{vm.owner.host} is drained; moving to {choice.host}"
+        change = Change(event=Event.DRAINED, reason=reason, next_host=choice.host)
+        return [editor.change(vm, change, since=now, host_lost=False)], []
 
     def _is_disturbed(self, settings: FailoverSettings) -> bool:
         """Return whether the cluster is in maintenance or recovering as a whole, so that no host is to blame."""
@@ -322,20 +351,6 @@ def _place(
         reason = (f"{host} is lost, and " if host in lost else "") + (held.get(name) or _why_not(vm, free, choice))
         if edit := editor.hold(vm, need, reason, host_lost=host in lost):
             yield edit
-
-
-def _drain(inventory: Inventory, settled: Collection[str], editor: OwnerEditor, now: Moment) -> Iterator[Edit]:
-    """Move the next VM off a drained host: by live migration if possible, or else by a restart."""
-    choice = next_departure(inventory, settled)
-    if choice is not None:
-        vm = inventory.vms[choice.vm]
-        assert vm.owner is not None
-        if can_migrate(vm, inventory, choice.host):
-            yield editor.migrate(vm, choice, Cause.HOST_DRAINED)
-            return
-        reason = f"{vm.owner.host} is drained; moving to {choice.host}"
-        change = Change(event=Event.DRAINED, reason=reason, next_host=choice.host)
-        yield editor.change(vm, change, since=now, host_lost=False)
 
 
 def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> str:

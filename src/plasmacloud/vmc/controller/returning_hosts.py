@@ -21,4 +21,4 @@ def wait_s(inventory: Inventory, here_s: float) -> float:
 def missing_hosts(inventory: Inventory) -> list[str]:
     """Return the hosts that are not ready, but may return and could then take VMs."""
     known = (host for host in inventory.hosts.values() if host.record is not None)
-    return [host.name for host in known if not (host.ready or host.closed or host.confirmed_dead)]
+    return [host.name for host in known if not (host.ready or host.drained or host.confirmed_dead)]

@@ -18,6 +18,8 @@ from typing import Annotated
 
 import msgspec
 
+from plasmacloud.base.failure_timeouts import failure_timeout_s
+
 MAX_REQUEST_BYTES = 1 << 16
 MAX_REPLY_BYTES = 1 << 24
 
@@ -58,6 +60,7 @@ class GuestView(msgspec.Struct, frozen=True, kw_only=True):
     segment: str = ""  # the network of its NIC; see `VmSpec.segment`
     unconfirmed: bool = False  # it runs on grants or its process is frozen, and it needs `Confirm`
     shutting_down: bool = False  # it has been told to power down, and its time is not over
+    stops_with_host: bool = False  # it was powered down at the deadline of the host's stop
     qemu: str = ""  # the version of the process
     silent_since_s: float = 0.0  # when QEMU was sent a status query that is now overdue, on the `boottime_s` clock
 
@@ -78,7 +81,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view
     lease_ttl_s: int = 0  # of the current lease; 0 from a keeper of release 0.2.0
     wanted_ttl_s: int = 0
     guests: tuple[GuestView, ...] = ()
-    waits_for_slow_guests: bool = False  # the host is stopping, and a guest has more time than the host's timeout
+    stopping: bool = msgspec.field(default=False, name="waits_for_slow_guests")
+    """Whether the host has been told to stop. Under this name, supervisors of all releases give it more time."""
 
     def since_outage_s(self, now_s: float) -> float:
         """Return how long ago the host regained a lost lease: 0 while it is lost, and infinity if it never was."""
@@ -157,6 +161,12 @@ class SetLease(_Request, frozen=True, kw_only=True, tag="set-lease"):
     ttl_s: Annotated[int, msgspec.Meta(ge=1)]
 
 
+class PostponeStop(_Request, frozen=True, kw_only=True, tag="postpone-stop"):
+    """Make a stopping host wait ``by_s`` seconds from now for its drain. 0 means that the drain is complete."""
+
+    by_s: float
+
+
 class DisconnectDisk(_Request, frozen=True, kw_only=True, tag="hang-up"):
     """Break the guest's disk connections, except the one named ``keep`` (see `qemu.nbd_connection`)."""
 
@@ -189,11 +199,27 @@ class Forget(_Request, frozen=True, kw_only=True, tag="forget"):
 
 
 KeeperRequest = (
-    GetView | Start | Pause | Resume | Confirm | UseGrants | SetLease | DisconnectDisk | PowerDown | End | Forget
+    GetView
+    | Start
+    | Pause
+    | Resume
+    | Confirm
+    | UseGrants
+    | SetLease
+    | PostponeStop
+    | DisconnectDisk
+    | PowerDown
+    | End
+    | Forget
 )
 
 _order_decoder: msgspec.json.Decoder[KeeperRequest] = msgspec.json.Decoder(KeeperRequest)
 _reply_decoder: msgspec.json.Decoder[View | Answer] = msgspec.json.Decoder(View | Answer)
+
+
+def stop_stall_s() -> float:
+    """Return how long a stopping host waits for a drain that makes no progress. It is twice `drain.lapse_s`."""
+    return 2 * failure_timeout_s(10.0)
 
 
 def encode(message: KeeperRequest | View | Answer) -> bytes:

@@ -63,7 +63,22 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def closed(self) -> bool:
-        """Whether the host is drained and accepts no VMs. An undecodable drain record also counts."""
+        """Whether the host accepts no VMs."""
+        return self.drained or self.stopping
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the host has announced its stop, and has not registered again since."""
+        return self.record is not None and self.record.stopping
+
+    @property
+    def keeps_disks(self) -> bool:
+        """Whether the host is out of service only briefly, so that its replicas are awaited."""
+        return self.stopping if self.drain is None else not self.drain.disks
+
+    @property
+    def drained(self) -> bool:
+        """Whether an operator has drained the host. An undecodable drain record also counts."""
         return self.drain is not None or records.DRAINS + self.name in self.illegible
 
 

@@ -7,7 +7,7 @@ from enum import Enum
 from typing import Final
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
-from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.model.records import Owner, Phase, VmSpec
 
 
 class Event(Enum):
@@ -18,7 +18,7 @@ class Event(Enum):
     FENCED = "older generations are fenced"
     RUNS = "the host reports it running"
     STOP = "the user stops it"
-    DRAINED = "its host is drained"  # and another host has capacity
+    DRAINED = "its host is drained"  # and is stopping, or another host has capacity
     MIGRATES = "a live migration starts"
     STAYED = "the migration fails"
     RESTARTED = "the user restarts it"
@@ -34,7 +34,8 @@ class Cause(Enum):
     RESTARTED = "restarted"  # by its user
     HOST_LOST = "host lost"  # its keeper has no lease any more
     HOST_RESTARTED = "host restarted"  # its keeper has a new incarnation, without the earlier VMs
-    HOST_DRAINED = "host drained"
+    HOST_DRAINED = "host drained"  # by an operator, or because it is stopping
+    HOST_RETURNED = "host returned"  # after its stop, so the VM migrates back
     HOST_UNHEALTHY = "host unhealthy"  # it is alive, but has a condition
     MIGRATED = "migrated"  # by live migration
     ENDED = "ended by itself"
@@ -99,6 +100,13 @@ def after(phase: Phase, event: Event) -> Phase:
     if following is None:
         raise IllegalEvent(phase, event)
     return following
+
+
+def restarts_in_place(spec: VmSpec | None, owner: Owner | None) -> bool:
+    """Return whether a VM is shutting down because its user has requested a restart."""
+    if spec is None or owner is None or spec.restarts == owner.restarts:
+        return False
+    return bool(owner.host) and owner.next_host == owner.host
 
 
 def diagram() -> str:

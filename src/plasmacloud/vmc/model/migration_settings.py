@@ -1,17 +1,21 @@
-"""The cluster-wide settings of live migration. Users write them, and the source host of a migration reads them."""
+"""The cluster-wide settings of live migration. Users write them, and the controller and the hosts read them."""
 
+from collections.abc import Mapping
+from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_size
+from plasmacloud.control.cluster_level import require
 from plasmacloud.vmc.model.records import PREFIX
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
+    from plasmacloud.client import Client, KeyValue
 
 SETTINGS_KEY: Final = PREFIX + "migration/settings"
+HOST_STOP_KEY: Final = PREFIX + "migration/host-stop"
 MIN_BANDWIDTH: Final = 20 << 20
 """In bytes per second. At this rate, two passes over a guest's memory fit into the time limit of its migration."""
 MAX_BANDWIDTH: Final = 1 << 40
@@ -22,6 +26,36 @@ class MigrationSettings(msgspec.Struct, frozen=True, kw_only=True):
     """``bandwidth`` limits each migration, in bytes per second. 0 means no limit."""
 
     bandwidth: Annotated[int, msgspec.Meta(ge=0, le=MAX_BANDWIDTH)] = 0
+
+
+class HostStop(StrEnum):
+    """What happens to the guests of a host that stops. A cluster without the setting shuts them down."""
+
+    MIGRATE = "migrate"
+    SHUTDOWN = "shutdown"
+
+    @property
+    def record(self) -> bytes:
+        """The value of `HOST_STOP_KEY`."""
+        return msgspec.json.encode(self)
+
+
+def host_stop_in(view: Mapping[str, "KeyValue"]) -> HostStop:
+    """Return the setting in a view of the store."""
+    is_set = HOST_STOP_KEY in view and view[HOST_STOP_KEY].value == HostStop.MIGRATE.record
+    return HostStop.MIGRATE if is_set else HostStop.SHUTDOWN
+
+
+async def read_host_stop(client: "Client") -> HostStop:
+    """Return what happens to the guests of a host that stops. Raises `ClientError`."""
+    return host_stop_in({stored.key.decode(): stored for stored in await client.get(HOST_STOP_KEY)})
+
+
+async def write_host_stop(client: "Client", policy: HostStop) -> None:
+    """Set what happens to the guests of a host that stops. Raises `LevelError` and `ClientError`."""
+    if policy is HostStop.MIGRATE:
+        await require(client, "on-host-stop")
+    await client.put(HOST_STOP_KEY, policy.record)
 
 
 async def read_bandwidth(client: "Client") -> int:

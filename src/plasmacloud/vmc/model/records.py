@@ -2,7 +2,7 @@
 
 ::
 
-    /plasmacloud/vmc/v1/hosts/HOST      `HostRecord`   the host's agent, at startup; remains while the host is down
+    /plasmacloud/vmc/v1/hosts/HOST      `HostRecord`   the host's agent; remains while the host is down
     /plasmacloud/vmc/v1/alive/HOST      `HostLease`    the host's keeper, on its lease: the host is alive
     /plasmacloud/vmc/v1/switches/HOST   `Switch`       the host's agent: its tunnel endpoint
     /plasmacloud/vmc/v1/drains/HOST     `Drain`        users: the host is drained
@@ -85,6 +85,9 @@ CONTROLLER_ELECTION = "vmc-controller"
 POWER_CUT = "ended by the host"
 """The `Report.status` of a guest that its host has powered off, as opposed to one that has shut down."""
 
+HOST_STOPPED = "ended because its host is stopping"
+"""The `Report.status` of a guest that its stopping host has powered down before the controller asked for that."""
+
 DISK_STALL, QEMU_STALL = "disk", "qemu"
 """The values of `Report.stall`: disk requests get no reply, or QEMU's monitor does not respond."""
 
@@ -154,6 +157,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     failover_settings: bool = False
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
     heartbeat: bool = False  # whether its agent keeps a heartbeat; see `host_health`
+    stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
 
 
@@ -384,6 +388,8 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     evacuation_targets: tuple[str, ...] = ()  # the targets of the attempts to migrate off an unhealthy host
     requested_targets: tuple[str, ...] = ()  # those of the attempts for a user's request that names no target
     after_power_cut: bool = False  # this generation is a planned restart of a guest that did not shut down
+    returns_to: str = ""  # the host whose stop has displaced the VM
+    return_attempts: int = 0  # how often a migration back to that host has begun
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):

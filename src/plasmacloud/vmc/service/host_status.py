@@ -90,7 +90,7 @@ def _state(host: Host, vms: list[str]) -> str:
         return "unreadable"
     if host.confirmed_dead:
         return "dead"
-    if host.drain is not None and host.lease is not None:
+    if (host.drain is not None and host.lease is not None) or (host.stopping and host.ready):
         return "draining" if vms else "drained"
     if any(each.effect.includes(Effect.AVOID) for each in host.conditions):
         return "unhealthy"

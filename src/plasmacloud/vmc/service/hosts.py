@@ -42,7 +42,7 @@ async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = 
         vms = tuple(vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host)
         description = f"drain requested: {reason}" if reason else "drain requested"
         await record_request(client, new_task("drain", host, "host"), DrainGoal(since_ns, vms), description)
-    return inventory.hosts[host].closed
+    return inventory.hosts[host].drained
 
 
 async def undrain(client: "Client", host: str) -> bool:
@@ -51,7 +51,7 @@ async def undrain(client: "Client", host: str) -> bool:
     if host not in inventory.hosts:
         raise no_such_host(host, inventory.hosts)
     await client.txn(Txn().then(delete(records.DRAINS + host), delete(HISTORIES + host)))
-    return inventory.hosts[host].closed
+    return inventory.hosts[host].drained
 
 
 async def remove(client: "Client", host: str) -> None:

@@ -48,7 +48,7 @@ DERIVED_KINDS: Final = (
     "rebalance",
 )
 """The kinds of recorded tasks whose work `find_tasks` lists."""
-_MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value, Cause.HOST_UNHEALTHY.value)
+_MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value, Cause.HOST_RETURNED.value, Cause.HOST_UNHEALTHY.value)
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,7 +95,7 @@ def _of_vms(inventory: Inventory) -> Iterator[Task]:
 
 def _of_hosts(inventory: Inventory) -> Iterator[Task]:
     for host in inventory.hosts.values():
-        if host.closed:
+        if host.drained:
             so_far = progress(inventory, host.name, ())
             if left := [*so_far.leaving, *so_far.staying]:
                 yield _task("drain", host.name, f"VMs still to move: {', '.join(left)}", cancellable=True)

@@ -337,6 +337,7 @@ class Placement:
             short_of_space.discard(move.target)
         ranked = [name for name in ranked if name in servers]
         if spec.local_disk:
+            host = (vm.owner.returns_to if vm.owner else "") or host  # A disk does not follow a VM that will return.
             local = [
                 name for name in ranked if self.machines[name] == host and not servers[name].is_failing_for(spec.disk)
             ]

@@ -10,10 +10,7 @@ from pathlib import Path
 from typing import cast
 from unittest.mock import Mock
 
-import pytest
-
 from plasmacloud.base.process import ManagedProcess
-from plasmacloud.cluster.supervisor.supervisor import SLOW_GUESTS_S
 from plasmacloud.vmc.host.agent.reconcile import how_it_ended
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.keeper.guest_process import FACTS, PRESS_EVERY_S, Guest
@@ -126,24 +123,16 @@ def test_a_sleeping_guest_is_woken_without_losing_a_pause() -> None:
     assert commands(guest) == ["system_wakeup", "stop", "system_wakeup", "stop"]
 
 
-def test_a_pause_does_not_end_a_shutdown_unless_the_host_stops() -> None:
+def test_neither_a_pause_nor_the_hosts_stop_shortens_a_shutdown() -> None:
     guest = running_guest()
     guest.power_down(0.0, within_s=300.0)
     receive(guest, {"id": "human-monitor-command", "return": "= 0x0100"}, {"event": "STOP"})
     guest.tick(100.0)
     assert commands(guest) == ["human-monitor-command", "system_powerdown"]
     assert guest.view().shutting_down
-    assert guest.stop_with_host(100.0, 30.0) == 200.0
-    guest.tick(101.0)
-    assert commands(guest)[-1] == "quit"
-
-
-@pytest.mark.parametrize(("own_s", "expected_s"), [(0, 30), (5, 5), (600, 600), (86400, SLOW_GUESTS_S)])
-def test_a_stopping_host_gives_a_guest_its_own_timeout_up_to_a_limit(own_s, expected_s) -> None:
-    guest = running_guest()
-    guest.stop_timeout_s = own_s
-    guest.stop_with_host(0.0, 30.0)
-    assert guest.wake_at() == expected_s
+    assert not guest.stop_with_host(100.0, 30.0)
+    guest.tick(299.0)
+    assert guest.view().shutting_down
 
 
 def test_the_qemu_version_comes_from_the_running_process() -> None:

@@ -63,6 +63,7 @@ def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None
     world.launch()
     world.wait_until(RunState.RUNNING)
     world.host.process.signal(signal.SIGTERM)
+    world.set_phase(Phase.RUNNING, host="h2")
     assert world.host.process.wait(DEADLINE_S) == 0
 
 

@@ -20,6 +20,7 @@ from plasmacloud.vmc.controller.task import run_controller
 from plasmacloud.vmc.host.agent.console_server import ConsoleServer
 from plasmacloud.vmc.host.agent.gateways import Gateways
 from plasmacloud.vmc.host.agent.guest_loop import GuestLoop
+from plasmacloud.vmc.host.agent.host_stop import follow_stop
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from plasmacloud.vmc.host.agent.keeper_watch import KeeperWatch
 from plasmacloud.vmc.host.agent.lease_support import LeaseSupport
@@ -33,6 +34,7 @@ from plasmacloud.vmc.host.checks.store_outage import StoreOutages
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.data_dir import DataDir
 from plasmacloud.vmc.host.progress.watch import ProgressWatch
+from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.tls import PoolTls
@@ -77,7 +79,10 @@ async def run_agent(config: AgentConfig) -> None:
         consoles = ConsoleServer(data_dir, lambda: keeper.guests, gateways, tls, usage)
 
         reach = DiskReach(client, PoolTls(credentials), config.host.name)
-        registration = Registration(config, qemu, client, listener.getsockname()[0], reach)
+        installed = InstalledQemu(qemu, config.accelerator, data_dir.path)
+        registration = Registration(
+            config, installed, client, listener.getsockname()[0], reach, lambda: keeper.view.stopping
+        )
         networks = Networks(config, client, keeper, gateways, plugged, data_dir, listener.getsockname()[0])
 
         async def look_after_guests() -> None:
@@ -91,6 +96,8 @@ async def run_agent(config: AgentConfig) -> None:
             "lease support": LeaseSupport(config, client, keeper).run,
             "consoles": lambda: consoles.run(listener.dup()),
             "usage": usage.run,
+            "host stop": lambda: follow_stop(config.host.name, client, keeper, registration),
+            "QEMU updates": installed.run,
             "registration": registration.run,
             "heartbeat": lambda: registration.then(registration.heartbeat.run),
             "health checks": lambda: registration.then(checks.run),

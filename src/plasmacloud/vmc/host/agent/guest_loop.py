@@ -229,7 +229,7 @@ class GuestLoop:
                 self._still_paused.discard(vm)
             if vm in self._busy or asyncio.get_running_loop().time() < self._not_before.get(vm, 0.0):
                 continue
-            self._departures.check(vm, wanted.owner)
+            self._departures.check(vm, None if guest is not None and guest.stops_with_host else wanted.owner)
             behind = self._follower.is_behind(guest, wanted.export)
             watch = self._watches.get(vm)
             asked_agent = watch is not None and 0 < watch.shutdown_age_s < self._shutdown_timeout_s(wanted)

@@ -29,8 +29,10 @@ import msgspec
 
 from plasmacloud.vmc.host.protocol import DEAD_STATES, HUNG, GuestState, GuestView
 from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.lifecycle import restarts_in_place
 from plasmacloud.vmc.model.records import (
     DISK_STALL,
+    HOST_STOPPED,
     POWER_CUT,
     Departure,
     Export,
@@ -142,6 +144,8 @@ def plan(
         return ReconcilePlan(Step.FOLLOW, report_of(host, guest, said))
     to_pause = (wanted.spec is not None and wanted.spec.paused) or (wanted.export is not None and wanted.export.moving)
     match owner.phase, guest.state:
+        case Phase.MIGRATING, _ if guest.stops_with_host:  # It would power off on the target, and stay off.
+            return ReconcilePlan()
         case Phase.MIGRATING, _:
             return _departing(owner, wanted, report_of(host, guest, said), to_pause=to_pause)
         case Phase.STARTING | Phase.RUNNING, GuestState.STARTING:
@@ -234,7 +238,7 @@ def shutdown_timeout_s(wanted: VmRecords, host_timeout_s: float) -> float:
     spec, owner = wanted.spec, wanted.owner
     if spec is None or owner is None:
         return host_timeout_s
-    is_drained = spec.running and owner.next_host not in ("", owner.host)
+    is_drained = spec.running and bool(owner.next_host) and not restarts_in_place(spec, owner)
     return max(spec.guest_timeout_s(host_timeout_s), 0.0 if is_drained else spec.shutdown_timeout_s)
 
 
@@ -312,6 +316,8 @@ def report_of(host: str, guest: GuestView, said: str) -> Report:
 
 def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
     """Return a description of how the guest exited, and whether the exit was intended."""
+    if guest.stops_with_host:  # After an intended exit, the VM would stay off.
+        return HOST_STOPPED, False
     if guest.cause == "guest-shutdown":
         return "powered off", True
     if guest.ordered and guest.arrives and not guest.boots and not guest.running_ns:

@@ -18,11 +18,10 @@ from plasmacloud.vmc.host.checks.heartbeat import Heartbeat
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, cpu_model
-from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor, probe_cpu
-from plasmacloud.vmc.host.qemu.hardware_probe import supported_hardware
+from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
+from plasmacloud.vmc.host.qemu.cpu_probe import cpu_vendor
 from plasmacloud.vmc.model.records import ALIVE, HOSTS, HostLease, HostRecord, decode_record, encode_record
 from plasmacloud.vmc.network.bridges import has_ovn, usable_bridges
-from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.tls_credentials import is_complete
 
 _STORE_AGAIN_S: Final = 0.3
@@ -32,20 +31,28 @@ _LOOK_EVERY_S: Final = 5.0
 class Registration:
     """Keeps the host's record current. ``done`` is set after the first write; ``listen`` is the console address."""
 
-    def __init__(self, config: AgentConfig, qemu: Qemu, client: Client, listen: str, reach: DiskReach) -> None:
+    def __init__(
+        self,
+        config: AgentConfig,
+        qemu: InstalledQemu,
+        client: Client,
+        listen: str,
+        reach: DiskReach,
+        is_stopping: Callable[[], bool],
+    ) -> None:
         self._reach = reach
         self._config = config
         self._qemu = qemu
         self._client = client
         self._listen = listen
         self._tunnels = False
-        self._hardware = supported_hardware(qemu)
-        self._cpu = probe_cpu(qemu, config.accelerator, Path(config.host.data_dir, "cpu-models.json"))
         authority = open_authority(config.host.store.tls_files, Path(config.host.data_dir))
         self._guest_ca = "" if authority is None else authority.certificate
         self._started_ns = time.time_ns()
         self.heartbeat = Heartbeat(client, config.host.name)
         self.done = asyncio.Event()
+        self._is_stopping = is_stopping
+        self._stop_announced = asyncio.Event()
 
     async def run(self) -> None:
         """Publish the record until cancelled. Raises `ClientError` or `LevelError`."""
@@ -58,9 +65,16 @@ class Registration:
             if record != said and await self._say(record):
                 said = record
                 self.done.set()
+                if record.stopping:
+                    self._stop_announced.set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LOOK_EVERY_S if record == said else _STORE_AGAIN_S):
                     await self._reach.changed.wait()
+
+    async def announce_stop(self) -> None:
+        """Return when the record says that the host is stopping."""
+        self._reach.changed.set()
+        await self._stop_announced.wait()
 
     async def then(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task once the host is registered, and so owns its name."""
@@ -69,6 +83,7 @@ class Registration:
 
     def _record(self) -> HostRecord:
         host = self._config.host
+        qemu, hardware, cpu = self._qemu.current
         self._tunnels = self._tunnels or bool(tunnel_address(self._listen, self._client))
         return HostRecord(
             name=host.name,
@@ -77,13 +92,13 @@ class Registration:
             accelerator=self._config.accelerator,
             kvm_unusable=self._config.accelerator != "kvm" and not os.environ.get(VARIABLE),
             cpu=cpu_model(),
-            cpu_models=self._cpu.models,
-            cpu_flags=self._cpu.flags,
-            cpu_implied_flags=self._cpu.implied_flags,
+            cpu_models=cpu.models,
+            cpu_flags=cpu.flags,
+            cpu_implied_flags=cpu.implied_flags,
             cpu_vendor=cpu_vendor(),
             failover_settings=True,
             heartbeat=True,
-            qemu=".".join(map(str, self._qemu.version)),
+            qemu=".".join(map(str, qemu.version)),
             cpus=host.cpus,
             memory_mib=host.memory_mib,
             vm_overhead_mib=host.vm_overhead_mib,
@@ -96,8 +111,9 @@ class Registration:
             reaches=self._reach.answers(),
             confirms_outages=True,
             ovn=has_ovn(),
-            hardware=self._hardware,
+            hardware=hardware,
             features=host_features(),
+            stopping=self._is_stopping(),
             started_ns=self._started_ns,
         )
 

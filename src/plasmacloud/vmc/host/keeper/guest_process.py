@@ -33,9 +33,6 @@ from plasmacloud.vmc.model.grants import Instance
 QUIT_WITHIN_S = 2.0
 """How long QEMU gets to flush and exit; with an unreachable disk it would wait forever."""
 
-MAX_HOST_STOP_S = 1200.0
-"""How long a VM can delay the stop of its host. systemd forces a machine's power-off after 30 minutes."""
-
 PRESS_EVERY_S = 5.0
 """The power button is pressed repeatedly, because a booting guest misses it. Repeats do not disturb a shutdown."""
 
@@ -204,6 +201,7 @@ class Guest:
             boots=self._order.boots,
             segment=self.segment,
             shutting_down=self._quit_at_s is not None and not self._killed,
+            stops_with_host=self._host_stops,
             qemu=self._qemu,
             silent_since_s=self._queried_s if self._silent else 0.0,
         )
@@ -217,9 +215,8 @@ class Guest:
     def waits_for_grants(self) -> bool:
         """Whether the guest is stopped, and grants are enough to let it continue without asking the agent."""
         stopped = self.state is GuestState.BLOCKED or (self.state is GuestState.PAUSED and self._held_back)
-        return self.frozen or (
-            stopped and self.should_run and not (self._migrates or self._ordered or self._unanswered)
-        )
+        is_ending = self._killed or (self._ordered and self._quit_at_s is None)
+        return self.frozen or (stopped and self.should_run and not (self._migrates or is_ending or self._unanswered))
 
     def run(self) -> None:
         """Resume the vCPUs."""
@@ -286,13 +283,13 @@ class Guest:
             self._say("human-monitor-command", {"command-line": _POWER_BUTTON})
         self._quit_at_s = now_s + within_s
 
-    def stop_with_host(self, now_s: float, host_timeout_s: float) -> float:
-        """Power the guest down because its host is stopping, and return the time that it gets."""
-        wanted_s = max(self.stop_timeout_s or host_timeout_s, (self._quit_at_s or now_s) - now_s)
-        within_s = min(wanted_s, max(host_timeout_s, MAX_HOST_STOP_S))
+    def stop_with_host(self, now_s: float, within_s: float) -> bool:
+        """Power the guest down because its host is stopping. Return False if its exit had already been requested."""
+        if self._ordered:
+            return False
         self._host_stops = True
         self.power_down(now_s, within_s)
-        return within_s
+        return True
 
     def wake_at(self) -> float:
         """Return the time at which `tick` next has work."""
@@ -303,11 +300,10 @@ class Guest:
         """End a guest whose time to power down is over, and kill a QEMU that does not quit."""
         if self.frozen:
             self.freeze()  # in case another program has sent SIGCONT
-        is_stuck = self._host_stops and (self.frozen or self.state is not GuestState.RUNNING)  # No agent resumes it.
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = None
             self.kill(ordered=True)
-        elif self._quit_at_s is not None and (now_s >= self._quit_at_s or is_stuck):
+        elif self._quit_at_s is not None and now_s >= self._quit_at_s:
             self._quit(now_s)
         elif self._press_at_s is not None and now_s >= self._press_at_s:
             self._press_power_button(now_s)

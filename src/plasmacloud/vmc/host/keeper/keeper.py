@@ -7,6 +7,7 @@ before anything else. Blocking work happens elsewhere: the lease, grants and fil
 """
 
 import contextlib
+import math
 import selectors
 import signal
 import socket
@@ -30,6 +31,7 @@ from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.log_relay import LogRelay
 from plasmacloud.vmc.host.keeper.priority import rank_as_guest
+from plasmacloud.vmc.host.keeper.stop_deadline import StopDeadline
 from plasmacloud.vmc.host.protocol import GuestState
 
 _TICK_S = 0.1
@@ -42,6 +44,8 @@ _DISK_RETRY_S = 1.0
 _LAST_OUTPUT_S = 2.0
 """How long the report of a guest's exit waits for its last output to reach the log files."""
 _LAST_OUTPUT_POLL_S = 0.005
+_EMPTY_HOST_WAIT_S = 5.0
+"""How long a host without guests waits for its lease, in order to announce its stop."""
 _AGENT_ENDS_WITHIN_S = 2.0
 _LEASE_RETURNS_WITHIN_S = 3.0
 
@@ -80,22 +84,24 @@ class Keeper:
         self._selector = selectors.DefaultSelector()
         self._said = b""  # the last view
         self._answers: list[tuple[LineSocket, protocol.Answer]] = []  # answers to this iteration's requests
-        self._slow_guests: list[Guest] = []  # those that may take longer to stop than the host's timeout
+        self._deadline = StopDeadline(initial.config.stop_within_s)
+        self._had_lease_s = -math.inf
         self._stops = 0  # number of stop signals received
 
     def run(self) -> None:
-        """Run until a stop signal arrives and all guests have exited. A second signal kills them."""
+        """Run until a stop signal arrives and the host is drained. A second signal kills the guests."""
         with self._listen(), self._signals():
             self._lease.start()
             self._grants.start()
             self._inherit()
             woke_s = boottime_s()
-            while not self._stops:
+            while not (self._stops and self._advance_stop(woke_s)):
                 now_s = self._turn()
                 self._supervise_agent(now_s, now_s - woke_s)
-                self._handover.tick(now_s)
+                if not self._stops:
+                    self._handover.tick(now_s)
                 woke_s = now_s
-            self._shut_down()
+            self._exit()
 
     def _turn(self) -> float:
         """Run one loop iteration and return its wakeup time."""
@@ -128,6 +134,7 @@ class Keeper:
         held = self._grants.held
         grants = {vm: held[guest.instance] for vm, guest in self._guests.items() if guest.instance in held}
         due = self._guard.check(now_s, self._lease.held, grants)
+        self._had_lease_s = now_s if self._guard.may_run else self._had_lease_s
         for vm in due.pause:
             self._guests[vm].pause(for_lease=True)
         for vm in due.freeze:
@@ -150,7 +157,7 @@ class Keeper:
         """Ask for grants while the lease is in doubt, and without a lease, resume the guests that have them."""
         asking = self._alive() if self._guard.wants_grants(now_s) else ()
         self._grants.want({guest.instance: guest.grant_servers for guest in asking if guest.grant_servers})
-        if self._guard.may_run or self._stops:
+        if self._guard.may_run:
             return
         for vm, until_s in grants.items():
             guest = self._guests[vm]
@@ -293,7 +300,7 @@ class Keeper:
             regained_s=self._guard.regained_s,
             lease_ttl_s=self._lease.ttl_s,
             wanted_ttl_s=self._lease.wanted_ttl_s,
-            waits_for_slow_guests=any(guest.view().shutting_down for guest in self._slow_guests),
+            stopping=self._deadline.has_begun,
             guests=tuple(guest.view(on_grants=vm in on_grants) for vm, guest in self._guests.items()),
         )
         said = protocol.encode(view)
@@ -320,6 +327,9 @@ class Keeper:
             return ""
         if isinstance(order, protocol.SetLease):
             self._lease.wanted_ttl_s = order.ttl_s
+            return ""
+        if isinstance(order, protocol.PostponeStop):
+            self._deadline.postpone(now_s, order.by_s)
             return ""
         guest = self._guests.get(order.vm)
         if isinstance(order, protocol.Start):
@@ -362,8 +372,6 @@ class Keeper:
 
     def _refusal(self, epoch: int) -> str:
         """Return why a guest may not run on a decision made in ``epoch``, or "" if it may."""
-        if self._stops:
-            return "the host is being stopped"
         if not self._guard.may_run:
             return "the host has no lease"
         if epoch != self._guard.epoch:
@@ -371,6 +379,8 @@ class Keeper:
         return ""
 
     def _start(self, order: protocol.Start, there: Guest | None) -> str:
+        if self._deadline.has_passed(boottime_s()):
+            return "the host is being stopped"
         if refused := self._refusal(order.epoch):
             return refused
         if there is not None and there.state is not GuestState.ENDED:
@@ -465,26 +475,26 @@ class Keeper:
         elif number != signal.SIGHUP or not self._stops:  # a closing terminal may send SIGHUP twice
             self._stops += 1
 
-    def _shut_down(self) -> None:
-        """Stop the agent, power down the guests, then release the lease.
+    def _advance_stop(self, now_s: float) -> bool:
+        """Enforce the deadline of the stop, and return whether the keeper may exit."""
+        if not self._deadline.has_begun:
+            log.info("stopping", guests=len(self._alive()))
+            self._deadline.begin(now_s, self._had_lease_s)
+        is_forced = self._stops > 1 or self._deadline.is_exhausted(now_s)
+        for guest in self._alive():
+            within_s = self._deadline.shutdown_due_s(now_s, guest.stop_timeout_s)
+            if is_forced:
+                guest.stop_with_host(now_s, 0.0)
+                guest.kill(ordered=True)
+            elif within_s is not None and guest.stop_with_host(now_s, within_s):
+                log.warning("guest was not drained in time; shutting it down", vm=guest.vm, timeout_s=round(within_s))
+        is_offline = now_s > self._had_lease_s + _EMPTY_HOST_WAIT_S
+        return not self._alive() and (is_forced or self._deadline.has_passed(now_s) or is_offline)
 
-        The agent stops first, because it would report the guests as permanently stopped.
-        """
-        log.info("stopping", guests=sum(guest.state is not GuestState.ENDED for guest in self._guests.values()))
+    def _exit(self) -> None:
+        """End the agent and release the lease."""
+        self._deadline.postpone(boottime_s(), 0.0)
         self._end_agent()
-        stopping, host_timeout_s = self._alive(), self._initial.config.stop_within_s
-        for guest in stopping:
-            if (within_s := guest.stop_with_host(boottime_s(), host_timeout_s)) > host_timeout_s:
-                log.info("waiting longer for a guest to shut down", vm=guest.vm, timeout_s=round(within_s))
-                self._slow_guests.append(guest)
-        while self._alive():
-            if self._stops > 1:
-                for guest in self._alive():
-                    guest.kill(ordered=True)
-            self._turn()
-        for guest in stopping:
-            if (view := guest.view()).running_ns and view.cause != "guest-shutdown":
-                log.info("guest was powered off, because it did not shut down", vm=guest.vm)
         self._lease.give_back()
         deadline_s = boottime_s() + _LEASE_RETURNS_WITHIN_S
         while not self._lease.gone and boottime_s() < deadline_s:

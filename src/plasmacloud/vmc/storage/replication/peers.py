@@ -168,12 +168,12 @@ class Peers:
         return max(self.settings.lease_s, failure_timeout_s(LEASE_S)) + SETTLE_S
 
     def is_in_maintenance(self, name: str, missing_s: float) -> bool:
-        """Return whether an operator has announced the absence of a server that has been missing for this long."""
+        """Return whether a drain or a stop explains the absence of a server that has been missing for this long."""
         if self._is_confirmed_dead(name) or (name in self.alive and self._response(name) is not Response.SILENT):
             return False
         if self.settings.suspension is not None:
             return True
-        kept = {host.name for host in self.hosts.values() if host.drain is not None and not host.drain.disks}
+        kept = {host.name for host in self.hosts.values() if host.keeps_disks}
         kept -= {machine for server, machine in self._machines.items() if server != name}  # It has a new server.
         # A server that left before this process started may be on any of these machines.
         return missing_s < _MAINTENANCE_S and (self._known[name].host in kept if name in self._known else bool(kept))
