@@ -10,12 +10,13 @@ from tools.package.acceptance.cluster import (
     last_commit,
     on_each,
 )
-from tools.package.acceptance.machines import POOL, Machine
+from tools.package.acceptance.machines import POOL, Machine, wait_for
 from tools.package.acceptance.networks import expect_floating_address
 
 _APT = "apt-get -y -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
 _BACKUPS = "/mnt/nas/plasma"
 _KEY = "--key-file /etc/plasma/backup.key"
+_SERVICE = "systemctl show plasma -p MainPID -p ActiveState"
 _ACCEPTED = "readlink /var/lib/plasma/server/release"
 
 
@@ -52,13 +53,31 @@ def accept(cluster: Cluster) -> None:
 
 
 def reboot(cluster: Cluster) -> None:
-    """Reboot the machine that runs the VM."""
+    """Reboot the machine that runs the VM, without a drain."""
     host = cluster.host_of("db1")
-    before = last_commit(host, "db1")
+    before, copies = last_commit(host, "db1"), _full_copies(cluster)
     host.reboot()
-    expect_restart_without_loss(host, "db1", before)
-    cluster.wait_until_protected()
+    _wait_for_return(cluster, host)
+    expect_no_restart(host, "db1", before)
+    expect(_full_copies(cluster) == copies, "the reboot has copied a whole disk")
     expect_floating_address(cluster)
+
+
+def lose_drive(cluster: Cluster) -> None:
+    """Take the pool's drive from the machine that runs the VM, boot without it, and put it back."""
+    host = cluster.host_of("db1")
+    before, service = last_commit(host, "db1"), host.read(_SERVICE)
+    # systemd stops the mount unit of a device that disappears. The unmount itself fails while files are open.
+    host.run(f"systemctl stop {POOL}", check=False)
+    expect(host.run(_SERVICE) == service, "the loss of a drive has stopped the service")
+    host.run(f"cp /etc/fstab fstab; echo '/dev/gone {POOL} ext4 nofail,x-systemd.device-timeout=5' >/etc/fstab")
+    host.reboot()
+    host.retry("journalctl -b -u plasma | grep -m 1 'is probably not mounted'")
+    wait_for("db1 to return to the machine without a drive", lambda: cluster.host_of("db1") is host)
+    expect(not host.run(f"ls -A {POOL}"), "the pool has used the empty mount point")
+    host.run(f"cp fstab /etc/fstab; systemctl daemon-reload; mount {POOL}")
+    cluster.wait_until_protected()
+    expect_no_restart(host, "db1", before)
 
 
 def replace_disk(cluster: Cluster) -> None:
@@ -179,8 +198,17 @@ def remove(cluster: Cluster) -> None:
     )
     host.run(f"{_APT} install /mnt/nas/old.deb")
     host.run("systemctl enable --now plasma")
-    expect_restart_without_loss(host, "db1", before)
+    _wait_for_return(cluster, host)
+    expect_no_restart(host, "db1", before)
+
+
+def _wait_for_return(cluster: Cluster, host: Machine) -> None:
+    wait_for(f"db1 to return to {host.name}", lambda: cluster.host_of("db1") is host)
     cluster.wait_until_protected()
+
+
+def _full_copies(cluster: Cluster) -> list[int]:
+    return [machine.read("journalctl -u plasma").count("whole disk") for machine in cluster.machines]
 
 
 def _install_package(machine: Machine, package: str) -> None:

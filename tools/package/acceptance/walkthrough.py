@@ -22,6 +22,7 @@ STEPS: dict[str, Callable[[Cluster], None]] = {
     "traffic": networks.check_networks,
     "upgrade": servers.upgrade,
     "reboot": servers.reboot,
+    "drive": servers.lose_drive,
     "disaster": servers.restore_cluster,
 }
 
