@@ -24,7 +24,7 @@ DIRECTORY: Final = Path("/etc/systemd/system")
 PACKAGED_UNIT: Final = Path("/usr/lib/systemd/system") / UNIT
 PACKAGED_COMMAND: Final = "/usr/bin/plasma"
 NEEDRESTART: Final = Path("/etc/needrestart/conf.d")
-_NEEDRESTART_TEXT: Final = r"""# Restarting plasma.service would power down all guests. Drain the host first.
+_NEEDRESTART_TEXT: Final = r"""# Restarting plasma.service would move or restart all guests of this host.
 $nrconf{override_rc}{qr(^plasma\.service$)} = 0;
 """
 _COMMAND_S: Final = 30.0

@@ -83,3 +83,10 @@ def test_a_schedule_says_how_old_a_backup_may_be() -> None:
 def test_a_host_that_has_fallen_back_to_emulation_is_reported() -> None:
     findings = run_checks(DoctorInputs(now_s=0, hosts_without_kvm=("h2",)))
     assert [it.subject for it in findings if "cannot use KVM" in it.says] == ["h2"]
+
+
+@pytest.mark.parametrize(("hosts", "is_unset", "findings"), [(2, True, 1), (1, True, 0), (2, False, 0)])
+def test_migration_at_a_host_stop_is_suggested_until_the_operator_has_chosen(hosts, is_unset, findings):
+    host = msgspec.structs.replace(MACHINE, roles=(RoleReport(name="host", state="ready"),))
+    facts = msgspec.structs.replace(WELL, machines=(host,) * hosts, lacks_host_stop_setting=is_unset)
+    assert sum("--on-host-stop migrate" in advice.command for advice in run_checks(facts)) == findings

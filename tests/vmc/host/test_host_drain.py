@@ -1,6 +1,7 @@
 """A host is drained while a real guest writes to its disk."""
 
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ from host_rig import HostCluster
 
 from plasmacloud.guests.ticker import TickLog, find_flaws, read_disk
 from support.store import Store
-from support.wait import wait_until
+from support.wait import DEADLINE_S, wait_until
 
 
 @pytest.mark.slow
@@ -36,3 +37,16 @@ def test_a_drain_migrates_a_running_guest_and_keeps_its_hardware_version(store: 
         plasma("backup", "run", str(tmp_path / "backups"), "--vms", "clock")
         plasma("backup", "restore-vm", str(tmp_path / "backups"), "clock", "--as", "restored")
         assert json.loads(plasma("vm", "show", "restored", "-o", "json"))["hardware"] == 1, "a backup keeps the version"
+
+        assert cluster.cli.json("cluster", "migration", "show")["on_host_stop"] == "shutdown"
+        plasma("cluster", "migration", "set", "--on-host-stop", "migrate")
+        plasma("host", "undrain", "h1")
+        keeper = cluster.hosts["h2"].process
+        keeper.signal(signal.SIGTERM)
+        assert keeper.wait(DEADLINE_S) == 0
+        assert cluster.show("clock")["host"] == "h1", "a stop is a drain too"
+        keeper.start()
+        wait_until(lambda: cluster.show("clock")["host"] == "h2", "the guest returns")
+        before = ticks().ring[-1].counter
+        wait_until(lambda: ticks().ring[-1].counter > before, "it ticks on its former host")
+        assert (ticks().ring[-1].boot, find_flaws(ticks())) == (1, ())

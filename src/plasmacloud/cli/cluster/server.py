@@ -94,7 +94,7 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     """Run all roles of this machine (store, pool, host, APIs) from one configuration file.
 
     Roles start in order, each after the previous one is ready, and are restarted if they exit. SIGTERM stops them in
-    reverse order: guests power down and restart on other machines. SIGKILL ends only the supervisor: the roles keep
+    reverse order, after the guests have migrated or shut down. SIGKILL ends only the supervisor: the roles keep
     running, and the next `plasma server` adopts them.
     """
     if example:

@@ -40,7 +40,7 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     stopping: bool = False
     """Whether the supervisor is stopping all roles in order to exit."""
     waits_for_slow_guests: bool = False
-    """Whether its host is stopping, and gives a guest more time than usual."""
+    """Whether its host is stopping, and waits for guests to migrate or shut down."""
     program: str = ""
     """The version of the supervisor itself. It is empty in release 0.4.0, whose supervisor needs a `replacement`."""
     can_halt: bool = False

@@ -1,4 +1,4 @@
-"""Asks a host whether it has guests, and whether it is waiting for those with a long stop timeout."""
+"""Asks a host whether it has guests, and whether its stop is still waiting for them."""
 
 import asyncio
 import contextlib

@@ -16,6 +16,7 @@ import msgspec
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.durable_file import create_directory_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.memory.oom_score import PROTECTED, set_oom_score
 from plasmacloud.base.restart_policy import describe_ending
@@ -170,7 +171,7 @@ class Supervisor:
     def _take_directory(self) -> IO[bytes]:
         """Lock the state directory, and return the lock file to hold until exit. Raises `ConfigError`."""
         try:
-            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_directory_durably(self._directory, mode=0o700)
             if self._log_bytes:
                 (self._directory / "log").mkdir(exist_ok=True)
             lock = (self._directory / OWN_LOCK).open("ab")

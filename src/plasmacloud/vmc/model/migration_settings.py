@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.units import format_size
-from plasmacloud.control.cluster_level import require
+from plasmacloud.control.cluster_level import read_level, require
 from plasmacloud.vmc.model.records import PREFIX
 
 if TYPE_CHECKING:
@@ -49,6 +50,11 @@ def host_stop_in(view: Mapping[str, "KeyValue"]) -> HostStop:
 async def read_host_stop(client: "Client") -> HostStop:
     """Return what happens to the guests of a host that stops. Raises `ClientError`."""
     return host_stop_in({stored.key.decode(): stored for stored in await client.get(HOST_STOP_KEY)})
+
+
+async def lacks_host_stop(client: "Client") -> bool:
+    """Return whether the setting is available and has not been chosen. Raises `ClientError`."""
+    return not (await client.get(HOST_STOP_KEY)).kvs and await read_level(client) >= FEATURE_LEVELS["on-host-stop"]
 
 
 async def write_host_stop(client: "Client", policy: HostStop) -> None:

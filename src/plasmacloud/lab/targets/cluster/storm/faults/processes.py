@@ -39,6 +39,11 @@ async def kill(commands: Sequence[str], storm: Storm, step: Step, machine: str) 
     async def problem() -> str:
         return "".join(server.problems())
 
+    async def still_stopping() -> str:  # A keeper first drains its host.
+        running = {pid for words in commands for pid in storm.deployment.processes(machine, words)}
+        return "" if running.isdisjoint(pids) else f"`{name}` is still stopping"
+
+    await storm.persisting(still_stopping)
     await storm.persisting(problem, 10)
 
 
