@@ -4,6 +4,7 @@ This module runs the guards alone. `test_api_contract` checks what the handlers 
 """
 
 import re
+import tomllib
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from plasmacloud.common.authorization.guard import actor_of, requirement_of, sti
 from plasmacloud.common.authorization.records import ApiToken, Policy, Project, Role, User
 from plasmacloud.common.http_api.openapi import Operation
 from plasmacloud.common.http_api.problems import Problem
+from support.permissions import denied
 
 PEOPLE = {
     f"{role}-{place.replace('*', 'all')}": (role, place) for role in Role for place in ("shop", "blog", "default", "*")
@@ -138,6 +140,23 @@ def test_every_route_against_every_role(here: Installation, apps: dict[str, Lite
             if (found := admit(operation, tokens.get(name, ""))[0]) != status:
                 wrong.append(f"{line(operation)} as {name or 'anonymous'}: {found} instead of {status}")
     assert not wrong
+
+
+@pytest.mark.parametrize("app", MAKERS)
+def test_every_route_is_refused_to_a_user_who_lacks_only_its_permission(here, apps, app):
+    table = tomllib.loads(Path(__file__).with_name("route_permissions.toml").read_text())[app]
+    needs = {route: permission for permission, routes in table.items() for route in routes}
+    guarded = {line(it): it for it in operations(apps[app]) if requirement_of(it.handler).action in NEEDED}
+    assert guarded.keys() == needs.keys(), "add the new route to route_permissions.toml"
+    token = here.token(sub="admin-all")
+    for route, operation in guarded.items():
+        action, _, scope = needs[route].partition(" in ")
+        required = requirement_of(operation.handler)
+        assert required.any_project == (scope == "any project"), route
+        assert (required.project == "*") == (scope == "all projects"), route
+        is_open = (app, route) == ("iam", "GET /metrics")  # until the cluster is closed
+        with denied(f"{action} *"):
+            assert admit(operation, token)[0] == (200 if is_open else 403), route
 
 
 def test_only_lasting_credentials_grant_access(here: Installation, apps: dict[str, Litestar]) -> None:

@@ -44,6 +44,7 @@ def test_a_good_token_says_who_calls(here: Installation) -> None:
         ({"iss": "urn:plasma:iam:elsewhere"}, "another installation"),
         ({"aud": "shop"}, "another audience"),
         ({"epoch": "e0"}, "revoked"),
+        ({"epoch": "e2"}, "revoked"),
         ({"sub": "bob"}, "has been deleted"),
     ],
 )

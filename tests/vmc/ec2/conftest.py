@@ -125,3 +125,13 @@ def cloud(vm_store: Store) -> Iterator[Cloud]:
             cloud.do(cloud.stop)
         finally:
             cloud.plane.stop()
+
+
+@pytest.fixture
+def project(cloud):
+    return cloud.add_project()
+
+
+@pytest.fixture
+def ec2(cloud, project):
+    return cloud.ec2(project)

@@ -3,104 +3,45 @@
 import asyncio
 import base64
 import concurrent.futures
-import contextlib
-import itertools
-import re
-import secrets
 
 import msgspec
 import pytest
-from botocore.exceptions import ClientError
 from cryptography.hazmat.primitives import serialization
+from ec2_requests import (
+    KEY,
+    SMALL,
+    SSH,
+    add_router,
+    add_snapshot,
+    instances,
+    reach,
+    refused,
+    run,
+    specs,
+    subnet,
+    tagged,
+)
 
 from plasmacloud.client import Client
 from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
-from plasmacloud.common.authorization.decisions import NEEDED
 from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model import records as network
-from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.state import read_state
-from plasmacloud.common.network_model.topology import Router
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2 import images, jobs
-from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
 from plasmacloud.vmc.ec2.authentication import read_key
 from plasmacloud.vmc.ec2.records import PREFIX
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
-from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.task_history import TaskFilter, read_history
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 pytestmark = [pytest.mark.slow]
-
-KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f ann"
-SMALL = {"ImageId": "ticker", "InstanceType": "c1m64mb", "MinCount": 1, "MaxCount": 1}
-SSH = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22, "IpRanges": [{"CidrIp": "10.0.0.0/8"}]}
-
-
-@contextlib.contextmanager
-def refused(code, text=""):
-    with pytest.raises(ClientError, match=re.escape(text) or None) as raised:
-        yield
-    assert raised.value.response["Error"]["Code"] == code
-
-
-def tagged(kind, **tags):
-    return [{"ResourceType": kind, "Tags": [{"Key": key, "Value": value} for key, value in tags.items()]}]
-
-
-def run(ec2, name="", **more):
-    more |= {"TagSpecifications": tagged("instance", Name=name)} if name else {}
-    return ec2.run_instances(**SMALL | more)["Instances"][0]["InstanceId"]
-
-
-def instances(ec2, **more):
-    return [it for each in ec2.describe_instances(**more)["Reservations"] for it in each["Instances"]]
-
-
-def reach(ec2, state, instance):
-    wait_until(lambda: instances(ec2, InstanceIds=[instance])[0]["State"]["Name"] == state, state)
-
-
-def specs(cloud, project):
-    found = cloud.do(vms.read_inventory).vms.values()
-    return {vm.name.partition("@")[0]: vm.spec for vm in found if vm.name.endswith(f"@{project}") and vm.spec}
-
-
-def subnet(ec2, cidr="10.0.0.0/24", name="lan"):
-    (vpc,) = ec2.describe_vpcs()["Vpcs"]
-    made = ec2.create_subnet(VpcId=vpc["VpcId"], CidrBlock=cidr, TagSpecifications=tagged("subnet", Name=name))
-    return made["Subnet"]["SubnetId"]
-
-
-def add_router(cloud, project):
-    router = Router((f"lan@{project}",), f"192.0.2.{project.removeprefix('team')}/24")
-    cloud.do(lambda client: change(client, lambda it: it.with_one("router", f"gw@{project}", router)))
-
-
-def add_snapshot(cloud, spec):
-    """Record a snapshot, as a storage server would."""
-    snapshot = Snapshot(
-        id=secrets.token_hex(8), name="old", uuid=spec.uuid, disk=spec.disk, pool="default", taker="s1",
-        sizes={"": 1 << 20}, holders=("s1",),
-    )  # fmt: skip
-    cloud.put(snapshot.key, snapshot)
-
-
-@pytest.fixture
-def project(cloud):
-    return cloud.add_project()
-
-
-@pytest.fixture
-def ec2(cloud, project):
-    return cloud.ec2(project)
 
 
 def test_an_instance_is_a_vm_of_the_project_from_launch_to_termination(cloud, project, ec2, monkeypatch):
@@ -473,92 +414,3 @@ def test_policies_apply_to_single_vms_and_changes_and_denials_are_audited(cloud,
     wait_until(lambda: len(audited()) >= 3, "the denials are audited")
     outcomes = {"RunInstances": "done", "StopInstances": "refused", "TerminateInstances": "refused"}
     assert sorted(audited()) == [(f"ec2:{name} {project}/vault", result) for name, result in outcomes.items()]
-
-
-def requests_for_all_actions(cloud, project):
-    """Create one resource of each kind, and return valid parameters for each action that needs any."""
-    ec2 = cloud.ec2(project)
-    lan = subnet(ec2)
-    add_router(cloud, project)
-    instance = run(ec2, "web", SubnetId=lan, UserData="a password")
-    reach(ec2, "running", instance)
-    add_snapshot(cloud, specs(cloud, project)["web"])
-    ec2.import_key_pair(KeyName="k", PublicKeyMaterial=KEY)
-    one, vpc = {"InstanceId": instance}, {"VpcId": ec2.describe_vpcs()["Vpcs"][0]["VpcId"]}
-    volume = {"VolumeId": ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]}
-    group = {"GroupId": ec2.create_security_group(GroupName="g", Description="")["GroupId"]}
-    address = {
-        "AllocationId": ec2.allocate_address(Address=f"192.0.2.1{project.removeprefix('team'):0>2}")["AllocationId"]
-    }
-    rule_actions = ("AuthorizeSecurityGroup", "RevokeSecurityGroup", "UpdateSecurityGroupRuleDescriptions")
-    return {
-        "RunInstances": SMALL,
-        "DescribeInstanceAttribute": one | {"Attribute": "instanceType"},
-        "ModifyInstanceAttribute": one | {"DisableApiTermination": {"Value": True}},
-        **{f"{verb}Instances": {"InstanceIds": [instance]} for verb in ("Start", "Stop", "Reboot", "Terminate")},
-        "GetConsoleOutput": one,
-        "CreateImage": one | {"Name": "new"},
-        "DeregisterImage": {"ImageId": "own"},
-        "CreateVolume": {"AvailabilityZone": "plasmaa", "Size": 1},
-        "AttachVolume": one | volume | {"Device": "/dev/sdf"},
-        "ModifyVolume": volume | {"Size": 2},
-        **dict.fromkeys(("DetachVolume", "DeleteVolume", "CreateSnapshot"), volume),
-        "DeleteSnapshot": {"SnapshotId": ec2.describe_snapshots()["Snapshots"][0]["SnapshotId"]},
-        "CreateKeyPair": {"KeyName": "new"},
-        "ImportKeyPair": {"KeyName": "new", "PublicKeyMaterial": KEY},
-        "DeleteKeyPair": {"KeyName": "k"},
-        **{f"{verb}Tags": {"Resources": [instance], "Tags": [{"Key": "Name"}]} for verb in ("Create", "Delete")},
-        "DescribeVpcAttribute": vpc | {"Attribute": "enableDnsSupport"},
-        "CreateSubnet": vpc | {"CidrBlock": "10.9.0.0/24"},
-        "DeleteSubnet": {"SubnetId": lan},
-        "CreateSecurityGroup": {"GroupName": "new", "Description": ""},
-        "DeleteSecurityGroup": group,
-        **{verb + way: group | {"IpPermissions": [SSH]} for verb in rule_actions for way in ("Ingress", "Egress")},
-        "AllocateAddress": {"Address": "192.0.2.250"},
-        "AssociateAddress": one | address,
-        "DisassociateAddress": {"AssociationId": ec2.associate_address(**one | address)["AssociationId"]},
-        "ReleaseAddress": address,
-    }
-
-
-def outcome(ec2, action, parameters):
-    method = {name: method for method, name in ec2.meta.method_to_api_mapping.items()}[action]
-    try:
-        getattr(ec2, method)(**parameters)
-    except ClientError as error:
-        return error.response["Error"]["Code"]
-    return "done"
-
-
-@pytest.mark.extended
-def test_every_action_against_every_role(cloud, project):
-    pool = records.PoolRecord(name="default", address="127.0.0.1:10809", images=("ticker", f"own@{project}"))
-    cloud.put(records.POOLS + "default", pool)
-    requests, stranger = requests_for_all_actions(cloud, project), cloud.add_project()
-    assert all(is_read_only(name) or name in requests for name in ACTIONS)
-
-    def stored():
-        prefixes = (PREFIX, records.VMS, network.TOPOLOGY, "/plasmacloud/vmc/snapshots/")
-        return [[*cloud.do(lambda client, prefix=prefix: client.get(prefix, prefix=True))] for prefix in prefixes]
-
-    before, ranks = stored(), list(iam.Role)
-    for (name, action), role in itertools.product(ACTIONS.items(), ranks):
-        needs = action.needs + (("vm.put",) if name in ("CreateTags", "DeleteTags") else ())
-        allowed = all(ranks.index(role) >= ranks.index(NEEDED[permission]) for permission in needs)
-        parameters = requests.get(name, {}) | {"DryRun": allowed and not is_read_only(name)}
-        expected = "UnauthorizedOperation" if not allowed else "done" if is_read_only(name) else "DryRunOperation"
-        assert outcome(cloud.ec2(project, f"{role}.{project}"), name, parameters) == expected, (name, role)
-
-    # Another project's administrator can neither enter this project, nor use its IDs from their own.
-    for name in ACTIONS:
-        parameters = requests.get(name, {})
-        assert outcome(cloud.ec2(project, f"admin.{stranger}"), name, parameters) == "UnauthorizedOperation", name
-        if any(key.endswith(("Id", "Ids", "Resources")) for key in parameters) and name != "RunInstances":
-            assert outcome(cloud.ec2(stranger), name, parameters).endswith("NotFound"), name
-    theirs = cloud.ec2(stranger)
-    assert not instances(theirs) + theirs.describe_tags()["Tags"] + theirs.describe_addresses()["Addresses"]
-    assert [image["ImageId"] for image in theirs.describe_images()["Images"]] == ["ticker"]
-    with refused("UnauthorizedOperation", "vm.read-cloud-init"):
-        secret = requests["DescribeInstanceAttribute"] | {"Attribute": "userData"}
-        cloud.ec2(project, f"operator.{project}").describe_instance_attribute(**secret)
-    assert stored() == before
