@@ -81,7 +81,6 @@ def test_closing_records_the_machines_that_were_configured_by_hand():
     ("found", "problem"),
     [
         (facts(), "no machine runs"),
-        (facts(status("n1"), status("n2", key="")), "older release: n2"),
         (facts(status("n1", key="", certificate_until_ns=0)), "no certificate: n1"),
         (facts(status("n2")), "would lose its access"),
         (facts(status("n1"), servers=frozenset({"n1", "h9"})), "locked out: h9"),

@@ -12,6 +12,7 @@ import pytest
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
+from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.client import Client
 from plasmacloud.cluster.join import client as joining
 from plasmacloud.cluster.join.admission import PROTOCOL, STORE, JoinRequest, Refused
@@ -184,6 +185,7 @@ def test_an_unreachable_machine_cannot_join() -> None:
     closed, open_port = free_ports(2)
     asked = JoinRequest(
         protocol=PROTOCOL,
+        release_level=LEVEL,
         secret="0" * 32,
         name="n2",
         address=NEW,

@@ -8,7 +8,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.cluster.roles import read_server
 from plasmacloud.cluster.address_edit import with_addresses
 from plasmacloud.cluster.certificate_renewal import address_warnings, check_addresses
-from plasmacloud.cluster.join.admission import NETWORKS_PROTOCOL, JoinRequest, Refused, decide
+from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.join.server import hosts_of
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
@@ -79,7 +79,7 @@ def test_a_change_of_address_keeps_comments_and_other_machines():
 def test_a_host_joins_a_cluster_with_a_storage_network_only_with_an_address_of_its_own_there():
     first = MachineRecord(name="n1", address="10.0.0.1", storage_address="10.0.2.1", key="1", roles=("store", "pool"))
     request = JoinRequest(
-        protocol=NETWORKS_PROTOCOL, secret="", name="n2", address="10.0.0.2", ports=(), proof="", now_s=0, request=""
+        protocol=PROTOCOL, secret="", name="n2", address="10.0.0.2", ports=(), proof="", now_s=0, request=""
     )
 
     def join(**fields):

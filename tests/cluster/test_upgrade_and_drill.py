@@ -1,5 +1,6 @@
 """Upgrades and drills on a cloud of three machines, as an operator enters them."""
 
+import sys
 import sysconfig
 import venv
 from pathlib import Path
@@ -42,30 +43,30 @@ def test_a_bad_release_is_rolled_back_and_a_good_one_survives_a_drill(cloud, tmp
     (other,) = {"h1", "h2"} - {here}
 
     def run_expecting(code, host, *command):
-        def run_if_healthy():
-            """Return None if the command has changed nothing, because a stall made a machine look unhealthy."""
-            cloud.wait_until_protected(host)
-            result = cloud.on(host)(*command)
-            print(result.output)
-            is_postponed = "cannot be taken down now" in result.output or "cannot run a drill now" in result.output
-            return None if is_postponed and result.exit_code == ExitCode.NOT_EXECUTED else result
-
-        result = cloud.wait_until(run_if_healthy, f"{host} is healthy")
+        cloud.wait_until_protected(host)
+        result = cloud.on(host)(*command)
         assert result.exit_code == code, result.output + cloud.explain()
         return result.output
 
     def release_and_vm_host():
         return read_state(cloud.machines[here].run_dir).release, cloud.on(other).json("vm", "show", "t1")["host"]
 
+    def supervisor_python():
+        pid = read_state(cloud.machines[here].run_dir).supervisor
+        return Path(f"/proc/{pid}/cmdline").read_text().partition("\0")[0]
+
     bad = release(tmp_path / "bad", "'chainfire' in sys.orig_argv and os._exit(1)")
     assert "t1 would move to" in run_expecting(0, here, "upgrade", "--to", bad, "--dry-run")
     assert "rolling back" in run_expecting(ExitCode.FAILED, here, "upgrade", "--to", bad, "--within", "8s")
     assert release_and_vm_host() == (Release(), here)
+    assert supervisor_python() == sys.executable
     assert f"bad failed on {here}" in run_expecting(ExitCode.NOT_EXECUTED, other, "upgrade", "--to", bad)
 
     good = release(tmp_path / "good")
     run_expecting(0, here, "upgrade", "--to", good, "--steady", "1s")
     assert release_and_vm_host() == (Release(good), here)
+    assert supervisor_python() == Release(good).python
+    assert "would go back to" in run_expecting(0, here, "upgrade", "--back", "--dry-run")
 
     drill = ("lab", "drill", "host-death", "--within", "2m")
     assert "would show nothing" in run_expecting(ExitCode.NOT_EXECUTED, other, *drill, "--yes")

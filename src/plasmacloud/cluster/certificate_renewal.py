@@ -133,8 +133,8 @@ async def _request_renewal(
 
 
 def check_replacement(current: pki.Certificate, offered: pki.Certificate, now: datetime) -> None:
-    """Raise `PlasmaError` if a certificate is worse than the current one, as one signed by release 0.3.0 can be."""
+    """Raise `PlasmaError` if a certificate is worse than the current one."""
     if missing := sorted(set(current.hosts) - set(offered.hosts)):
-        raise PlasmaError(f"the new certificate lacks {', '.join(missing)}; upgrade that machine")
+        raise PlasmaError(f"the new certificate lacks {', '.join(missing)}")
     if not offered.not_before <= now < offered.not_after:
         raise PlasmaError("the new certificate is not valid now; check the clocks of both machines")

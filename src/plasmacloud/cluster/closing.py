@@ -104,7 +104,7 @@ async def follow_roster(client: Client, files: TlsFiles, name: str, run_dir: Pat
 def _configure_sign_in(certificates: Path, run_dir: Path) -> None:
     """Turn on IAM in the machine's configuration file, if it is in a usual place.
 
-    A supervisor of this release does that without the file. One that has been running since 0.2.0 does not.
+    The supervisor does that without the file too, but only the file offers the console to other machines.
     """
     for file in (*certificates.parent.glob("*.toml"), DEFAULT_FILE):
         with contextlib.suppress(ConfigError):

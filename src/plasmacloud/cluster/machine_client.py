@@ -25,7 +25,7 @@ class MachineRefused(PlasmaError):
         reason = f"status {status}"
         with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError):
             reason = msgspec.json.decode(body)["detail"]
-        super().__init__(f"{server}: {'it runs an older release; upgrade it first' if status == 404 else reason}")
+        super().__init__(f"{server}: {reason}")
         self.status = status
 
 

@@ -50,11 +50,6 @@ def plan_closing(facts: Openness, own_key: str, *, force: bool) -> list[MachineR
             f"the cluster cannot be closed, because these machines have no certificate: {', '.join(plain)}",
             hint="set `pki` in their configuration files; see docs/cluster/tls.md",
         )
-    if old := [machine.name for machine, status in running if not status.key]:
-        raise PlasmaError(
-            f"the cluster cannot be closed, because these machines run an older release: {', '.join(old)}",
-            hint="first run `plasma upgrade` on them",
-        )
     if own_key not in {status.key for _, status in running}:
         raise PlasmaError("this certificate would lose its access", hint="run the command as root on a cluster machine")
     unknown = sorted(facts.servers - {machine.name for machine in facts.machines})

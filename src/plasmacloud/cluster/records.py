@@ -71,13 +71,13 @@ class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The expiry time of the machine's certificate, or 0 if it has none."""
     roles: tuple[RoleReport, ...] = ()
     key: str = ""
-    """The machine's `MachineRecord.key`. It is empty without a certificate, and in 0.2.0."""
+    """The machine's `MachineRecord.key`. It is empty without a certificate."""
     closed: bool = False
     """Whether the machine has a roster, so that its ports need credentials."""
     without_iam: tuple[str, ...] = ()
     """The roles that could check IAM roles, but run without doing so."""
     links: LinkReport | None = None
-    """What the machine's probes find. It is None on a loopback address, and before 0.4.0."""
+    """What the machine's probes find. It is None on a loopback address."""
     authority_until_ns: int = 0
     """The expiry time of the machine's copy of the CA certificate, or 0 if it is unknown."""
 

@@ -1,6 +1,7 @@
 """`plasma upgrade` and `plasma lab drill`: commands that deliberately take this machine down."""
 
 import asyncio
+import contextlib
 import os
 import sys
 from collections.abc import Awaitable, Callable
@@ -40,6 +41,7 @@ def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..
         "plasma upgrade --dry-run                    # after installing the new Debian package with apt",
         "plasma upgrade",
         "plasma upgrade --to plasmacloud-0.5.0-cp311-cp311-linux_x86_64.whl",
+        "plasma upgrade --back                       # until the release level has risen",
     )
 )
 @click.option(
@@ -49,35 +51,48 @@ def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..
     metavar="RELEASE",
     help="The new release: a Debian package, a wheel or a virtual environment.  [default: the installed package]",
 )
+@click.option("--back", is_flag=True, help="Return to the release that this machine ran before its last upgrade.")
 @click.option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
 @duration_option("--within", "10m", "Roll back if the machine is unhealthy, and no resync advances, for this long.")
 @duration_option("--steady", "15s", "How long the machine must stay healthy.")
 @click.option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
 @CONFIG
-def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, again: bool, config: Path) -> None:
+def upgrade(
+    source: Path | None, back: bool, dry_run: bool, within: float, steady: float, again: bool, config: Path
+) -> None:
     """Upgrade this machine: drain its VMs, start the new release on trial, and move the VMs back.
 
     Run it on every machine. You can start them all at once: they upgrade one at a time. If a machine does not become
     healthy in time, the release is rolled back and no other machine tries it. It is also rolled back if this command is
     interrupted or killed.
 
+    A machine can go back to the previous release until the release level rises, which it does after the last machine's
+    upgrade. For a trial period, run `plasma cluster level --hold` before that.
+
     Exit codes: 1, rolled back; 3, nothing was done; 9, the machine is unhealthy and stays drained.
     """
-    from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release, check_release
+    from plasmacloud.base.release_levels import LEVEL, level_of
+    from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release, check_release, read_version
     from plasmacloud.operations.maintenance.installation import install, remove_unused
     from plasmacloud.operations.maintenance.upgrade import Upgrade
     from plasmacloud.vmc.controller.drain import departures, planned_restarts
 
     machine = own_machine(config)
+    if back and source is None:
+        source = _previous_environment(machine)
+    elif back:
+        raise click.UsageError("--back and --to cannot be used together")
     if source is None and not PACKAGED.is_dir():
         raise click.UsageError("the Debian package is not installed, so name the new release with --to")
     errors.say(f"preparing {'the installed package' if source is None else source.name}")
     previous, releases = accepted_release(machine.run_dir), machine.directory / "releases"
     release = install(source or PACKAGED, releases)
     check_release(release, config)
+    version = read_version(release)
+    back = back or level_of(version) < LEVEL
 
     async def work(site: "Site") -> None:
-        job = Upgrade(site, release, within_s=within, steady_s=steady, again=again)
+        job = Upgrade(site, release, version, within_s=within, steady_s=steady, again=again, back=back)
         if not dry_run:
             await job.run()
         if job.done:
@@ -85,6 +100,8 @@ def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, ag
                 site.say(f"removed the old releases {', '.join(removed)}")
             follows = PACKAGED.is_dir() and machine.directory == Path(DEFAULT_DATA)
             command = "" if follows else f"; its command is {site.run_dir / LINK}/bin/plasma"
+            if not dry_run and level_of(version) == LEVEL:
+                await _report_remaining_steps(site)
             click.echo(f"{site.name} runs {job.name}{command}")
             return
         await job.check()
@@ -94,15 +111,40 @@ def upgrade(source: Path | None, dry_run: bool, within: float, steady: float, ag
             click.echo(safe(f"{vm} would move to {choice.host}, and back" if choice.host else f"{vm}: {choice.why}"))
         for vm in planned_restarts(inventory, choices):
             click.echo(safe(f"{vm} would be restarted, because it cannot migrate"))
-        click.echo(f"{site.name} would start {job.name} on trial")
+        click.echo(
+            f"{site.name} would go back to {job.name}" if back else f"{site.name} would start {job.name} on trial"
+        )
 
     try:
         on_site(machine, work)
     except KeyboardInterrupt:
-        errors.say(
-            f"interrupted: a release on trial is rolled back; {machine.name} may stay drained. Resume with --again"
-        )
+        resume = f"plasma upgrade --again --to {release.environment}"
+        errors.say(f"interrupted: a release on trial is rolled back; {machine.name} may stay drained. Resume: {resume}")
         raise
+
+
+def _previous_environment(machine: MachineConfig) -> Path:
+    from plasmacloud.cluster.supervisor.releases import previous_release
+    from plasmacloud.operations.maintenance.machine import NotNow
+
+    release = previous_release(machine.run_dir)
+    if release is None or not Path(release.python).exists():
+        raise NotNow(f"no previous release is installed on {machine.name}", hint="name its package or wheel with --to")
+    return Path(release.environment)
+
+
+async def _report_remaining_steps(site: "Site") -> None:
+    from plasmacloud.cli.cluster.level import describe_level
+    from plasmacloud.client import ClientError
+    from plasmacloud.cluster.supervisor.replacement import MANUAL_RESTART
+    from plasmacloud.control.cluster_level import advance
+
+    if (state := site.state()) is not None and not state.program:
+        site.say(
+            f"the supervisor still runs the previous release, because systemd does not manage it: {MANUAL_RESTART}"
+        )
+    with contextlib.suppress(ClientError):  # The upgrade has succeeded, and the servers raise the level too.
+        site.say(describe_level(await advance(site.client)))
 
 
 @click.command(epilog=examples("plasma lab drill host-death", "plasma lab drill host-death --max-vms 10 --yes"))
@@ -121,11 +163,8 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     """
     from plasmacloud.operations.maintenance.drill import check_drill, run_drill
 
-    async def check(site: "Site") -> list[str]:
-        return check_drill(site, max_vms)
-
     machine = own_machine(config)
-    vms = on_site(machine, check)
+    vms = on_site(machine, lambda site: check_drill(site, max_vms))
     errors.say(safe(f"{machine.name} will be killed, and these VMs with it: {', '.join(vms)}"))
     if not yes:
         if not sys.stdin.isatty():

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from plasmacloud.cluster.machine_config import MachineConfig
     from plasmacloud.cluster.supervisor.supervisor import Supervisor
 
+_STORE_TIMEOUT_S = 30.0
 EXAMPLE = """\
 # The roles of this machine. Validate this file with `plasma server --check`.
 
@@ -115,6 +116,7 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
         for warning in address_warnings(machine, (role.argv for role in roles)):
             click.echo(f"warning: {warning}; see `plasma cluster set-address --help`", err=True)
     if check:
+        _check_upgrade_path(machine)
         click.echo(
             f"{file} is valid: {machine.name} at {machine.address} runs {', '.join(role.name for role in roles)}"
         )
@@ -182,6 +184,33 @@ def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
         except ConfigError as error:
             hint = f"remove {machine.run_dir / LINK} to run this installation instead"
             raise ConfigError(str(error), hint=hint) from error
+
+
+def _check_upgrade_path(machine: "MachineConfig") -> None:
+    """If the machine is running another release, raise `PlasmaError` unless it may switch to this one.
+
+    The `plasma upgrade` of every release runs the new release's ``--check`` before it drains the machine.
+    """
+    import asyncio
+    import contextlib
+
+    from plasmacloud import __version__
+    from plasmacloud.cluster.supervisor.machine_state import read_state, running_supervisor
+
+    async def check() -> None:
+        from plasmacloud.base.tls import ClientTls
+        from plasmacloud.client import Client
+        from plasmacloud.operations.maintenance.upgrade_path import require_path
+
+        tls = None if machine.tls is None else ClientTls(machine.tls)
+        async with Client(f"@{machine.endpoints_file}", tls=tls, timeout=_STORE_TIMEOUT_S) as client:
+            await require_path(client, __version__)
+
+    state = None
+    with contextlib.suppress(OSError):  # Any user may validate the file.
+        state = read_state(machine.run_dir) if running_supervisor(machine.run_dir) else None
+    if state and state.program != __version__ and Path(state.release.environment) != Path(sys.prefix).resolve():
+        asyncio.run(check())
 
 
 def _reload(machine: "MachineConfig") -> None:

@@ -11,16 +11,15 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.release_levels import release_of
 from plasmacloud.base.units import format_duration
 from plasmacloud.base.zones import crowding
 from plasmacloud.cluster.links.model import addresses_by_network
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
+from plasmacloud.control.level_census import UNSTATED_LEVEL
 
-PROTOCOL = 1
-ZONE_PROTOCOL = 2
-"""Sent with a zone or by a witness. Older releases refuse it, rather than ignore that and hand out the CA key."""
-NETWORKS_PROTOCOL = 3
-"""Sent with a second or storage address, which older releases would leave out of the certificate."""
+PROTOCOL = 3
+"""Release 0.4.0 sends a lower version if that can express its request. Earlier releases refuse this one."""
 MAX_CLOCK_S = 60.0
 """The maximum clock skew of a joining machine. Certificates are backdated by five minutes."""
 _MAX_PORTS = 20
@@ -52,6 +51,7 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     witness: bool = False
     second_address: str = ""
     storage_address: str = ""
+    release_level: int = UNSTATED_LEVEL
 
     @property
     def call_backs(self) -> list[Address]:
@@ -92,13 +92,14 @@ def decide(
     now_s: float,
     closed: bool = False,
     zones: Mapping[str, str] | None = None,
+    level: int = UNSTATED_LEVEL,
 ) -> MachineRecord:
     """Return the record for a machine that may join, or raise `Refused`.
 
     ``key`` identifies the public key in its signing request. ``members`` are the names of the store's members.
-    ``zones`` has the recorded zone of each machine.
+    ``zones`` has the recorded zone of each machine, and ``level`` is the cluster's release level.
     """
-    if asked.protocol not in (PROTOCOL, ZONE_PROTOCOL, NETWORKS_PROTOCOL) or (closed and not asked.can_close):
+    if not 1 <= asked.protocol <= PROTOCOL or (closed and not asked.can_close):
         raise Refused("this machine runs an incompatible PlasmaCloud release", hint="install the cluster's release")
     if token is None:
         raise Refused("join token has expired or is unknown", hint="create a new one with: plasma cluster token")
@@ -106,6 +107,11 @@ def decide(
         raise Refused(
             f"join token was already used by {token.name}",
             hint="each machine needs its own token; create one with: plasma cluster token",
+        )
+    if not level <= asked.release_level <= level + 1:
+        raise Refused(
+            f"the release of {asked.name} cannot run in this cluster, which has release level {level}",
+            hint=f"install release {release_of(level)}",
         )
     ahead_s = asked.now_s - now_s
     if abs(ahead_s) > MAX_CLOCK_S:

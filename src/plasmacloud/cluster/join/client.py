@@ -21,12 +21,11 @@ import msgspec
 from plasmacloud.base import pki
 from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.release_levels import LEVEL
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cluster.closing import save_roster
 from plasmacloud.cluster.join.admission import (
-    NETWORKS_PROTOCOL,
     PROTOCOL,
-    ZONE_PROTOCOL,
     JoinAnswer,
     JoinRequest,
     Refused,
@@ -55,13 +54,6 @@ class JoiningMachine(NamedTuple):
     witness: bool = False
     second_address: str = ""
     storage_address: str = ""
-
-    @property
-    def protocol(self) -> int:
-        """The oldest version of the protocol that can express the request."""
-        if self.second_address or self.storage_address:
-            return NETWORKS_PROTOCOL
-        return ZONE_PROTOCOL if self.zone or self.witness else PROTOCOL
 
 
 async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinAnswer, str]:
@@ -102,7 +94,8 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
     trusted = pki.install(newcomer.pki, "ca", authority).path
     proof = secrets.token_hex(16)
     asked = JoinRequest(
-        protocol=newcomer.protocol,
+        protocol=PROTOCOL,
+        release_level=LEVEL,
         secret=token.secret.hex(),
         name=newcomer.name,
         address=newcomer.address,

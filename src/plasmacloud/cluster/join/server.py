@@ -20,6 +20,7 @@ from plasmacloud.cluster import records
 from plasmacloud.cluster.join.admission import STORE, JoinAnswer, JoinRequest, Refused, decide
 from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
+from plasmacloud.control.cluster_level import read_level
 from plasmacloud.control.zone_records import ZONES, encode_zone, read_zones
 
 CALL_BACK_S: Final = 3.0
@@ -65,6 +66,7 @@ class JoinService:
                 members=[member.name for member in members],
                 now_s=now_s,
                 closed=closed,
+                level=await read_level(self._client),
                 zones=await read_zones(self._client),
             )
             if not called_back:

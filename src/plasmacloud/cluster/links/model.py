@@ -52,7 +52,7 @@ class Fault(StrEnum):
     """What is wrong with the path to a peer."""
 
     SILENT = "silent"  # The peer has stopped answering on all networks. It may be dead, frozen or cut off.
-    UNANSWERED = "unanswered"  # The peer has never answered. It may also run an old release, or be firewalled.
+    UNANSWERED = "unanswered"  # The peer has never answered. It may also be firewalled.
     DOWN = "down"  # The peer answers on another network only.
     MTU = "mtu"  # Small packets arrive, and those as large as the MTU do not.
     LOSS = "loss"

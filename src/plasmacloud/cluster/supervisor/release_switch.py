@@ -13,12 +13,12 @@ from typing import NoReturn
 from plasmacloud import __version__
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.release_levels import LEVEL, level_of
 from plasmacloud.cluster.supervisor.releases import (
     ORIGINAL_PYTHON,
     Release,
     accepted_release,
     check_release,
-    is_earlier,
     read_version,
     release_in_force,
 )
@@ -76,10 +76,10 @@ class ReleaseSwitch:
 
 def _may_try(release: Release) -> bool:
     try:
-        if not is_earlier(version := read_version(release), __version__):
+        if level_of(version := read_version(release)) >= LEVEL:
             return True
         reason = f"going back to {version} needs `plasma upgrade --back` of release {__version__}"
-    except ConfigError as error:
+    except (ConfigError, ValueError) as error:
         reason = str(error)
     log.error("refusing to start a release on trial", python=release.python, reason=reason)
     return False

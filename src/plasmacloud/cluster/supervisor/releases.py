@@ -1,7 +1,6 @@
 """Selection of the release that a machine runs. Each has its own virtual environment, so the last stays intact."""
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -100,12 +99,6 @@ def read_version(release: Release) -> str:
     """Return an installed release's version, such as ``0.5.0``. Raises `ConfigError`."""
     code = "import plasmacloud; print(plasmacloud.__version__)"
     return run_checked(f"cannot run {release.python}", release.python, "-c", code).strip()
-
-
-def is_earlier(version: str, other: str) -> bool:
-    """Compare two versions, ignoring their patch numbers."""
-    first, second = ([int(part) for part in re.findall(r"\d+", each)[:2]] for each in (version, other))
-    return first < second
 
 
 def check_release(release: Release, config: Path) -> None:

@@ -30,8 +30,10 @@ _COMMAND_S: Final = 30.0
 log = get_logger("cluster")
 
 
-def restart_supervisor(pid: int) -> bool:
+def restart_supervisor(run_dir: Path) -> bool:
     """Kill the supervisor if systemd will restart it and leave its roles running. Return whether it was killed."""
+    state = read_state(run_dir)
+    pid = 0 if state is None else state.supervisor
     query = ["systemctl", "show", "--property=MainPID,ActiveState,Restart,KillMode", UNIT]
     required = {f"MainPID={pid}", "ActiveState=active", "Restart=always", "KillMode=process"}
     with contextlib.suppress(OSError, subprocess.SubprocessError):
@@ -55,7 +57,7 @@ async def replace_old_supervisor(run_dir: Path) -> None:
                 is_recorded = True
                 await asyncio.to_thread(_record_previous, run_dir, pid)
             if not (release.on_trial or state.stopping) and read_halt(run_dir, pid).stage is Stage.RUNNING:
-                if await asyncio.to_thread(restart_supervisor, pid):
+                if await asyncio.to_thread(restart_supervisor, run_dir):
                     log.info("killed the supervisor of the previous release; systemd restarts it", process=pid)
                 else:
                     log.warning("the supervisor still runs the previous release", hint=MANUAL_RESTART)

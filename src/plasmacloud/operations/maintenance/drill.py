@@ -19,9 +19,9 @@ from plasmacloud.vmc.service.protection import join_names
 _GONE_S: Final = 10.0
 
 
-def check_drill(site: Site, max_vms: int) -> list[str]:
+async def check_drill(site: Site, max_vms: int) -> list[str]:
     """Check that a drill is safe now, and return the VMs that it would kill. Raises `NotNow` otherwise."""
-    if problem := site.why_needed():
+    if problem := await site.outwait(site.why_needed):
         raise NotNow(f"cannot run a drill now: {problem}", hint="plasma status")
     vms = site.guests()
     if not vms:
@@ -35,7 +35,7 @@ def check_drill(site: Site, max_vms: int) -> list[str]:
 async def run_drill(site: Site, vms: list[str], within_s: float, rejoin_s: float) -> DrillRecord:
     """Run a drill on the ``vms`` that the operator has agreed to. Raises `NotNow` or `ClientError`."""
     async with site.turn("drill", 0), recording(site.client, "drill", site.name, "host") as task:
-        if check_drill(site, len(vms)) != vms:
+        if await check_drill(site, len(vms)) != vms:
             raise NotNow(f"the VMs on {site.name} have changed since the drill was confirmed")
         drill = DrillRecord(machine=site.name, at_ns=time.time_ns(), problem="the drill has not finished")
         key = f"{records.DRILLS}{drill.at_ns:020d}"

@@ -20,6 +20,8 @@ from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.operations.health.verdict import unsafe_data
 from plasmacloud.vmc.model.records import HAS_GUEST, DiskServer
 
+LAPSE_S: Final = 30.0
+"""How long a problem may be the passing effect of a stall, after which servers renew their lapsed leases."""
 _LOOK_S: Final = 0.1
 _STALE_S: Final = 10.0
 _LOCK_S: Final = 30
@@ -75,8 +77,12 @@ class Site:
             return "`plasma server` is not running on this machine"
         if state.release != release_in_force(self.run_dir):
             return "its roles have not restarted on the active release"
-        if state.problems:
-            return state.problems[0]
+        return state.problems[0] if state.problems else self.why_degraded()
+
+    def why_degraded(self) -> str:
+        """Return why the store or some data lacks a replica, or "". This ignores the readiness of the local roles."""
+        if (state := self.state()) is None:
+            return "`plasma server` is not running on this machine"
         if self.cloud.age_s > _STALE_S:
             return "the store does not answer"
         now = self.cloud.current()
@@ -90,6 +96,10 @@ class Site:
         host = self.cloud.current().inventory.hosts.get(self.name)
         emptied = host is not None and host.closed and not self.guests()  # its capacity is already excluded
         return self.why_unhealthy() or ("" if emptied or now.verdict.may_die else now.verdict.sentence(now.now_ns))
+
+    async def outwait(self, why_not: Callable[[], str]) -> str:
+        """Return the problem of ``why_not`` if it outlasts a lapse of leases and the resyncs that follow, or ""."""
+        return await self.wait(why_not, LAPSE_S, while_resyncing=True)
 
     async def wait(
         self,

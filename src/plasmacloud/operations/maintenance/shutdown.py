@@ -114,10 +114,10 @@ class ClusterPower:
         listed = await list_machines(self._client)
         urls = {each.name: each.status.url for each in listed if each.status is not None}
         states = {name: await ask_state(url, self._machine.tls) for name, url in urls.items()}
-        machines = {name: urls[name] for name, state in states.items() if state is not None and state.can_halt}
+        machines = {name: urls[name] for name, state in states.items() if state is not None}
         if not force and (silent := [each.name for each in listed if each.name not in machines]):
             raise NotNow(
-                f"{', '.join(silent)} cannot be shut down: no answer, or `plasma server` is an older release",
+                f"{', '.join(silent)} cannot be shut down: `plasma server` does not answer",
                 hint="see `plasma cluster members`; --force shuts down the others",
             )
         return machines

@@ -1,4 +1,4 @@
-"""Virtual environments with an earlier and the current release, between which `plasma upgrade` switches."""
+"""Virtual environments with the previous and the current release, between which `plasma upgrade` switches."""
 
 import io
 import site
@@ -11,18 +11,15 @@ from typing import Final
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
 
-COMMITS: Final = {
-    "0.2.0": "efec9cf3a7ef2a44bd4b34f8a1d941e651209e7d",
-    "0.3.0": "147f9a182ff34976767f55f3dfb85525349a3c5d",
-}
-"""The earlier releases that have `plasma upgrade`."""
+PREVIOUS_RELEASE: Final = "0.4.0"
+_COMMIT: Final = "e6c3f3311a79c457582458995f256fda193022ca"
 _SOURCE: Final = Path(plasmacloud.__file__).parent.parent
 
 
-def why_no_history(release: str) -> str | None:
-    """Return why an earlier release cannot be taken from Git, or None if it can."""
+def why_no_history() -> str | None:
+    """Return why the previous release cannot be taken from Git, or None if it can."""
     try:
-        _git(release, "cat-file", "-e", COMMITS[release])
+        _git("cat-file", "-e", _COMMIT)
     except ConfigError as error:
         return str(error)
     return None
@@ -33,9 +30,9 @@ def current_environment(folder: Path) -> Path:
     return _environment(folder, _SOURCE)
 
 
-def previous_environment(folder: Path, release: str) -> Path:
-    """Create an environment that runs an earlier release with the current libraries. Raises `ConfigError`."""
-    with tarfile.open(fileobj=io.BytesIO(_git(release, "archive", COMMITS[release], "src/plasmacloud"))) as archive:
+def previous_environment(folder: Path) -> Path:
+    """Create an environment that runs the previous release with the current libraries. Raises `ConfigError`."""
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", _COMMIT, "src/plasmacloud"))) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         archive.extractall(folder)
     return _environment(folder, folder / "src")
@@ -65,8 +62,8 @@ def _environment(folder: Path, source: Path) -> Path:
     return folder
 
 
-def _git(release: str, *words: str) -> bytes:
+def _git(*words: str) -> bytes:
     try:
         return subprocess.run(["git", "-C", _SOURCE.parent, *words], check=True, capture_output=True, timeout=60).stdout
     except (OSError, subprocess.SubprocessError):
-        raise ConfigError(f"the Git history of plasmacloud with release {release} is not available") from None
+        raise ConfigError(f"the Git history of plasmacloud with release {PREVIOUS_RELEASE} is not available") from None

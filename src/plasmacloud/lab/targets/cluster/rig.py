@@ -18,6 +18,7 @@ from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.cluster.operator_rig import OperatorRig
 from plasmacloud.sandbox.cloud.local_cloud import CloudError, LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
+from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.network.machines import Machines
 from plasmacloud.verify.events import FaultInjected
 
@@ -52,21 +53,19 @@ class ClusterRig(OperatorRig):
 
     # -- commands -------------------------------------------------------------------------------------------------
 
-    def use_python(self, python: Path) -> None:
-        """Run all later commands and supervisors with the interpreter of another release."""
-        for server in self._servers.values():
-            server.plan = replace(server.plan, python=str(python))
+    def use_python(self, host: str, python: Path) -> None:
+        """Run a machine's later commands and supervisors with the interpreter of another release."""
+        self._servers[host].plan = replace(self._servers[host].plan, python=str(python))
 
-    def set_variable(self, name: str, value: str) -> None:
-        """Add a variable to the environment of all later commands and supervisors."""
-        for server in self._servers.values():
-            server.plan = replace(server.plan, environment={**server.plan.environment, name: value})
+    def module(self, host: str, module: str, *arguments: str | Path, log: str | Path) -> ManagedProcess:
+        """Return a process that runs a Python module on a machine. A relative ``log`` is part of the evidence."""
+        argv = [*self.machines.inside(host), sys.executable, "-m", module, *map(str, arguments)]
+        return ManagedProcess(module, argv, log_path=self._logs / log, env=self._servers[host].environment())
 
     async def run_module(self, host: str, module: str, *arguments: str | Path) -> tuple[int, str]:
         """Run a Python module on a machine, and return its exit status and output."""
-        argv = [*self.machines.inside(host), sys.executable, "-m", module, *map(str, arguments)]
         (output := self.data / "module.out").unlink(missing_ok=True)
-        process = ManagedProcess(module, argv, log_path=output, env=self._servers[host].environment())
+        process = self.module(host, module, *arguments, log=output.absolute())
         process.start()
         try:
             return await process.wait_async(self._cloud.timeout_s), output.read_text(errors="replace")
@@ -99,9 +98,9 @@ class ClusterRig(OperatorRig):
 
     # -- machines -------------------------------------------------------------------------------------------------
 
-    def track_writes(self, *role_names: str) -> None:
+    def track_writes(self, *role_names: str, hosts: Sequence[str] = NAMES) -> None:
         """Make power cuts drop the unsynced writes of these roles. Call this before the cluster starts."""
-        for host in NAMES:
+        for host in hosts:
             for role in role_names:
                 self._cloud.track_writes(host, role)
 
@@ -128,7 +127,7 @@ class ClusterRig(OperatorRig):
         tokens = re.findall(r"plasma cluster join (\S+)", await self._until_logged("h1", "nothing is protected"))
         for host, token in zip(NAMES[1:], tokens, strict=True):
             self._servers[host].start("cluster", "join", token, *self._identity(host), *everywhere, *own[host])
-        for host in NAMES[1:]:  # Releases word the rest of this message differently.
+        for host in NAMES[1:]:
             await self._until_logged(host, f"{host} at {self.machines.address(host)} ")
 
     async def terminate_all(self) -> None:
@@ -151,6 +150,19 @@ class ClusterRig(OperatorRig):
                 await asyncio.to_thread(shutil.rmtree, self.data / host)
             await self.machines.power_on(host)
 
+    async def cut_power(self, host: str) -> None:
+        (proof,) = await self._cloud.power_off(host)
+        self.record_dropped(host, proof.dropped)
+        self.record(FaultInjected, fault="power-cut", nodes=(host,))
+
+    async def boot(self, host: str) -> None:
+        """Switch a machine on, and wait until its roles are ready."""
+        await self._cloud.power_on(host)
+        try:
+            await self._cloud.wait_ready(host)
+        except CloudError as error:
+            raise WaitTimeout(str(error)) from error
+
     async def boot_services(self) -> None:
         """Start `plasma server` everywhere, as systemd would, and wait for the store."""
         for host in NAMES:
@@ -160,6 +172,9 @@ class ClusterRig(OperatorRig):
             return (await self.run("h1", "cluster", "members"))[0] == 0
 
         await self.until("the store answers", answers)
+
+    def server(self, host: str) -> Server:
+        return self._servers[host]
 
     def config(self, host: str) -> Path:
         return self._servers[host].plan.config

@@ -17,10 +17,10 @@ from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.link_steps import drive_links
 from plasmacloud.lab.targets.cluster.operator_rig import MEASUREMENTS, Measurements
 from plasmacloud.lab.targets.cluster.recovery_steps import drive_recovery
-from plasmacloud.lab.targets.cluster.releases import why_no_history
+from plasmacloud.lab.targets.cluster.releases import PREVIOUS_RELEASE, why_no_history
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
 from plasmacloud.lab.targets.cluster.shutdown_steps import drive_shutdown
-from plasmacloud.lab.targets.cluster.upgrade_steps import drive_upgrade
+from plasmacloud.lab.targets.cluster.upgrade.steps import drive_plain_upgrade, drive_upgrade
 from plasmacloud.lab.targets.vmc.scenarios import find_qemu
 from plasmacloud.sandbox.network.machines import machines_problem
 from plasmacloud.verify.checks import Check, Verdict, shorten
@@ -31,9 +31,8 @@ if TYPE_CHECKING:
     from plasmacloud.lab.engine.run_request import RunRequest
 
 _DEADLINE_S = 180.0
-_UPGRADE_MUST_HOLD = (
-    "three machines are upgraded from release {} with `plasma upgrade` under running Linux guests: no guest "
-    "restarts, and no transaction is lost"
+_UPGRADE = (
+    f"three machines are upgraded from release {PREVIOUS_RELEASE} under Linux guests, S3 uploads and metrics writers"
 )
 
 
@@ -141,28 +140,25 @@ class DisasterRecovery(_ClusterSuite):
 
 class ClusterUpgrade(_ClusterSuite):
     name = "cluster-upgrade"
-    release = "0.2.0"
-    must_hold = _UPGRADE_MUST_HOLD.format(release)
+    must_hold = (
+        f"{_UPGRADE}, and one loses power and goes back on the way: nothing is lost, and only its guests restart"
+    )
     checks = ("data", "no-restart", "disks-sound", "upgraded")
+    roles = DisasterRecovery.roles
 
     def missing(self) -> str | None:
-        return super().missing() or why_no_history(self.release)
+        return DisasterRecovery().missing() or why_no_history()
 
     async def steps(self, rig: ClusterRig) -> None:
-        await drive_upgrade(rig, self.release)
+        await drive_upgrade(rig)
 
 
 class ClusterUpgradeFromPrevious(ClusterUpgrade):
     name = "cluster-upgrade-previous"
-    release = "0.3.0"
-    must_hold = _UPGRADE_MUST_HOLD.format(release)
+    must_hold = f"{_UPGRADE}, with one `plasma upgrade` each: nothing is lost, and no guest restarts"
 
     async def steps(self, rig: ClusterRig) -> None:
-        # The old supervisors do not ask for storage workers, and the old storage servers ignore this variable.
-        rig.set_variable("PLASMA_POOL_SERVE_WORKERS", "2")
-        await super().steps(rig)
-        count = sum(b"started a storage worker" in log.read_bytes() for log in rig.data.glob("h?/server/log/pool.log"))
-        rig.observe("upgraded", f"{count} storage servers have used workers", ok=count >= 2)
+        await drive_plain_upgrade(rig)
 
 
 class ClusterLinks(_ClusterSuite):

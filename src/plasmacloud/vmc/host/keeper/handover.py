@@ -23,6 +23,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.process import ManagedProcess, ProcessError
 from plasmacloud.base.signals import stopping_signals
@@ -79,9 +80,8 @@ def _command(inheritance: HandoverState) -> tuple[int, list[str]]:
     """Write the state to a memory file; return its descriptor and the command line that reads it."""
     file = os.memfd_create("keeper")
     os.write(file, msgspec.json.encode(inheritance))
-    # A release before 0.4.0 would let the log pipes fill up and block the guests. This flag fails its dry run.
-    flags = ["--log-pipes"] if inheritance.guests else []
-    return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file), *flags]
+    # Releases before 0.4.0 reject the flag, so their dry run fails.
+    return file, [sys.executable, "-m", "plasmacloud", "host", "take-over", str(file), "--log-pipes"]
 
 
 class Handover:
@@ -118,10 +118,9 @@ class Handover:
         elif self._trial is not None and self._trial.returncode == 0:
             inheritance = self._look()
             lease = inheritance.lease if inheritance is not None else None
-            if inheritance is not None and lease is not None:
-                ttl_s = lease.ttl_s or inheritance.config.lease_ttl_s
-                if lease.valid_until_s - boottime_s() > ttl_s * _FRESH and self._logs.hold():
-                    self._hand_over(msgspec.structs.replace(inheritance, logs=self._logs.pipes), lease)
+            is_fresh = lease is not None and lease.valid_until_s - boottime_s() > lease.ttl_s * _FRESH
+            if inheritance is not None and lease is not None and is_fresh and self._logs.hold():
+                self._hand_over(msgspec.structs.replace(inheritance, logs=self._logs.pipes), lease)
 
     def _begin_trial(self, now_s: float) -> None:
         inheritance = self._look()
@@ -143,7 +142,7 @@ class Handover:
     def _hand_over(self, inheritance: HandoverState, lease: HeldLease) -> None:
         """Start the guard and execute the new version. Returns only on failure."""
         self._let_go()
-        times = GuardTimes.of(lease.ttl_s or inheritance.config.lease_ttl_s)
+        times = GuardTimes.of(lease.ttl_s)
         guests = (guest for guest in inheritance.guests if guest.order.vm in inheritance.running)
         pid, guard_socket = handover_guard.begin(
             tuple(handover_guard.RunningGuest(guest.monitor, guest.exit_fd) for guest in guests),
@@ -197,10 +196,12 @@ def begin(inheritance: HandoverState) -> NoReturn:
 
 
 def inherit(file: int) -> HandoverState:
-    """Read the state left by the previous keeper version. Raises `msgspec.MsgspecError`."""
-    inheritance = msgspec.json.decode(os.pread(file, os.fstat(file).st_size, 0), type=HandoverState)
+    """Read the state left by the previous keeper version. Raises `ConfigError` or `msgspec.MsgspecError`."""
+    state = os.pread(file, os.fstat(file).st_size, 0)
     os.close(file)
-    return inheritance
+    if "logs" not in msgspec.json.decode(state):
+        raise ConfigError("the running keeper is too old for this release; upgrade it to release 0.4.0 first")
+    return msgspec.json.decode(state, type=HandoverState)
 
 
 def complete_handover(inheritance: HandoverState) -> None:

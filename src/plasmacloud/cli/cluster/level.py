@@ -1,0 +1,62 @@
+"""`plasma cluster level`: show the cluster's release level, or hold it back for a trial period."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.release_levels import LEVEL, release_of
+from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.cli.vm.progress import safe
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
+    from plasmacloud.control.cluster_level import LevelStatus
+
+
+@click.command(
+    epilog=examples(
+        "plasma cluster level",
+        "plasma cluster level --hold       # before the last machine is upgraded",
+        "plasma cluster level --release    # after the trial period",
+    )
+)
+@click.option("--hold/--release", default=None, help="Keep the level from rising, or let it rise again.")
+@click.option("--without", multiple=True, metavar="NAME", help="Do not wait for this permanently lost server.")
+@cluster_command
+def level(settings: Settings, hold: bool | None, without: tuple[str, ...]) -> None:
+    """Show the release level, which decides the settings and formats that the cluster may use.
+
+    The level rises by itself once every machine has accepted a new release. Until then, `plasma upgrade --back` returns
+    a machine to the previous release. The level never falls.
+    """
+    from plasmacloud.control import cluster_level
+
+    if hold and without:
+        raise click.UsageError("--hold and --without cannot be used together")
+
+    async def work(client: "Client") -> "LevelStatus":
+        status = await (cluster_level.read_status(client) if hold is None else cluster_level.set_hold(client, hold))
+        return await cluster_level.advance(client, without) if without else status
+
+    status = settings.run(work)
+    if without and status.level < LEVEL:
+        raise PlasmaError(describe_level(status))
+    if settings.output == "table":
+        click.echo(describe_level(status))
+    else:
+        lagging = [each.name for each in status.lagging]
+        fields = {"level": status.level, "release": release_of(status.level), "held": status.held, "lagging": lagging}
+        emit(fields, settings.output)
+
+
+def describe_level(status: "LevelStatus") -> str:
+    """Return the level and what it means for the upgrade, in one line."""
+    text = f"the release level is {'held at ' if status.held else ''}{status.level} ({release_of(status.level)})"
+    if status.lagging or (status.obstacle and not status.held):
+        return safe(f"{text}; {status.obstacle}")
+    if status.level >= LEVEL:
+        return f"{text}; no machine can go back to an earlier release"
+    return f"{text}; it rises {'after `plasma cluster level --release`' if status.held else 'in a few seconds'}"

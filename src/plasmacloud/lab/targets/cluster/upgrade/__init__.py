@@ -1,0 +1,1 @@
+"""The scenarios that upgrade a cluster from the previous release."""

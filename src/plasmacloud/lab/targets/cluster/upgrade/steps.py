@@ -1,0 +1,114 @@
+"""The steps that take three machines from the previous release to this one under load.
+
+As with the Debian package, each machine's `plasma` command is that of its accepted release. The previous release's
+command and supervisor therefore direct every upgrade.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
+from plasmacloud.guests import linux
+from plasmacloud.lab.targets.cluster.releases import current_environment, previous_environment
+from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
+from plasmacloud.lab.targets.cluster.upgrade.service_manager import manage
+from plasmacloud.lab.targets.cluster.upgrade.workload import Workload
+
+
+async def drive_plain_upgrade(rig: ClusterRig) -> None:
+    """Upgrade each machine once, without faults."""
+    async with _previous_cluster(rig) as load:
+        for host in NAMES:
+            await _switch(rig, load, host, "new")
+        await _finish(rig, load)
+        await load.audit(restarted=())
+
+
+async def drive_upgrade(rig: ClusterRig) -> None:
+    """Upgrade with a trial period, in which an upgraded machine loses power and then goes back."""
+    rig.track_writes("store", "pool", "objects", "metrics", hosts=("h2",))
+    async with _previous_cluster(rig) as load:
+        for host in ("h1", "h2"):
+            await _switch(rig, load, host, "new")
+        await _expect_level(rig, PREVIOUS_LEVEL, "before h3 is upgraded")
+        await rig.plasma("h1", "cluster", "level", "--hold")
+
+        await rig.until_protected()
+        victims = await load.guests_on("h2")
+        rig.observe("no-restart", f"h2 loses power with these guests: {', '.join(victims)}", ok=bool(victims))
+        await rig.cut_power("h2")
+        await load.until_writing()
+        await rig.boot("h2")
+        await _switch(rig, load, "h3", "new")
+        await _expect_level(rig, PREVIOUS_LEVEL, "while it is held")
+
+        await rig.plasma("h1", "vm", "migrate", "db2", "--to", "h2", "--within", "3m")
+        await _switch(rig, load, "h2", "old")
+        await rig.plasma("h1", "cluster", "level", "--release")
+        await _expect_level(rig, PREVIOUS_LEVEL, "after h2 has gone back")
+        await _switch(rig, load, "h2", "new")
+        await _finish(rig, load)
+        await load.audit(restarted=victims)
+
+
+@contextlib.asynccontextmanager
+async def _previous_cluster(rig: ClusterRig) -> AsyncIterator[Workload]:
+    rig.progress.doing = "preparing both releases and the guest"
+    image = await asyncio.to_thread(linux.ensure_image)
+    await asyncio.to_thread(current_environment, _environment(rig, "new"))
+    old = await asyncio.to_thread(previous_environment, _environment(rig, "old"))
+    for host in NAMES:
+        rig.use_python(host, old / "bin" / "python")
+        manage(rig.server(host), rig.data.resolve() / "services")
+    await rig.init_and_join(rig.roles_flag)
+    load = Workload(rig)
+    try:
+        await load.start(image)
+        await load.until_writing()
+        yield load
+    finally:
+        load.stop_writers()
+
+
+async def _switch(rig: ClusterRig, load: Workload, host: str, release: str) -> None:
+    """Take a machine to the ``new`` or the ``old`` release with one command, and check all its processes."""
+    environment = _environment(rig, release)
+    await rig.until_protected()
+    rig.progress.doing, began_s = f"taking {host} to the {release} release", time.monotonic()
+    await rig.plasma(host, "upgrade", *(("--to", environment) if release == "new" else ("--back",)), "--steady", "3s")
+    rig.measure("upgrade_ms", began_s)
+    rig.use_python(host, python := environment / "bin" / "python")
+    state = msgspec.json.decode((rig.server(host).plan.run_dir / "state.json").read_bytes())
+    processes = {role["name"]: role["pid"] for role in state["roles"]} | {"supervisor": state["supervisor"]}
+    for name, pid in processes.items():
+        program = (await rig.machines.shell(host, f"cat /proc/{pid}/cmdline")).partition("\0")[0]
+        text = f"{name} on {host} runs the {Path(program).parent.parent.name} release"
+        rig.observe("upgraded", text, ok=program == str(python))
+    await load.until_writing()
+
+
+async def _finish(rig: ClusterRig, load: Workload) -> None:
+    async def has_risen() -> bool:
+        return bool((await rig.ask("h1", "cluster", "level"))["level"] == LEVEL)
+
+    await rig.until("the release level rises", has_risen)
+    status, output = await rig.run("h3", "upgrade", "--back")
+    is_refused = status == ExitCode.NOT_EXECUTED and f"release level {LEVEL}" in output
+    rig.observe("upgraded", f"going back at level {LEVEL} exits with {status}", ok=is_refused)
+    await load.until_writing()
+    await rig.until_protected()
+
+
+async def _expect_level(rig: ClusterRig, expected: int, when: str) -> None:
+    level = (await rig.ask("h1", "cluster", "level"))["level"]
+    rig.observe("upgraded", f"the release level is {level} {when}", ok=level == expected)
+
+
+def _environment(rig: ClusterRig, release: str) -> Path:
+    return rig.data.resolve() / release

@@ -1,0 +1,36 @@
+"""Which releases a machine may switch to: only adjacent ones run together, and none below the cluster's level."""
+
+from collections.abc import Mapping
+
+from plasmacloud.base.release_levels import level_of, release_of
+from plasmacloud.client import Client
+from plasmacloud.cluster.members import list_machines
+from plasmacloud.control.cluster_level import read_level
+from plasmacloud.operations.maintenance.machine import NotNow
+
+
+def check_path(target: str, level: int, running: Mapping[str, str]) -> None:
+    """Raise `NotNow` unless a machine may start the version ``target``. ``running`` has each machine's version."""
+    wanted = level_of(target)
+    if wanted < level:
+        raise NotNow(
+            f"cannot go back to release {target}: the cluster has release level {level}, so it may have stored "
+            "settings and data that this release would damage",
+            hint="only a new cluster, restored from a backup from before the upgrade, can run that release",
+        )
+    if behind := [f"{name} ({version})" for name, version in running.items() if level_of(version) < wanted - 1]:
+        raise NotNow(
+            f"release {target} cannot run beside {', '.join(behind)}; "
+            f"upgrade all machines to release {release_of(wanted - 1)} first"
+        )
+    if level < wanted - 1:
+        raise NotNow(
+            f"release {target} needs release level {wanted - 1}, but the cluster has level {level}",
+            hint="finish the previous upgrade first; see `plasma cluster level`",
+        )
+
+
+async def require_path(client: Client, target: str) -> None:
+    """Apply `check_path` to the cluster. Raises `NotNow` or `ClientError`."""
+    running = {each.name: each.status.program for each in await list_machines(client) if each.status is not None}
+    check_path(target, await read_level(client), running)
