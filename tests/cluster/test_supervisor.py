@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cluster.supervisor import liveness
-from plasmacloud.cluster.supervisor.machine_state import FILE, MachineState, read_state, running_supervisor
+from plasmacloud.cluster.supervisor.machine_state import FILE, MachineState, read_state, running_supervisor, write_state
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.releases import Release, accept
 from plasmacloud.cluster.supervisor.supervisor import Role, Supervisor
@@ -108,6 +108,39 @@ def test_roles_restart_follow_a_reload_and_outlive_the_supervisor(tmp_path: Path
     left = asyncio.run(first())
     gc.collect()
     asyncio.run(second(left))
+
+
+@pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")
+@pytest.mark.parametrize("idle", [True, False])
+def test_the_next_release_gives_adopted_roles_its_own_flags_unless_they_have_guests(tmp_path, idle):
+    async def is_idle():
+        return idle
+
+    def roles(flags):
+        host = replace(role("host", tmp_path, says=flags, has_guests=True), is_idle=is_idle)
+        return [role("store", tmp_path), host, role("api", tmp_path, says=flags)]
+
+    async def main():
+        story = Story(tmp_path, lambda: roles("old"))
+        running = asyncio.create_task(story.supervisor.run())
+        before = await story.ready()
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+        story = Story(tmp_path, lambda: roles("new"))
+        write_state(tmp_path / "run", MachineState(name="n1", supervisor=1))
+        running = asyncio.create_task(story.supervisor.run())
+        try:
+            await wait_until_async(lambda: (tmp_path / "api.said").read_text() == "new")
+            await wait_until_async(lambda: not idle or (tmp_path / "host.said").read_text() == "new")
+            after = await story.ready()
+            assert (after["store"], after["host"] != before["host"]) == (before["store"], idle)
+        finally:
+            tell(signal.SIGTERM)
+            await asyncio.wait_for(running, DEADLINE_S)
+
+    asyncio.run(main())
+    gc.collect()
 
 
 def test_there_is_one_supervisor_for_a_directory(tmp_path: Path) -> None:

@@ -133,6 +133,9 @@ def upgrade(cluster: Cluster) -> None:
     on_each(others, lambda machine: machine.run("plasma upgrade --to /mnt/nas/new.deb", within_s=1200))
     (new,) = {machine.read(_ACCEPTED) for machine in cluster.machines}
     expect(new != old, "the release has not changed")
+    for machine in cluster.machines:
+        program = machine.read("tr '\\0' ' ' </proc/$(systemctl show plasma -p MainPID --value)/cmdline")
+        expect(program.startswith(f"{new.strip()}/bin/python"), f"a supervisor still runs {program}")
     first.run("plasma cluster members")
     expect_no_restart(first, "db1", before)
     cluster.wait_until_protected()

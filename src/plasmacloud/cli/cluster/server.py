@@ -209,7 +209,9 @@ def _check_upgrade_path(machine: "MachineConfig") -> None:
     state = None
     with contextlib.suppress(OSError):  # Any user may validate the file.
         state = read_state(machine.run_dir) if running_supervisor(machine.run_dir) else None
-    if state and state.program != __version__ and Path(state.release.environment) != Path(sys.prefix).resolve():
+    if state is None or state.program == __version__ or not any(role.pid for role in state.roles):
+        return
+    if Path(state.release.environment) != Path(sys.prefix).resolve():
         asyncio.run(check())
 
 

@@ -9,6 +9,7 @@ cannot rise while the lock is held.
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, TypeVar
@@ -25,7 +26,7 @@ from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import LAPSE_S, NotNow, Site
 from plasmacloud.operations.maintenance.upgrade_path import require_path
-from plasmacloud.vmc.controller.drain import progress
+from plasmacloud.vmc.controller.drain import DrainWait, progress
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
@@ -123,14 +124,15 @@ class Upgrade:
         host = site.cloud.current().inventory.hosts.get(site.name)
         if host is None:
             return ""
-        if not host.closed:
+        if not host.drained:
             await _insist(lambda: hosts.drain(site.client, site.name, reason=REASON, disks=False))
         site.say(f"draining: {join_names(vms) or 'no VMs'}")
+        wait = DrainWait()
 
         def leaving() -> str:
             now = site.cloud.current().inventory
-            under_way = not now.hosts[site.name].closed or progress(now, site.name, vms).leaving
-            return "its VMs did not move in time" if under_way else ""
+            is_over = now.hosts[site.name].drained and wait.is_over(progress(now, site.name, vms), time.monotonic())
+            return "" if is_over else "its VMs did not move in time"
 
         late = await site.wait(leaving, _MOVES_S)
         end = progress(site.cloud.current().inventory, site.name, vms)

@@ -1,0 +1,112 @@
+"""Which release a machine may run, and how its supervisor gets there."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
+from plasmacloud.cluster.records import TokenRecord
+from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
+from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
+from plasmacloud.cluster.supervisor.releases import Release, accept, previous_release
+from plasmacloud.cluster.supervisor.replacement import replace_old_supervisor
+from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
+from plasmacloud.operations.maintenance.machine import NotNow
+from plasmacloud.operations.maintenance.upgrade_path import check_path
+from plasmacloud.vmc.host.keeper.handover import inherit
+from support.wait import DEADLINE_S, wait_until_async
+
+
+def release(path, version):
+    """Return an environment that knows its version, but has no `plasma` command."""
+    venv.create(path, symlinks=True)
+    (packages,) = path.glob("lib/python*/site-packages")
+    (packages / "plasmacloud").mkdir()
+    (packages / "plasmacloud" / "__init__.py").write_text(f"__version__ = {version!r}")
+    return Release(str(path))
+
+
+@pytest.mark.parametrize(
+    ("target", "level", "running", "reason"),
+    [
+        ("0.5.0", 4, "0.4.0", ""),
+        ("0.4.0", 4, "0.5.0", ""),
+        ("0.5.0", 5, "0.5.1", ""),
+        ("0.4.0", 5, "0.5.0", "cannot go back to release 0.4.0: the cluster has release level 5"),
+        ("0.5.0", 4, "0.3.0", r"n2 \(0.3.0\); upgrade all machines to release 0.4.0 first"),
+        ("0.5.0", 4, "0.2.0", "to release 0.4.0 first"),
+        ("0.6.0", 4, "0.5.0", "needs release level 5"),
+    ],
+)
+def test_a_machine_switches_only_to_an_adjacent_release_at_or_above_the_level(target, level, running, reason):
+    with pytest.raises(NotNow, match=reason) if reason else contextlib.nullcontext():
+        check_path(target, level, {"n2": running})
+
+
+def test_the_previous_release_can_join_only_until_the_level_rises():
+    asked = JoinRequest(protocol=PROTOCOL, secret="", name="n2", address="b", ports=(), proof="", now_s=0, request="")
+    known = {"key": "k", "token": TokenRecord(), "machines": {}, "members": [], "now_s": 0}
+    assert decide(asked, **known, level=4).name == "n2"
+    with pytest.raises(Refused, match="release level 5"):
+        decide(asked, **known, level=5)
+
+
+def test_a_keeper_from_before_the_previous_release_cannot_hand_over():
+    os.write(state := os.memfd_create("keeper"), b'{"incarnation": "a", "guests": []}')
+    with pytest.raises(ConfigError, match=r"0\.4\.0 first"):
+        inherit(state)
+
+
+@pytest.mark.parametrize(("version", "is_tried"), [("0.4.0", False), ("0.99.0", True)])
+def test_an_outdated_command_cannot_put_an_earlier_release_on_trial(tmp_path, version, is_tried):
+    with hold(tmp_path, TRIAL, release(tmp_path / "other", version).environment):
+        assert ReleaseSwitch(tmp_path, tmp_path / "server.toml").wanted().on_trial == is_tried
+
+
+def test_a_rollback_keeps_the_supervisor_if_the_release_rejects_the_configuration(tmp_path, monkeypatch):
+    executed = []
+    monkeypatch.setattr(ReleaseSwitch, "execute", executed.append)
+    ReleaseSwitch(tmp_path, tmp_path / "server.toml").enter(release(tmp_path / "other", "0.5.0"))
+    assert not executed
+
+
+@pytest.mark.parametrize(
+    ("unit", "ending"),
+    [
+        ("MainPID={} Restart=always KillMode=process", signal.SIGKILL),
+        ("MainPID={} Restart=always KillMode=control-group", signal.SIGTERM),
+        ("MainPID={} Restart=no KillMode=process", signal.SIGTERM),
+        ("MainPID=0 Restart=always KillMode=process", signal.SIGTERM),
+    ],
+)
+def test_an_old_supervisor_is_killed_after_the_trial_only_if_systemd_restarts_it(tmp_path, monkeypatch, unit, ending):
+    old, new = release(tmp_path / "old", "0.4.0"), Release(str(tmp_path / "new"))
+
+    async def upgrade():
+        with hold(tmp_path, TRIAL, new.environment):
+            replacing = asyncio.create_task(replace_old_supervisor(tmp_path))
+            await wait_until_async(lambda: previous_release(tmp_path))
+            assert not replacing.done()
+            accept(tmp_path, new)
+        await asyncio.wait_for(replacing, DEADLINE_S)
+
+    idle = [old.python, "-c", "print(flush=True); input()"]
+    with subprocess.Popen(idle, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor, hold(tmp_path, OWN_LOCK):
+        supervisor.stdout.readline()
+        write_state(tmp_path, MachineState(name="n1", supervisor=supervisor.pid))
+        (tmp_path / "systemctl").write_text(f"#!/bin/sh\necho ActiveState=active {unit.format(supervisor.pid)}\n")
+        (tmp_path / "systemctl").chmod(0o755)
+        monkeypatch.setenv("PATH", str(tmp_path))
+        monkeypatch.setattr(sys, "executable", new.python)
+        asyncio.run(upgrade())
+        supervisor.terminate()
+    assert supervisor.returncode == -ending
+    assert Path(previous_release(tmp_path).environment).samefile(old.environment)
