@@ -27,7 +27,7 @@ _PLACE_BYTES: Final = 1 << 20
 
 def write(export: Export, offsets: list[int], length: int) -> None:
     channel = dial(parse_address(export.address, what="the pool"), export.name, None)
-    link = Link(channel, lambda _: None, strict=False, legacy=True)
+    link = Link(channel, lambda _: None, strict=False)
     for offset in offsets:
         link.ask(wire.WRITE, offset, length, os.urandom(length)).get()
     link.ask(wire.FLUSH).get()

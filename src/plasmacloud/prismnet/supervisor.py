@@ -150,7 +150,7 @@ class _Supervisor:
     async def _register(self) -> None:
         config, key = self._config, records.HOSTS + self._config.name
         uplinks = tuple(name for name, interface in config.uplinks.items() if has_carrier(interface))
-        host = Host(config.address, str(config.tunnel_address.ip), uplinks, projects=True, zone=self._zone)
+        host = Host(config.address, str(config.tunnel_address.ip), uplinks, zone=self._zone)
         if host != self._registered or not self._membership.is_registered:
             state = await read_state(self._client, records.HOSTS, records.CENTRAL)
             check_newcomer(config, state)

@@ -14,13 +14,18 @@ from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.service.requests.rename import rename
-from plasmacloud.vmc.storage.nbd import PULSE, describe
+from plasmacloud.vmc.storage.nbd import PULSE, connect
 from plasmacloud.vmc.storage.tls import PoolTls
 from support.cli import PLASMA, invoke
 from support.store import ChainFire
 from support.wait import wait_until
 
 MACHINES = ("n1", "h1", "h2", "a", "b")
+
+
+async def connect_in_plain_text(address):
+    async with connect(address, PULSE, PoolTls()) as connection:
+        await connection.exchange(large=False)
 
 
 @pytest.fixture
@@ -97,7 +102,8 @@ def test_disks_consoles_migration_and_failover_work_over_tls(tmp_path: Path, pki
         plasma("vm", "launch", "ticker", "clock")
         wait_until(lambda: counter("a") > 5, "it ticks")
         assert "h3 has no certificate, and the disk requires TLS" in plasma("vm", "show", "clock")
-        assert asyncio.run(describe(f"127.0.0.1:{ports[0]}", PULSE, PoolTls())) is None, "plain text is refused"
+        with pytest.raises((ConnectionError, EOFError)):
+            asyncio.run(connect_in_plain_text(f"127.0.0.1:{ports[0]}"))
         assert "T0000" in plasma("vm", "console", "clock", "--log")
 
         here = json.loads(plasma("vm", "show", "clock", "-o", "json"))["host"]

@@ -72,9 +72,7 @@ def test_a_file_of_vms_names_it_from_where_it_lies(plane: RunningPlane, plasma: 
     assert plasma("vm", "apply", str(file)).stdout == "web1: launched\n"
     assert plasma("vm", "apply", str(file)).stdout == "web1: is as described\n"
     (tmp_path / "web.yaml").write_text(USER_DATA + "# more\n")
-    refused = plasma("vm", "apply", str(file))
-    assert refused.exit_code == ExitCode.NOT_EXECUTED
-    assert "web1: these settings need a newer release on the hosts h1, h2, h3" in refused.stderr
+    assert plasma("vm", "apply", str(file)).stdout.startswith("web1: changed")
     (tmp_path / "web.yaml").unlink()
     missing = plasma("vm", "apply", str(file))
     assert missing.exit_code == ExitCode.CONFIG

@@ -10,7 +10,6 @@ from unreliable_client import spec_of, with_client
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.topology import Network, SecurityGroup, Topology
 from plasmacloud.vmc.model.records import POOLS, SERVERS, Copies, DiskServer, PoolRecord, VmSpec, Volume, encode_record
-from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.adoption import adopt_disk
@@ -26,7 +25,7 @@ RECORD = Copies(
 async def report_orphan(client, spec):
     await client.delete("/plasmacloud/", prefix=True)
     orphan = Orphan(server="s1", definition=VmDefinition(spec), copies=RECORD, generation=1)
-    server = DiskServer(name="s1", pool="default", address="a:1", protocol=PROTOCOL)
+    server = DiskServer(name="s1", pool="default", address="a:1")
     await client.put(POOLS + "default", encode_record(PoolRecord(name="default", address="a:1", images=("ticker",))))
     await client.put(SERVERS + "s1", encode_record(server))
     await client.put(f"{ORPHANS}s1/{spec.disk}", msgspec.json.encode(orphan))

@@ -14,7 +14,7 @@ from running_plane import Plasma, RunningPlane
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import files_of, stored_seed
-from plasmacloud.vmc.model.records import DiskServer, VmSpec, encode_record
+from plasmacloud.vmc.model.records import VmSpec, encode_record
 from plasmacloud.vmc.service.vms import read_inventory
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBERERERERERERERERERERERERERERERERERERERERER ann@example"
@@ -111,14 +111,6 @@ def test_refusals_change_nothing(upgraded: RunningPlane, plasma: Plasma) -> None
     assert spec_of(upgraded, "db") == before
 
 
-def test_new_settings_wait_for_the_end_of_an_upgrade(upgraded: RunningPlane, plasma: Plasma) -> None:
-    ok(plasma, "launch ticker db --stopped")
-    put(upgraded, f"{records.SERVERS}default/a", encode_record(DiskServer(name="a", pool="default", address="a:1")))
-    for line in ("disk add db 1GiB", "set db --disk 1GiB", "set db --replicas 3"):
-        assert "need a newer release on the storage servers a" in refused(plasma, line)
-    ok(plasma, "nic add db lan")
-
-
 def test_apply_checks_the_whole_file_first(upgraded: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"
     file.write_text('[vm.db]\nimage = "ticker"\n[vm.web]\nimage = "tikcer"\nafter = ["db"]\n')
@@ -183,7 +175,7 @@ def test_the_api(upgraded: RunningPlane, api: Api) -> None:
 
 def test_a_windows_guest_needs_version_4_on_all_hosts_and_gets_its_defaults(upgraded: RunningPlane, plasma: Plasma):
     launch = "launch ticker win --guest-type windows --no-wait"
-    assert "needs a newer release on the hosts" in plasma("vm", *launch.split()).output
+    assert "needs hardware version 4" in plasma("vm", *launch.split()).output
     for host in upgraded.do(lambda it: read_inventory(it.client)).hosts.values():
         changes = {"hardware": 4, "features": ("devices", "uefi-secure", "tpm"), "memory_mib": 8192}
         put(upgraded, records.HOSTS + host.name, encode_record(msgspec.structs.replace(host.record, **changes)))

@@ -19,7 +19,7 @@ def spec(name, gib, **more):
 def pool(*specs, full=False):
     """Return a pool of two servers with 100 GiB each and a limit of twice their capacity."""
     sizes = {"free_bytes": 100 * GIB, "total_bytes": 100 * GIB, "full": full}
-    servers = {name: DiskServer(name=name, pool="default", address=name, protocol=2, **sizes) for name in "ab"}
+    servers = {name: DiskServer(name=name, pool="default", address=name, **sizes) for name in "ab"}
     pools = {"default": PoolRecord(name="default", address="a", overcommit=2)}
     vms = {each.name: Vm(name=each.name, spec=each) for each in specs}
     return Placement(Inventory(hosts={}, pools=pools, vms=vms), ReplicaStatus(servers, {}))

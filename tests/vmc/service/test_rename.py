@@ -20,7 +20,7 @@ from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.requests.rename import rename
 
 SEED = CloudInit(user_data="#cloud-config\n")
-SERVER = DiskServer(name="s1", pool="default", address="a:1", renames=True)
+SERVER = DiskServer(name="s1", pool="default", address="a:1")
 
 
 @pytest.fixture(autouse=True)
@@ -95,8 +95,6 @@ def test_a_refused_rename_changes_nothing(vm_store):
         await refused("web", "web@shop", "project|not a valid")
         await refused("wep", "other", "there is no VM")
         await refused("web", "later", "networks already use")
-        await client.put(records.SERVERS + "default/s1", encode_record(replace(SERVER, renames=False)))
-        await refused("web", "other", "older release: s1")
         await client.delete(records.SERVERS + "default/s1")
         await refused("web", "other", "offline")
 

@@ -226,17 +226,6 @@ def test_concurrent_requests_cannot_exceed_a_limit(vm_store: Store, limit: str) 
     with_cloud(test)(vm_store)
 
 
-@with_cloud
-async def test_projects_wait_for_the_end_of_an_upgrade(cloud: Cloud) -> None:
-    await cloud.advertise(protocol=1)
-    await cloud.refused("ann", "PUT", "/v1/vms/web@shop", VM, "newer release on the storage servers s1")
-    await cloud.set_features()
-    await cloud.refused("ann", "PUT", "/v1/vms/web@shop", VM, "newer release on the hosts h1, h2, h3")
-    await cloud.ok("root", "PUT", "/v1/vms/web", VM)
-    await cloud.client.put("/plasmacloud/vnet/v1/hosts/h1", b'{"address": "h1", "tunnel_address": "192.0.2.1"}')
-    await cloud.refused("ann", "PUT", "/v1/networks/lan@shop", LAN, "newer release on the hosts h1")
-
-
 @pytest.mark.extended
 @with_cloud
 async def test_networks_have_their_own_uplink_addresses_and_trials(cloud: Cloud) -> None:

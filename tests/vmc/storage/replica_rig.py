@@ -90,14 +90,14 @@ class Replicas(contextlib.ExitStack):
             files.create("", SIZE)
             assert not write(files.group, 0, DATA)
             self.files.append(files)
-            self.listener.exports[str(index)] = Receiver(str(index), files, "", lambda: None, None)
+            self.listener.exports[str(index)] = Receiver(str(index), files, lambda: None, None)
         self.group = self.files[0].group
         self.volumes = [files.group.volumes[""] for files in self.files]
         self.paths = [volume.path for volume in self.volumes]
         self.primary = self.volumes[0]
 
     def link(self, index, *, in_sync=True):
-        link = Link(dial(self.address, str(index), None), lambda _: None, strict=in_sync, legacy=False)
+        link = Link(dial(self.address, str(index), None), lambda _: None, strict=in_sync)
         link.identical = in_sync
         self.group.link(self.primary, link)
         self.callback(self.group.unlink, self.primary, link)

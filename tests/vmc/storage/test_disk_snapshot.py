@@ -6,31 +6,27 @@ import itertools
 from nbd_client import NbdClient
 from pool_rig import serving, two_servers
 
-from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.service.images import image_servers, receive_disk
-from plasmacloud.vmc.storage.images.provisioning import make_disk
+from plasmacloud.vmc.service.disk_reader import open_disk
+from plasmacloud.vmc.service.snapshots.operations import read_spec
 
 SIZE = 64 << 20
 SECTORS = range(100, SIZE // 512, 1024)
 
 
-async def copy(pool, directory):
-    with (directory / "copy.qcow2").open("wb") as file:
-        (places,) = (await image_servers(pool.client)).values()
-        await receive_disk(places, "web-01234567", file)
-        file.flush()
-        await make_disk(find_qemu(), directory, "copy", 0, directory / "raw", progress=print, lock=file.fileno())
-    return (directory / "raw").read_bytes()
+async def copy(pool):
+    spec, _ = await read_spec(pool.client, "web")
+    async with open_disk(pool.client, spec, None) as disk:
+        return b"".join([await disk.read("", offset, 1 << 20) for offset in range(0, SIZE, 1 << 20)])
 
 
-async def check_one_moment(pool, directory):
+async def check_one_moment(pool):
     """The guest counts, from the end of the disk to its beginning: a copy has the last numbers, without a gap."""
     async with NbdClient(pool.address, "web-01234567.g1") as guest:
         copying = None
         for number, sector in enumerate(itertools.cycle(reversed(SECTORS)), 1):
             await guest.write(sector, number.to_bytes(8))
             if number == len(SECTORS):
-                copying = asyncio.create_task(copy(pool, directory))
+                copying = asyncio.create_task(copy(pool))
             if copying is not None and copying.done():
                 break
     disk = copying.result()
@@ -42,11 +38,10 @@ async def check_one_moment(pool, directory):
 def test_a_copy_is_of_one_moment_with_and_without_a_secondary(store, tmp_path):
     async def main():
         async with two_servers(store, tmp_path, disk_bytes=SIZE) as (first, second):
-            await check_one_moment(first, tmp_path)
-            assert "sent a copy of a disk" in first.log()
+            await check_one_moment(first)
             second.process.stop()
             await first.copies("web", lambda copies: not copies.in_sync)
-            await check_one_moment(first, tmp_path)
+            await check_one_moment(first)
             second.process.start()
             await first.copies("web", lambda copies: copies.in_sync)
 
@@ -59,7 +54,7 @@ def test_a_copy_survives_failovers_of_its_vm(store, tmp_path):
             await pool.spec("web", disk_bytes=SIZE)
             await pool.owner("web", generation := 1)
             await pool.proof("web", 1)
-            copying = asyncio.create_task(copy(pool, tmp_path))
+            copying = asyncio.create_task(copy(pool))
             while not copying.done():
                 await pool.owner("web", generation := generation + 1)
                 await pool.proof("web", generation)

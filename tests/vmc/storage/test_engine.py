@@ -170,7 +170,7 @@ def test_a_host_can_neither_write_past_the_end_nor_send_control_messages(served)
         lambda link: link.ask(wire.TRIM, 1 << 63, 512),
         lambda link: link.control(wire.Resize(2 * SIZE)),
     ):
-        link = Link(dial(address, "d.g1", None), lambda _: None, strict=False, legacy=False)
+        link = Link(dial(address, "d.g1", None), lambda _: None, strict=False)
         with pytest.raises(ConnectionError):
             request(link).get()
     for name in ("d.g0", "d.g1.other", "d.g1.../x", ""):
@@ -203,23 +203,3 @@ def test_damaged_nbd_streams_end_only_their_own_connection(served):
     assert [event for event in events if event["level"] == "error"] == []
     assert volume.path.stat().st_size == SIZE
     dial(address, "d.g1", None).close()
-
-
-@pytest.mark.parametrize("identical", [False, True])
-def test_a_guest_reads_only_what_a_secondary_that_is_still_being_compared_has_too(tmp_path, identical):
-    address = Address("127.0.0.1", free_ports(1)[0])
-    with contextlib.closing(NbdListener(address)) as listener:
-        groups = {}
-        for name, unacknowledged in (("primary", (0, 512, 1)), ("secondary", (CHUNK_BYTES, 512, 2))):
-            (tmp_path / name).mkdir()
-            groups[name], _ = opened(tmp_path / name)
-            write(groups[name], [unacknowledged])
-            listener.exports[name] = DiskExport(name, groups[name])
-        guest, mirror = (Link(dial(address, name, None), lambda _: None, strict=True, legacy=True) for name in groups)
-        mirror.identical, mirror.has_queries = identical, False
-        groups["primary"].link(groups["primary"].volumes[""], mirror)
-        data = guest.ask(wire.READ, 0, 2 * CHUNK_BYTES).get()
-        was_copied = groups["secondary"].volumes[""].read(0, len(data)) == data
-        assert (data[0], was_copied) == (1, not identical)
-        for link in (guest, mirror):
-            link.release()

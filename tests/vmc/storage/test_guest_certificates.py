@@ -5,6 +5,7 @@ import contextlib
 import os
 import socket
 import stat
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -32,8 +33,7 @@ from plasmacloud.vmc.storage.engine.server_tls import DiskTls
 from support.wait import DEADLINE_S, wait_until
 
 WEB, DB = Run("web", "a" * 32, 1), Run("db", "b" * 32, 1)
-EXPORT = Export(uuid="", generation=1, name="x", tls=True, guest_certificates=True)
-OLD_EXPORT = Export(uuid="", generation=1, name="x", tls=True)
+EXPORT = Export(uuid="", generation=1, name="x", tls=True)
 
 
 @pytest.fixture
@@ -106,14 +106,13 @@ def test_on_the_unix_socket_a_user_opens_only_the_exports_of_its_own_vm(tmp_path
     wait_until(lambda: not admit(WEB), "the socket of a stopped server is not used")
 
 
-def test_only_a_server_of_the_previous_release_makes_a_guest_get_the_hosts_key(tmp_path, machine):
+def test_a_guests_certificate_is_independent_of_the_hosts(tmp_path, machine):
     tls = HostTls("n1", machine, tmp_path, required=True)
     own = tls.for_disk(WEB, EXPORT)
     assert files_of(tmp_path, own).key.read_bytes() != machine.key.read_bytes()
-    assert files_of(tmp_path, tls.for_disk(WEB, OLD_EXPORT)).key.read_bytes() == machine.key.read_bytes()
-    stamps = tls.stamp(EXPORT), tls.stamp(OLD_EXPORT)
+    stamp = tls.stamp(EXPORT)
     issue(tmp_path / "pki", "n1", ["127.0.0.1"], replace=True)
-    assert (tls.stamp(EXPORT) == stamps[0], tls.stamp(OLD_EXPORT) == stamps[1]) == (True, False)
+    assert tls.stamp(EXPORT) == stamp
     assert HostTls("n1", machine, tmp_path, required=True).for_disk(WEB, EXPORT) == own, "after an agent's restart"
     with pytest.raises(NoCertificate):
         HostTls("n1", TlsFiles(), tmp_path, required=False).for_disk(WEB, EXPORT)
@@ -122,11 +121,12 @@ def test_only_a_server_of_the_previous_release_makes_a_guest_get_the_hosts_key(t
 def test_both_sides_of_a_migration_insist_on_a_tls_version_without_key_changes(tmp_path, machine):
     tls, monitor = HostTls("n1", machine, tmp_path, required=True), AsyncMock()
     monitor.execute.return_value = []
-    asyncio.run(tls.add_for_source(monitor, WEB, MigrationTarget(uuid=WEB.uuid, generation=2, host="n2", tls=True)))
-    asyncio.run(tls.add_for_target(monitor, WEB, ""))
-    source, target = (call.args[1] for call in monitor.execute.call_args_list if call.args[0] == "object-add")
+    arrival = MigrationTarget(uuid=WEB.uuid, generation=2, host="n2", tls=True, guest_ca=tls.target_ca)
+    asyncio.run(tls.add_for_source(monitor, SimpleNamespace(**WEB._asdict(), pid=0), arrival))
+    asyncio.run(tls.add_for_target(monitor, WEB, tls.target_ca))
+    source, target, _ = (call.args[1] for call in monitor.execute.call_args_list if call.args[0] == "object-add")
     assert source["priority"] == target["priority"] == "NORMAL:-VERS-ALL:+VERS-TLS1.2"
-    disk = tls.for_disk(WEB, OLD_EXPORT)
+    disk = tls.for_disk(WEB, EXPORT)
     assert disk["id"] != source["id"]
     assert "priority" not in disk
 

@@ -92,7 +92,7 @@ def test_the_server_that_has_lost_all_its_peers_is_blamed():
 
 def test_a_server_that_has_lost_all_its_peers_drops_none_before_it_has_seen_their_reports():
     for links in ({}, {"s1": "down", "s3": "down"}):
-        pool = {name: replace(server, histories=True) for name, server in servers(s2=links).items()}
+        pool = servers(s2=links)
         assert peers_of_s1(pool, s2=silent(30), s3=silent(30)).is_overdue("s2", 0) == bool(links)
         assert peers_of_s1(pool, s2=silent(60), s3=silent(60)).is_overdue("s2", 0)
 

@@ -152,13 +152,12 @@ def test_a_suspended_vm_is_deleted_without_touching_any_replica_of_its_successor
     assert (vm.export.disk_removed, vm.copies.holders) == (True, ())
 
 
-def test_the_wait_for_a_peer_ends_by_command_by_timeout_or_if_the_peer_cannot_answer():
+def test_the_wait_for_a_peer_ends_by_command_or_by_timeout():
     shared = replace(BACKUP, replica="s2", in_sync=True, holders=("s1", "s2"))
     vm, step = settle(shared, shared)
     assert (step, vm.copies.awaited) == (None, ("s2",))
     assert settle(plan_promotion(vm.copies, ["s1"], "", is_unusable=False)[1], shared)[1] == Open(3)
     assert settle(vm.copies, shared, server=replace(SERVER, awaits_peers=False))[1] == Open(3)
-    assert settle(vm.copies, shared, server=replace(SERVER, without_history=frozenset({"s2"})))[1] == Open(3)
 
 
 @pytest.mark.parametrize("chosen", ["s1", "s2"])
@@ -244,7 +243,7 @@ def test_a_long_history_is_bounded_and_still_supersedes_its_beginning():
 
 def test_the_largest_metadata_fits_in_one_sector(tmp_path):
     flags = dict.fromkeys(("unopened", "copied", "shared", "failed", "partial", "tracked", "suspect"), False)
-    numbers = dict.fromkeys(("generation", "epoch", "since", "serial"), 10**9)
+    numbers = dict.fromkeys(("generation", "epoch", "serial"), 10**9)
     marks = (("b" * 8, 10**9),) * 2
     notes = DiskMetadata(vm="v" * 119, uuid="u" * 36, unflushed=("b" * 36, 10**9), marks=marks, **flags, **numbers)
     directory = PoolDirectory(tmp_path)

@@ -31,7 +31,7 @@ class Pool:
 
     def server(self, name, **changes):
         fields = {"host": f"h{name}", "free_bytes": 100 * GIB, "total_bytes": 100 * GIB, "images": ("os",)}
-        self.servers[name] = DiskServer(name=name, pool="default", address=f"{name}:1", protocol=2, **fields | changes)
+        self.servers[name] = DiskServer(name=name, pool="default", address=f"{name}:1", **fields | changes)
 
     def vm(self, name, on="", host="elsewhere", **changes):
         spec = VmSpec(name=name, uuid=name, **{"image": "os", "disk_bytes": GIB} | changes)

@@ -8,7 +8,7 @@ from pool_rig import guest, replicated
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.services.vms import VmSource
-from plasmacloud.vmc.model.records import IMAGE_SERVERS, OWNERS, VMS, Owner, Phase, encode_record
+from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 from support.wait import wait_until, wait_until_async
@@ -73,19 +73,5 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             await pool.client.put(OWNERS + "copy", encode_record(owner))
             await until_replicated("copy-????????", b"system")
             assert "restore-" not in pool.cli.ok("image", "list")
-
-            server = (await pool.client.get(IMAGE_SERVERS, prefix=True)).first  # Let it look like release 0.3.0.
-            await pool.client.put(server.key, server.value.replace(b'snapshots":true', b'snapshots":false'))
-            await pool.spec("small", uuid="f" * 16, disk_bytes=8 << 20)
-            await pool.client.put(
-                OWNERS + "small", encode_record(Owner(uuid="f" * 16, generation=1, phase=Phase.FENCING, host="h1"))
-            )
-            await pool.export("small", lambda export: export.name)
-            folder, source = FolderDestination(place / "vms/small"), VmSource("small", None)
-            await take_backup(pool.client, folder, source, machine="n1", key=None, trial=True, keep=1)
-            pool.cli.ok("backup", "restore-vm", place, "small", "--as", "old-way")
-            images = {path.read_bytes() for path in pool_files("images/restore-old-way*")}
-            assert len(images) == 1
-            assert images <= {path.read_bytes() for path in pool_files("disks/small-*.raw")}
 
     asyncio.run(main())

@@ -15,15 +15,14 @@ import msgspec
 import pytest
 from nbd_client import Guest, NbdClient
 from pool_rig import ServerProcess, serving, two_servers
-from replica_rig import flip
 
-from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import COPIES, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
-from plasmacloud.vmc.service.images import image_servers, receive_disk
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.service.images import image_servers
+from plasmacloud.vmc.storage.images.connection import ask
+from plasmacloud.vmc.storage.images.protocol import ImageRefused, ReadDisk
 from plasmacloud.vmc.storage.replication.membership import handed_to
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -176,7 +175,7 @@ def released(commit, folder):
         ["git", "-C", repository, "archive", commit, "src"], capture_output=True, timeout=DEADLINE_S
     )
     if archive.returncode:
-        pytest.skip("the Git history with release 0.2.0 is not available")
+        pytest.skip("the Git history with the previous release is not available")
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
         files.extractall(folder)
@@ -184,49 +183,14 @@ def released(commit, folder):
 
 
 @pytest.fixture(scope="module")
-def release_0_2(tmp_path_factory):
-    return released("efec9cf", tmp_path_factory.mktemp("released"))
-
-
-@pytest.mark.release("versions")
-@pytest.mark.real_starts
-def test_writes_under_release_0_3_replicate_in_both_directions_and_leave_no_stale_checksum(store, tmp_path):
-    prefix = released("147f9a1", tmp_path / "released")
-
-    async def scrub(pool):
-        result = await asyncio.to_thread(pool.cli, "pool", "scrub", "--wait", "60s", "-o", "json")
-        servers = msgspec.json.decode(result.stdout)["servers"].values()
-        return result.exit_code, sum(server["last"]["repaired_chunks"] for server in servers if server)
-
-    async def main():
-        async with two_servers(store, tmp_path, disk_bytes=256 * MIB) as (first, second):
-            async with NbdClient(first.address, EXPORT) as guest:
-                await guest.fill(2048, noise(1))
-                await guest.fill(100 * 2048, noise(1))
-            assert await scrub(first) == (0, 0)
-            copies = await first.copies("web", bool)
-            for step, (pool, is_old) in enumerate([(second, True), (first, False), (second, False)], 1):
-                pool.process.kill()
-                await first.copies("web", lambda now: not now.in_sync)
-                argv = [*prefix, *pool.server().argv[1:]] if is_old else pool.server().argv
-                pool.process = ServerProcess("pool", argv, log_path=pool.directory / "pool.log", env=pool.server().env)
-                pool.process.start()
-                copies = await first.copies("web", lambda now, then=copies: now.in_sync and now.epoch > then.epoch)
-                async with NbdClient((first if pool is second else second).address, EXPORT) as guest:
-                    await guest.write(2048 + 128 * step, b"step %d" % step)
-                assert same(first, second)
-                assert await scrub(first) == (0 if step == 3 else ExitCode.INCOMPLETE, 0)
-            flip(second.disk("web"), 100 * MIB)
-            assert await scrub(first) == (0, 1)
-            assert same(first, second)
-
-    asyncio.run(main())
+def previous_release(tmp_path_factory):
+    return released("e6c3f33", tmp_path_factory.mktemp("released"))
 
 
 @pytest.mark.extended
 @pytest.mark.real_starts
 def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_its_rollback(
-    store, tmp_path, release_0_2
+    store, tmp_path, previous_release
 ):
     acknowledged = {}
 
@@ -235,7 +199,7 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
         argv = pool.server().argv
         pool.process = ServerProcess(
             "pool",
-            [*release_0_2, *argv[1:]] if old else argv,
+            [*previous_release, *argv[1:]] if old else argv,
             log_path=pool.directory / "pool.log",
             env=pool.server().env,
         )
@@ -282,8 +246,7 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
     asyncio.run(main())
 
 
-def test_a_replaced_primary_offers_no_copy_of_its_outdated_replica(store, tmp_path, monkeypatch):
-    monkeypatch.setattr("plasmacloud.vmc.service.images._PAUSES_S", ())
+def test_a_replaced_primary_offers_no_copy_of_its_outdated_replica(store, tmp_path):
 
     async def main():
         async with two_servers(store, tmp_path) as (first, second):
@@ -303,8 +266,8 @@ def test_a_replaced_primary_offers_no_copy_of_its_outdated_replica(store, tmp_pa
 
             second.process.stop()
             places = await wait_until_async(address, tolerate=ImageRefused, explain=first.log)
-            with (tmp_path / "copy").open("wb") as file, pytest.raises(ImageRefused):
-                await receive_disk(places, "web-01234567", file)
-            assert (tmp_path / "copy").stat().st_size == 0
+            for place in places:
+                with pytest.raises(ImageRefused):
+                    await ask(place, ReadDisk(disk="web-01234567"))
 
     asyncio.run(main())

@@ -16,6 +16,8 @@ from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, chunks_of
+from plasmacloud.vmc.storage.engine.export import DiskExport
+from plasmacloud.vmc.storage.engine.link import Link, dial
 from plasmacloud.vmc.storage.engine.volume import Fault
 from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
 from plasmacloud.vmc.storage.replication.resync import Progress, RateLimit, VolumeResync
@@ -43,13 +45,6 @@ def test_bad_sectors_on_both_replicas_of_one_chunk_are_repaired_without_a_fault(
     assert len(sectors.blocks) == 1
     assert replicas.scrub() == {}
     assert (sectors.blocks, replicas.faults, replicas.intact()) == (set(), [], [True] * 3)
-
-
-def test_a_secondary_without_queries_supplies_a_block_through_a_plain_read(replicas, sectors):
-    replicas.link(1).has_queries = False
-    sectors.add(replicas.paths[0], 0)
-    assert replicas.primary.read(0, SIZE) == DATA
-    assert (sectors.blocks, replicas.faults) == (set(), [])
 
 
 def test_a_write_to_a_part_of_a_bad_sector_succeeds(replicas, sectors):
@@ -263,3 +258,16 @@ def test_checksums_survive_a_crash_unless_another_program_then_writes_to_the_fil
     _, volume = opened(tmp_path)
     volume.file()
     assert bool(volume.valid_checksums(range(1), SIZE)) != is_edited
+
+
+@pytest.mark.parametrize("identical", [False, True])
+def test_a_guest_reads_only_what_a_secondary_that_is_still_being_compared_has_too(replicas, identical):
+    for files, offset, unacknowledged in ((replicas.files[0], 0, b"first"), (replicas.files[1], CHUNK_BYTES, b"other")):
+        assert not write(files.group, offset, unacknowledged)
+    replicas.link(1).identical = identical
+    replicas.listener.exports["guest"] = DiskExport("guest", replicas.group)
+    guest = Link(dial(replicas.address, "guest", None), lambda _: None, strict=True)
+    replicas.callback(guest.release)
+    data = guest.ask(wire.READ, 0, 2 * CHUNK_BYTES).get()
+    was_copied = replicas.volumes[1].read(0, len(data)) == data
+    assert (data[:5], was_copied) == (b"first", not identical)

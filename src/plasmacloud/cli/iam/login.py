@@ -139,8 +139,7 @@ async def _learn_cluster(timeout_s: float) -> Credentials:
         own = await refresh_servers(timeout_s)
         roles = list((await ask_as_user("GET", "/v1/whoami", timeout_s=timeout_s))["roles"])
     except PlasmaError as error:
-        if not (isinstance(error, Refused) and error.kind == "not-found"):  # Release 0.2.0 announces no servers.
-            say(f"cannot learn the API servers: {error}; log in again, or pass --api")
+        say(f"cannot learn the API servers: {error}; log in again, or pass --api")
         return read_credentials()
     if not own.project and len(roles) == 1 and re.fullmatch(PROJECT_PATTERN, roles[0]):
         own = msgspec.structs.replace(own, project=roles[0])

@@ -34,7 +34,7 @@ class ScrubReport:
         self.unchecked = [f"{name}: the server is offline" for name in sorted(holders - self.servers.keys())]
         for name, status in self.servers.items():
             if status is None:
-                self.unchecked.append(f"{name}: the server runs an earlier release")
+                self.unchecked.append(f"{name}: the server has not reported on its scrubs")
             elif status.cancelled:
                 self.unchecked.append(f"{name}: its scrub was cancelled")
             elif run := status.running or status.last:

@@ -142,9 +142,6 @@ async def _claim(client: Client, state: NetworkState, wanted: Topology, project:
         actor.require_in("network.change", EVERYWHERE)
     if project == DEFAULT_PROJECT or after == Topology():
         return Txn()
-    if old := [name for name, host in state.hosts.items() if not host.projects]:
-        hint = "finish the upgrade first; see `plasma upgrade --help`"
-        raise NetworkError(f"networks in projects need a newer release on the hosts {', '.join(old)}", hint=hint)
     view = (await read_state(client, *keys_of(project))).view
     try:
         check_share(project, before, after, limits_in(view, project))

@@ -64,7 +64,7 @@ class Host(msgspec.Struct, frozen=True):
     address: str
     tunnel_address: str
     uplinks: tuple[str, ...] = ()
-    projects: bool = False  # whether its controller keeps projects apart; that of release 0.2.0 does not
+    projects: bool = True  # a constant that only release 0.4.0 and API clients read
     zone: str = ""
 
 

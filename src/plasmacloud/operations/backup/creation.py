@@ -65,11 +65,9 @@ async def take_backup(
     taken_ns = time.time_ns()
     project_ns = await project_created_ns(client, project_of(subject.below)) if subject.kind == "vm" else None
     async with place.taking(client, subject.kind, taken_ns) as (name, draft):
-        facts = None
         if isinstance(subject, ChunkedSource):
             facts = await _save_chunks(client, place, subject, name, draft, key, progress, reserve_bytes, series)
-        if facts is None:
-            assert isinstance(subject, BackupSource)
+        else:
             facts = await _save_file(client, subject, draft, key)
             await _check_reserve(place, reserve_bytes)
         backup = Backup(
@@ -143,8 +141,8 @@ async def _save_chunks(
     progress: Callable[[int], None],
     reserve_bytes: int,
     series: str,
-) -> dict[str, Any] | None:
-    """Store the chunks and write the manifest to ``draft``. Return None if the source cannot be read in chunks."""
+) -> dict[str, Any]:
+    """Store the chunks and write the manifest to ``draft``."""
     earlier = await place.backups()
     committed = {each.name for each in earlier}
     # Building on a backup that lacks a disk would store all of that disk again.
@@ -155,22 +153,22 @@ async def _save_chunks(
         await references.begin(blobs, name)
         writer, facts = ChunkWriter(blobs, name, key, base, damaged=await read_damage(blobs), progress=progress), None
         try:
-            if (manifest := await subject.save_chunks(client, writer)) is not None:
-                await references.record(blobs, name, manifest)
-                stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
-                await _check_reserve(place, reserve_bytes)
-                facts = stored | {
-                    "size_bytes": stored["size_bytes"] + writer.stored_bytes,
-                    "layout": manifest.layout,
-                    "identity": manifest.identity,
-                    "keys": len(manifest.files),
-                    "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
-                    "skipped": manifest.skipped,
-                    "excluded": manifest.excluded,
-                    "incomplete": manifest.incomplete,
-                    "read_bytes": writer.read_bytes,
-                    "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
-                }
+            manifest = await subject.save_chunks(client, writer)
+            await references.record(blobs, name, manifest)
+            stored = await asyncio.to_thread(lambda: _copy(io.BytesIO(encode_manifest(manifest)), draft, key))
+            await _check_reserve(place, reserve_bytes)
+            facts = stored | {
+                "size_bytes": stored["size_bytes"] + writer.stored_bytes,
+                "layout": manifest.layout,
+                "identity": manifest.identity,
+                "keys": len(manifest.files),
+                "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
+                "skipped": manifest.skipped,
+                "excluded": manifest.excluded,
+                "incomplete": manifest.incomplete,
+                "read_bytes": writer.read_bytes,
+                "read_all_ns": earlier[0].read_all_ns if base is not None and earlier[0].trial else 0,
+            }
         finally:
             # If the chunks cannot be removed now, the next backup removes them.
             if facts is None and await writer.abort():

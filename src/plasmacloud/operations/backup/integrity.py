@@ -14,7 +14,7 @@ from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import BackupDamaged, confirm_key, fetched, open_chunks, update_metadata
 from plasmacloud.operations.backup.records import Backup, Trial
-from plasmacloud.operations.backup.sources import BackupSource, ChunkedSource, Source, StoreSource
+from plasmacloud.operations.backup.sources import ChunkedSource, FileVerifier, Source, StoreSource
 
 _DAY_NS: Final = 86400 * 10**9
 _READ_ALL_EVERY_NS: Final = 7 * _DAY_NS
@@ -42,7 +42,7 @@ async def verify_backup(
                     if client is not None:
                         await subject.try_use(client, reader)
         else:
-            assert isinstance(subject, BackupSource)
+            assert isinstance(subject, FileVerifier)
             async with fetched(place, backup, key) as file:
                 await subject.try_restore(backup, file)
     except (PlasmaError, OSError) as error:

@@ -20,7 +20,14 @@ _CATCH_UP_S: Final = 10.0
 
 
 @runtime_checkable
-class BackupSource(Protocol):
+class FileVerifier(Protocol):
+    """A source whose backups may be single files."""
+
+    async def try_restore(self, backup: Backup, file: Path) -> None:
+        """Verify that ``file`` can be fully restored. Its directory may be used as scratch space."""
+
+
+class BackupSource(FileVerifier, Protocol):
     """Something that is backed up as one file. Methods raise `PlasmaError`.
 
     ``kind`` is the prefix of its backups' names, and ``below`` their path within a destination.
@@ -32,9 +39,6 @@ class BackupSource(Protocol):
     async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
         """Write the data to ``file``, and return extra fields for the `Backup` record."""
 
-    async def try_restore(self, backup: Backup, file: Path) -> None:
-        """Verify that ``file`` can be fully restored. Its directory may be used as scratch space."""
-
 
 @runtime_checkable
 class ChunkedSource(Protocol):
@@ -43,8 +47,8 @@ class ChunkedSource(Protocol):
     kind: str
     below: str
 
-    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest | None:
-        """Store the data and return its manifest. A source that is also a `BackupSource` may return None instead."""
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
+        """Store the data and return its manifest."""
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         """Check more than the integrity of the data, which the caller has verified."""

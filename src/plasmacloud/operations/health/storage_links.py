@@ -18,7 +18,7 @@ def storage_link_conditions(snapshot: Snapshot) -> Iterator[Condition]:
         unreachable[machine] |= links.machines(name, LinkState.DOWN)
         lossy[machine] |= links.machines(name, LinkState.LOSSY)
     for host in snapshot.inventory.hosts.values():
-        if host.ready and host.record is not None and host.record.confirms_outages:
+        if host.ready and host.record is not None:
             reaches = host.record.reaches
             unreachable[host.name] |= {
                 machines[name] for name, it in servers.items() if reaches.get(it.address) is False

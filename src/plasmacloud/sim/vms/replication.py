@@ -74,7 +74,7 @@ class Store(_State, frozen=True):
     generation: int
     export: tuple[int, int]  # the generation, and the server that opened it
     drained: str = ""  # the server that the disk must leave
-    cluster_id: int = 0  # 0: the servers keep no histories, as in release 0.3.0
+    cluster_id: int = 0  # 0: the servers keep no histories
     awaits_peers: bool = True  # whether the servers wait for each other after a restore
 
     @property

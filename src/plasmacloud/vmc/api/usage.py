@@ -38,7 +38,7 @@ _ANSWER_S: Final = 3.0
 async def ask_hosts(
     inventory: Inventory, names: Iterable[str], tls: TlsFiles | None, history_of: str = ""
 ) -> dict[str, UsageReport]:
-    """Return the reports of those hosts that are alive and answer. Hosts of release 0.2.0 have none."""
+    """Return the reports of those hosts that are alive and answer."""
     reports: dict[str, UsageReport] = {}
 
     async def ask(place: VmLocation) -> None:

@@ -25,7 +25,7 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """After running for this long, a VM's failure count is reset."""
     start_within_s: float = 60.0
     """If the host has not reported the VM running by then, the start counts as failed."""
-    cut_off_s: float = 30.0
+    cut_off_s: float = 12.0
     """A VM whose host cannot reach its disk for this long is restarted on a host that can."""
     starts_at_once: int = 8
     """The number of concurrent starts per host. Further VMs wait, in order of priority."""

@@ -38,7 +38,7 @@ from plasmacloud.vmc.controller.ownership import OwnerEditor, failed_hosts
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place, provides_cpu_model
 from plasmacloud.vmc.controller.probation import HostHistories
 from plasmacloud.vmc.controller.start_order import held_back
-from plasmacloud.vmc.controller.storage_partition import cut_off_vms, rescue_delay_s
+from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, failover_settings_in
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event
@@ -204,9 +204,9 @@ class Controller:
         """Pick the next VM to restart because its host cannot reach its disk. Also return when others become due."""
         cut_off = {} if settings.suspension else cut_off_vms(inventory)
         lease_s = settings.lease_s + 2 * RECONNECT_S if settings.lease_s else 0.0
-        delay_s = {name: rescue_delay_s(inventory, name, self._rules.cut_off_s, lease_s) for name in cut_off}
+        delay_s = max(self._rules.cut_off_s, lease_s)
         since = self._cut_off.look((_phase_of(inventory.vms[name]) for name in cut_off), now)
-        left_s = {phase[0]: seen.s + delay_s[phase[0]] - now.s for phase, seen in since.items()}
+        left_s = {phase[0]: seen.s + delay_s - now.s for phase, seen in since.items()}
         due = {name: "" for name, wait_s in left_s.items() if wait_s <= 0 and name in settled}
         asked = [replace(demand, among=cut_off[demand.vm]) for demand in demands(inventory, due)]
         choices = place(asked, host_capacities(inventory)) if due else {}

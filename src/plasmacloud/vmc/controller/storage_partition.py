@@ -4,23 +4,8 @@ If the host reaches an in-sync secondary, the primary hands over, and the guest 
 even be live-migrated, because its writes never complete. It is restarted elsewhere, after the usual fence.
 """
 
-from typing import Final
-
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import DISK_STALL, Phase
-
-_CONFIRMED_S: Final = 12.0
-
-
-def rescue_delay_s(inventory: Inventory, vm: str, cut_off_s: float, lease_s: float) -> float:
-    """Return how long a VM may be cut off before it is restarted, which leaves time for a handover of its disk.
-
-    ``cut_off_s`` is meant for hosts up to release 0.3.0, whose reports are late and may be due to one missed probe.
-    """
-    owner = inventory.vms[vm].owner
-    record = inventory.hosts[owner.host].record if owner is not None else None
-    is_confirmed = record is not None and record.confirms_outages
-    return max(min(cut_off_s, _CONFIRMED_S) if is_confirmed else cut_off_s, lease_s)
 
 
 def cut_off_vms(inventory: Inventory) -> dict[str, frozenset[str]]:

@@ -78,7 +78,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag_field="say", tag="view
     since_s: float = 0.0
     lease_lost: bool = False
     regained_s: float = 0.0
-    lease_ttl_s: int = 0  # of the current lease; 0 from a keeper of release 0.2.0
+    lease_ttl_s: int = 0  # of the current lease
     wanted_ttl_s: int = 0
     guests: tuple[GuestView, ...] = ()
     stopping: bool = msgspec.field(default=False, name="waits_for_slow_guests")

@@ -1,17 +1,15 @@
-"""Decides whether the cluster has the images, the firmware and the releases that a new or changed VM needs."""
+"""Decides whether the cluster has the images and the firmware that a new or changed VM needs."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name, usable_from
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
-from plasmacloud.vmc.model.cpu_models import split_model
-from plasmacloud.vmc.model.devices import BASE_FEATURE, CD_PREFIX, Devices
+from plasmacloud.vmc.model.devices import CD_PREFIX, Devices
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, FIRST_WITH_HOT_PLUG, has_hot_plug
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, nics_of
-from plasmacloud.vmc.model.records import DiskServer, HostRecord, PoolRecord, VmSpec
+from plasmacloud.vmc.model.records import HostRecord, PoolRecord, VmSpec
 from plasmacloud.vmc.model.snapshots import is_copy
 
 BLANK: Final = "blank"
@@ -21,9 +19,7 @@ MAX_VOLUMES: Final = 64
 MAX_DEPENDENCIES: Final = 256
 MAX_TEXT_CHARS: Final = 255
 
-_VOLUMES_PROTOCOL: Final = 2
 _PACKAGES: Final = {"uefi": "ovmf", "uefi-secure": "ovmf", "tpm": "swtpm"}
-_UPGRADE: Final = "finish the upgrade first; see `plasma upgrade --help`"
 
 
 class Refusal(NamedTuple):
@@ -39,43 +35,17 @@ def hosts_that_count(inventory: Inventory) -> list[HostRecord]:
     return [host.record for host in [it for it in hosts if it.lease is not None] or hosts if host.record is not None]
 
 
-def hosts_before_version_4(inventory: Inventory) -> list[str]:
-    """Return the hosts that may misread newer settings. One that is down counts, since it may return as controller."""
-    return [it.name for it in inventory.hosts.values() if it.record and it.record.hardware < FIRST_FOR_SERVERS]
-
-
 def refusals(
-    before: VmSpec | None,
-    spec: VmSpec,
-    inventory: Inventory,
-    servers: Iterable[DiskServer],
-    *,
-    new_seed: bool = False,
-    needs_images: bool = True,
+    before: VmSpec | None, spec: VmSpec, inventory: Inventory, *, needs_images: bool = True
 ) -> Iterator[Refusal]:
     """Yield the reasons against a change. ``before`` is None for a new VM. What stays as it is, is not questioned.
 
-    ``new_seed`` means that the change uses cloud-init features that hosts of release 0.2.0 lack. Without
-    ``needs_images``, the pool may lack the images of the volumes, as when these already exist.
+    Without ``needs_images``, the pool may lack the images of the volumes, as when these already exist.
     """
-    hosts, name, servers = hosts_that_count(inventory), spec.name, list(servers)
+    hosts, name = hosts_that_count(inventory), spec.name
     old = before or VmSpec(name=name, uuid=spec.uuid, image=spec.image, disk_bytes=spec.disk_bytes, memory_mib=1 << 30)
     new_devices = spec.devices not in (old.devices, Devices()) or spec.health_check not in (old.health_check, "")
-    new_volumes = bool(set(spec.volumes) - set(old.volumes)) or spec.disk_bytes != old.disk_bytes
-    old_hosts = ", ".join(it.name for it in hosts if BASE_FEATURE not in it.features)
-    old_servers = ", ".join(it.name for it in servers if it.pool == spec.pool and it.protocol < _VOLUMES_PROTOCOL)
-    if old_hosts and (new_devices or new_volumes or new_seed):
-        yield Refusal(f"these settings need a newer release on the hosts {old_hosts}", _UPGRADE)
-    if old_servers and (new_volumes or spec.replicas not in (old.replicas, 0)):
-        yield Refusal(f"these settings need a newer release on the storage servers {old_servers}", _UPGRADE)
-    if before is None and spec.project != DEFAULT_PROJECT:
-        # A host that is down counts too, because it would be given the VM when it returns.
-        lacking = [it.name for it in inventory.hosts.values() if it.record and BASE_FEATURE not in it.record.features]
-        if lacking:
-            yield Refusal(f"VMs in projects need a newer release on the hosts {', '.join(lacking)}", _UPGRADE)
-        if old_servers:
-            yield Refusal(f"VMs in projects need a newer release on the storage servers {old_servers}", _UPGRADE)
-    yield from _version_4_refusals(old, spec, inventory, servers)
+    yield from _version_4_refusals(spec)
     downgraded = spec.hardware != old.hardware and (spec.devices != Devices() or spec.health_check)
     if (new_devices or downgraded) and not has_hot_plug(spec.hardware):
         upgrade = f"run `plasma vm set {name} --hardware {FIRST_WITH_HOT_PLUG}` and restart it"
@@ -112,20 +82,8 @@ def _pool_features(spec: VmSpec) -> set[str]:
     return {name for name, value in settings.items() if value}
 
 
-def _version_4_refusals(
-    old: VmSpec, spec: VmSpec, inventory: Inventory, servers: Iterable[DiskServer]
-) -> Iterator[Refusal]:
+def _version_4_refusals(spec: VmSpec) -> Iterator[Refusal]:
     settings = spec.devices.server_settings
-    added = [setting for setting in settings if setting not in old.devices.server_settings]
-    if added and (outdated := ", ".join(it.name for it in servers if not it.histories)):
-        yield Refusal(f"{added[0]} needs a newer release on the storage servers {outdated}", _UPGRADE)
-    if spec.cpu_model != old.cpu_model and split_model(spec.cpu_model)[1]:
-        added.append("a CPU model with flags")
-    if added and (outdated := ", ".join(hosts_before_version_4(inventory))):
-        yield Refusal(
-            f"{added[0]} needs a newer release on the hosts {outdated}",
-            "upgrade them, or remove any that are permanently gone",
-        )
     if settings and spec.hardware < FIRST_FOR_SERVERS:
         yield Refusal(
             f"{settings[0]} needs hardware version {FIRST_FOR_SERVERS}, but {spec.name} would have {spec.hardware}",

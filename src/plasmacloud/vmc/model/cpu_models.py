@@ -26,11 +26,11 @@ class ProvidesModels(Protocol):
 
     @property
     def cpu_models(self) -> tuple[str, ...]:
-        """The models that the host provides, best first. Hosts of release 0.2.0 list none."""
+        """The models that the host provides, best first."""
 
     @property
     def cpu_flags(self) -> tuple[str, ...]:
-        """The flags that the host can add to a model. Hosts before release 0.4.0 list none."""
+        """The flags that the host can add to a model."""
 
     @property
     def cpu_implied_flags(self) -> tuple[str, ...]:

@@ -11,8 +11,7 @@ complete replicas are in the set, and it names the granted generation. Only a co
 a fence. So the first write that leaves the set would come from a server in the set, which has promised not to make it,
 and which would have listed the new server if that write were already under way.
 
-The request is an option of the NBD handshake. It therefore uses the address and the TLS of the disk itself, and a
-server of release 0.2.0 refuses it as unsupported.
+The request is an option of the NBD handshake. It therefore uses the address and the TLS of the disk itself.
 """
 
 from collections.abc import Collection, Mapping

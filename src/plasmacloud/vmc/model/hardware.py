@@ -3,8 +3,7 @@
 A released version never changes. A guest can only be live-migrated between identical device sets, and an installed
 system may depend on its devices, so each VM keeps its version until its user changes it.
 
-PlasmaCloud 0.2.0 knows nothing of versions and always provides version 1. That is why every record defaults to 1, and
-why the version of a *running* guest is taken from its host's `Report` and never from the `VmSpec`.
+A record without a version means version 1. The version of a *running* guest is taken from its host's `Report`.
 """
 
 from collections.abc import Iterable

@@ -143,7 +143,6 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     tunnels: bool = False  # whether its VMs can join networks that span hosts
     bridges: tuple[str, ...] = ()  # bridges that VMs can attach to
     reaches: dict[str, bool] = {}  # by storage server address: whether this host can reach it
-    confirms_outages: bool = False  # whether ``reaches`` leaves out brief failures and those of its own link
     ovn: bool = False  # whether its VMs can attach to OVN networks
     tls: bool = False  # whether its console server and incoming migrations use TLS
     certificate: bool = False  # whether it has a certificate for servers that require TLS
@@ -154,11 +153,13 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_flags: tuple[str, ...] = ()  # the flags that it can add to a model
     cpu_implied_flags: tuple[str, ...] = ()  # those of them that its first model includes
     cpu_vendor: str = ""
-    failover_settings: bool = False
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
     heartbeat: bool = False  # whether its agent keeps a heartbeat; see `host_health`
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
+    # Only release 0.4.0 and API clients read these constants.
+    confirms_outages: bool = True
+    failover_settings: bool = True
 
 
 class HostLease(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,8 +199,8 @@ class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     pool: str
     address: str
     tls: bool = False  # whether it uses TLS
-    server: str = ""  # `DiskServer.name`; empty in release 0.2.0
-    imports_snapshots: bool = False  # whether it understands `ImportSnapshot`
+    server: str = ""  # `DiskServer.name`
+    imports_snapshots: bool = True  # a constant that only release 0.4.0 reads
     shared: bool = False  # whether all servers of the pool use the same stored images, so that any one speaks for all
 
 
@@ -405,7 +406,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     status: str = ""  # after it exits: "powered off", "exit 1: MESSAGE" or "signal 9"
     clean: bool = False  # it exited because the guest powered off or the host was told to stop it
     hardware: int = 1  # the hardware version that the guest runs with, which may differ from `VmSpec.hardware`
-    plugged: Plugged | None = None  # None in release 0.2.0
+    plugged: Plugged | None = None
     guest: GuestStatus = GuestStatus()
     qemu: str = ""  # the version of its process, which an upgrade of the package does not change; empty if unknown
     stall: str = ""  # `DISK_STALL` or `QEMU_STALL` if the guest makes no progress although nothing has paused it
@@ -419,7 +420,7 @@ class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
     host: str
     address: str = ""  # host:port where QEMU waits for the guest's memory
     tls: bool = False  # whether it requires TLS
-    guest_ca: str = ""  # the CA of this QEMU's certificate; empty if it has the host's, for a source of release 0.2.0
+    guest_ca: str = ""  # the CA of this QEMU's certificate
     hardware: int = 1  # the hardware version that this QEMU was started with
     plugged: Plugged | None = None  # and its devices
     problem: str = ""

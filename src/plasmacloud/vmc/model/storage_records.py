@@ -25,9 +25,6 @@ REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
 OPTIONAL_FEATURES: Final = ("replicas", "local-disk", "disk-class", "rebalance", "scrub", "promote")
 """The settings and operations that only a pool which places its own replicas can offer."""
 
-PROTOCOL: Final = 2
-"""Protocol 1 (release 0.2.0) has one volume and one secondary. Protocol 2 has any number of both."""
-
 
 class ResyncProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a resync, for display."""
@@ -75,16 +72,17 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False  # its file system has too little free space for another replica
     problem: str = ""  # why its disk is failing; it then gives up every replica that has an in-sync peer
     resyncs: dict[str, ResyncProgress] = {}  # by disk: the resyncs that it is sending
-    images: tuple[str, ...] = ()  # the images that it has; not reported by protocol 1
-    protocol: int = 1  # the newest replication protocol that it speaks; see `PROTOCOL`
-    scrub: ScrubStatus | None = None  # not reported before release 0.4.0
-    renames: bool = False  # whether it understands `Copies.original_name`
-    histories: bool = False  # whether it understands `Copies.history`
+    images: tuple[str, ...] = ()  # the images that it has
+    scrub: ScrubStatus | None = None
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work
     drives: tuple[DriveStatus, ...] = ()  # empty if it has only its data directory, without a class
     moving: VolumeMove | None = None
     stranded: dict[str, str] = {}  # by disk: why a volume cannot move to a suitable drive of this server
     backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk
+    # Only release 0.4.0 and API clients read these constants.
+    protocol: int = 2
+    renames: bool = True
+    histories: bool = True
 
     def is_failing_for(self, disk: str) -> bool:
         """Return whether a drive is failing on which this server's replica of a disk depends."""
@@ -100,8 +98,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     Only the primary (``server``) exports the disk to hosts. Each secondary in `synced` has every acknowledged write,
     so it may take over. If the record is also ``durable``, it may do so even after losing power.
 
-    Read the secondaries through `synced` and `joining`. Fields ``replica`` and ``in_sync`` describe the first one in
-    the way that release 0.2.0 understands.
+    Read the secondaries through `synced` and `joining`. Fields ``replica`` and ``in_sync`` describe the first one.
     """
 
     vm: str
@@ -115,7 +112,7 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     newcomer: str = ""  # the target of a resync, if ``replica`` is in sync
     joined: dict[str, int] = {}  # by secondary: the epoch in which its resync began; the default is ``epoch``
     term: int = 0  # the epoch in which the primary took over or restarted
-    durable: bool = False  # the primary forwards each flush; servers of release 0.2.0 do not, and drop this field
+    durable: bool = False  # the primary forwards each flush; false in the records of release 0.2.0
     before: str = ""  # the previous primary, whose data is identical until the new one opens the disk
     forced: bool = False  # an operator has made an outdated replica the primary, and it has not accepted yet
     size_bytes: int = 0  # of the root volume
@@ -125,7 +122,6 @@ class Copies(msgspec.Struct, frozen=True, kw_only=True):
     deleted: bool = False  # the VM is deleted; each holder removes its file, and the last removes this record
     original_name: str = ""  # see `VmSpec.original_name`
     since_ns: int = 0  # `VmSpec.created_ns`, which tells a restored VM's disk from its predecessor; 0 if unknown
-    # Servers of release 0.3.0 drop the following fields when they change the record.
     history: History = ()  # of the primary's data; see `disk_history`
     store_id: int = 0  # the cluster ID of the store to which this was written; a restored store has another
     awaited: tuple[str, ...] = ()  # after a restore of the store: the servers that may have a newer replica
@@ -201,7 +197,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # see `export_name`; empty if no export is open
     address: str = ""  # host:port of the NBD server
     tls: bool = False  # whether the server requires TLS
-    guest_certificates: bool = False  # whether it accepts them; a server of release 0.2.0 needs the host's certificate
+    guest_certificates: bool = True  # a constant that only release 0.4.0 and API clients read
     closed: tuple[str, ...] = ()  # the exports that were closed to make way for this one
     closed_ns: int = 0
     opened_ns: int = 0
@@ -211,7 +207,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     data_missing: bool = False  # the primary has no usable replica; see ``problem``
     rollback_fails: bool = False  # the rollback that keeps the VM from starting has failed; see ``problem``
     disk_removed: bool = False  # the VM was deleted, and its disk is fully removed
-    volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes; empty in release 0.2.0
+    volumes: dict[str, int] = {}  # by open volume, `ROOT` included: its size in bytes
     volume_problem: str = ""  # why a volume cannot be created or grown
     rbd: RbdAccess | None = None  # if set, no I/O goes to ``address``
     proof: str = "export"  # how ``closed`` was fenced; see `Move.proof`

@@ -11,7 +11,6 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
-from plasmacloud.vmc.model.admission import hosts_before_version_4
 from plasmacloud.vmc.model.ceph_pools import CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, PoolRecord, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -53,9 +52,6 @@ async def add_pool(
         copies.backend for copies in (await read_replica_status(client)).of(pool.name).values()
     ):
         raise VmError(f"storage servers already provide a pool named {pool.name!r}", hint="choose another name")
-    if outdated := ", ".join(hosts_before_version_4(inventory)):
-        hint = "upgrade them, or remove any that are permanently gone"
-        raise VmError(f"Ceph pools need a newer release on the hosts {outdated}", hint=hint)
     hosts = {name for name, host in inventory.hosts.items() if host.ready}
     if not hosts:
         raise VmError("no host is alive to check the access to Ceph", hint="see `plasma host list`")

@@ -37,7 +37,7 @@ def has_devices(vm: Vm | None, ordered: VmSpec) -> bool:
     report, export = vm.current_report, vm.current_export
     if report is None or export is None or owner.phase is not Phase.RUNNING:
         return False
-    if report.plugged is None or not export.volumes:  # Release 0.2.0 reports neither, and changes neither.
+    if report.plugged is None or not export.volumes:  # There is nothing to compare the request with.
         return True
     sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if not it.deleted}
     if any(export.volumes.get(name, -1) < size_bytes for name, size_bytes in sizes.items()):

@@ -33,10 +33,6 @@ _RETRY_S: Final = 0.5
 T = TypeVar("T")
 
 
-class DiskReaderUnsupported(ImageRefused):
-    """The disk's primary runs release 0.2.0, which has neither snapshots nor change tracking."""
-
-
 class OpenDisk(RemoteVolumes):
     """All volumes of a VM at one crash-consistent moment. ``quiesced`` says that its file systems were frozen.
 
@@ -120,8 +116,6 @@ async def on_primary(
             for place in places:
                 if place.server == copies.server:
                     return await _while_registered(client, copies, attempt(place, disk))
-            if not all(place.server for place in places) and await _is_registered(client, copies):
-                raise DiskReaderUnsupported(f"the storage server {copies.server} runs release 0.2.0", hint="upgrade it")
             raise ConnectionLost(f"the storage server {copies.server} is offline", hint="see `plasma pool list`")
         except ImageRefused as error:
             deadline = deadline or time.monotonic() + _FAILOVER_S

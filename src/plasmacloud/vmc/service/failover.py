@@ -18,7 +18,6 @@ from plasmacloud.vmc.model.failover_settings import (
     Suspension,
     failover_settings_in,
 )
-from plasmacloud.vmc.service.vms import VmError, read_inventory
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -32,24 +31,22 @@ async def read_settings(client: "Client") -> FailoverSettings:
 
 
 async def set_lease(client: "Client", lease_s: float | None) -> None:
-    """Set the lease of all hosts, or with None, let each use its own. Raises `ConfigError` or `VmError`."""
+    """Set the lease of all hosts, or with None, let each use its own. Raises `ConfigError`."""
     if lease_s is None:
         await client.delete(LEASE_KEY)
         return
     if not MIN_LEASE_S <= lease_s <= MAX_LEASE_S or lease_s != int(lease_s):
         raise ConfigError("the lease must be a whole number of seconds between 2s and 1h")
-    await _check_hosts(client)
     await client.put(LEASE_KEY, msgspec.json.encode(LeaseSetting(lease_s=int(lease_s))))
 
 
 async def suspend(client: "Client", *, for_s: float, reason: str = "") -> None:
-    """Keep VMs on unreachable hosts for ``for_s`` seconds from now. Raises `ConfigError` or `VmError`.
+    """Keep VMs on unreachable hosts for ``for_s`` seconds from now. Raises `ConfigError`.
 
     The store restarts the countdown when its leader changes, so a suspension can last longer, but never shorter.
     """
     if not 1 <= for_s <= MAX_SUSPENSION_S:
         raise ConfigError("failover can be suspended for 1s to 7d")
-    await _check_hosts(client)
     lease = await client.lease_grant(math.ceil(for_s))
     suspension = Suspension(reason=reason, until_ns=time.time_ns() + int(for_s * 1e9))
     await client.put(SUSPENSION_KEY, msgspec.json.encode(suspension), lease=lease.id)
@@ -58,12 +55,3 @@ async def suspend(client: "Client", *, for_s: float, reason: str = "") -> None:
 async def resume(client: "Client") -> bool:
     """End a suspension, and return whether there was one."""
     return (await client.delete(SUSPENSION_KEY)).deleted > 0
-
-
-async def _check_hosts(client: "Client") -> None:
-    """Refuse a setting that a live host, which may become the controller, would ignore."""
-    hosts = (await read_inventory(client)).hosts.values()
-    if old := [host.name for host in hosts if host.lease and host.record and not host.record.failover_settings]:
-        raise VmError(
-            f"these hosts run a release that would ignore the setting: {', '.join(old)}", hint="upgrade them first"
-        )

@@ -5,7 +5,7 @@ import contextlib
 import hashlib
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -20,10 +20,7 @@ from plasmacloud.vmc.storage.images.connection import ImageEndpoint as ImageEndp
 from plasmacloud.vmc.storage.images.connection import ask as ask
 from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.storage.images.protocol import (
-    GAVE_WAY,
     HOLE,
-    NOT_HERE,
-    PART_BYTES,
     Answer,
     DeleteImage,
     ImageInfo,
@@ -31,7 +28,6 @@ from plasmacloud.vmc.storage.images.protocol import (
     ImportImage,
     ListImages,
     ReadImage,
-    SendDisk,
 )
 from plasmacloud.vmc.storage.images.unpacking import ByteStream, decompressed
 from plasmacloud.vmc.storage.images.volume_io import split_extents
@@ -42,7 +38,6 @@ if TYPE_CHECKING:
 
 _HEAD_BYTES: Final = 4096
 _KNOWN_S: Final = 5.0
-_PAUSES_S: tuple[float, ...] = (0.3, 1.0, 3.0)
 
 
 async def image_servers(
@@ -56,7 +51,6 @@ async def image_servers(
             server.address,
             _context(tls, server.address) if server.tls else None,
             server.server,
-            server.imports_snapshots,
             server.shared,
         )
         found.setdefault(server.pool, []).append(place)
@@ -241,39 +235,6 @@ async def download_image(places: list[ImageEndpoint], name: str) -> AsyncIterato
                     raise
         for offset, length in split_extents([(0, source.sizes[""])]):
             yield await source.read("", offset, length)
-
-
-async def receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) -> None:
-    """Download a disk as qcow2 from the server responsible for it. Raises `ImageRefused`, or `OSError` for the file.
-
-    No server sends a disk while its replicas are changing roles, so the request is retried a few times.
-    """
-    for pause_s in _PAUSES_S:
-        try:
-            return await _receive_disk(places, disk, file)
-        except ImageRefused as error:
-            # with several servers, one may have just died
-            if str(error) not in (NOT_HERE, GAVE_WAY) and len(places) < 2:
-                raise
-        await asyncio.sleep(pause_s)
-    return await _receive_disk(places, disk, file)
-
-
-async def _receive_disk(places: list[ImageEndpoint], disk: str, file: BinaryIO) -> None:
-    refusal = ImageRefused(NOT_HERE)
-    for place in places:
-        try:
-            async with Connection(place) as server:
-                answer = await server.say(msgspec.json.encode(SendDisk(disk=disk)) + b"\n")
-                while not answer.images:
-                    answer = await server.say(b"")
-                file.truncate(file.seek(0))
-                while left := answer.images[0].file_bytes - file.tell():
-                    file.write(await server.read(min(left, PART_BYTES)))
-                return
-        except ImageRefused as error:
-            refusal = refusal if str(error) == NOT_HERE else error
-    raise refusal
 
 
 async def until_known(client: "Client", pool: str, name: str, image: ImageInfo | None = None) -> None:

@@ -211,12 +211,9 @@ class MachineLosses:
     def _image_holders(self) -> list[tuple[str, set[str]]]:
         """Each image that cannot be generated again, with the machines that have it."""
         holders = defaultdict(set)
-        unreported = {
-            server.pool for server in self.disks.servers.values() if server.protocol < 2 and not server.stands_in_for
-        }
         for name, server in self.disks.servers.items():
             owner = self.disks.servers.get(server.stands_in_for, server)
-            for image in owner.images if server.pool not in unreported else ():
+            for image in owner.images:
                 holders[server.pool, image].add(self.machine_of[name])
         generated = (*BUILT_IN, linux.IMAGE, BLANK)
         return [(image, machines) for (_, image), machines in sorted(holders.items()) if image not in generated]

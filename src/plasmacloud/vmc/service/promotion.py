@@ -23,7 +23,6 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.snapshots import next_rollback, rollback_number
-from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.storage.replication.membership import in_epoch_above, in_new_term
@@ -45,8 +44,7 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     await check_pool_supports(client, copies.pool, "promote")
     export = None if exported is None else decode_record(exported.value, Export)
     is_unusable, rollback_fails = (export.data_missing, export.rollback_fails) if export else (False, False)
-    online = {name for name, each in live.items() if each.protocol >= PROTOCOL or name in copies.complete}
-    server, promoted = plan_promotion(copies, online, server, is_unusable=is_unusable, rollback_fails=rollback_fails)
+    server, promoted = plan_promotion(copies, set(live), server, is_unusable=is_unusable, rollback_fails=rollback_fails)
     commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, encode_record(promoted)))
     if not dry_run and not (await client.txn(commit)).succeeded:
         raise VmError(

@@ -72,14 +72,12 @@ class DiskMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The boot id and the generation whose writes may exist only in the page cache."""
     failed: bool = False
     """A read or a sync has failed. The whole replica must be compared before it can be trusted again."""
-    since: int = 0
-    """The last epoch in which this replica needed a full resync. Only primaries of release 0.2.0 ask for this."""
     partial: bool = False
     """Whether a resync has begun to write to the volumes directly, so that they are not a usable disk."""
     tracked: bool = False
-    """Whether the change logs are valid. Release 0.2.0 keeps none, and drops this field before it writes."""
+    """Whether the change logs are valid. The files of release 0.2.0 have none."""
     marks: History = ()
-    """The last marks of the replica's history. Earlier releases drop this field and the following ones."""
+    """The last marks of the replica's history."""
     serial: int = 0
     """See `plasmacloud.vmc.storage.serials`."""
     suspect: bool = False

@@ -189,7 +189,6 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             peer_tls=tls,
             name=files.server_name(),
             snapshots=server.snapshots,
-            copy_disk=server.snapshots.copy_disk,
             stored=server.stored,
         ):
             await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name), keep_level(client))

@@ -1,4 +1,4 @@
-"""A minimal NBD client that can look up an export and check that its server responds.
+"""A minimal NBD client that checks that a server responds.
 
 https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
 """
@@ -24,20 +24,18 @@ _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
 class NbdReader:
-    """A connection to an export of ``size_bytes``."""
+    """A connection to an export."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, size_bytes: int) -> None:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.socket: socket.socket = writer.get_extra_info("socket")
         self._reader = reader
         self._writer = writer
-        self._size_bytes = size_bytes
 
     async def exchange(self, *, large: bool) -> None:
         """Probe `PULSE`, without a timeout. Raises ``OSError`` or ``EOFError``.
 
-        A ``large`` probe needs full packets in both directions. Servers up to release 0.3.0 accept only small ones.
+        A ``large`` probe needs full packets in both directions.
         """
-        large = large and self._size_bytes >= _LARGE_BYTES
         length = _LARGE_BYTES if large else _SECTOR
         write = wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.WRITE, 1, 0, length) + bytes(length) if large else b""
         self._writer.write(write + wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.READ, 2, 0, length))
@@ -51,8 +49,8 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
         async with asyncio.timeout(ANSWER_S):
             name = export.encode()
             writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
-            details = await reader.readexactly(10 if flags & wire.NO_ZEROES else 134)
-        connection = NbdReader(reader, writer, int.from_bytes(details[:8]))
+            await reader.readexactly(10 if flags & wire.NO_ZEROES else 134)
+        connection = NbdReader(reader, writer)
         try:
             yield connection
         finally:
@@ -61,26 +59,6 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
                 with suppress(OSError):
                     connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
                 writer.transport.abort()
-
-
-async def describe(address: str, export: str, tls: PoolTls) -> str | None:
-    """Return the description of an export, or None if it does not exist or the server does not respond."""
-    name = export.encode()
-    question = struct.pack(">I", len(name)) + name + struct.pack(">HH", 1, wire.INFO_DESCRIPTION)
-    about = ""
-    try:
-        async with asyncio.timeout(ANSWER_S), greeted(address, tls) as (reader, writer, _):
-            writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_INFO, len(question)) + question)
-            while True:
-                kind, data = await option_reply(reader)
-                if kind == wire.REP_ACK:
-                    return about
-                if kind != wire.REP_INFO:
-                    return None
-                if data.startswith(wire.INFO_DESCRIPTION.to_bytes(2)):
-                    about = data[2:].decode(errors="replace")
-    except (OSError, EOFError, TimeoutError):
-        return None
 
 
 @asynccontextmanager

@@ -222,7 +222,7 @@ class Placement:
 
     def accepts(self, server: DiskServer, spec: VmSpec) -> bool:
         """Return whether a server can take a new replica of a VM's disk."""
-        if server.full or server.problem or (server.protocol < 2 and spec.volumes):
+        if server.full or server.problem:
             return False
         if can_store(server, self._classes(spec)):
             return True
@@ -368,8 +368,6 @@ class Placement:
             originals = [it for it in self.places.copies.values() if is_snapshot_of(vm.spec.image, it.uuid)]
             able = [name for name in able if any(name in it.complete for it in originals)] or able
             able = [name for name in able if was_imported_to(vm.spec.image, name)] or able
-        if any(server.protocol < 2 for server in servers.values()):
-            able = []  # A server of release 0.2.0 that holds the pool's record would create the disk as well.
         best = [name for name in self._apart(ranked)[: self.wanted(vm.name)] if name in able]
         best.sort(key=lambda name: (self.is_drained(name), self.machines[name] != host, loads.primaries[name]))
         first = (best or able or leader)[:1]

@@ -39,7 +39,7 @@ from plasmacloud.vmc.model.records import (
     decode_record,
 )
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.model.storage_records import PROTOCOL, REPLICA_HOLD, ResyncProgress
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage import placement
 from plasmacloud.vmc.storage.definitions import Definitions
@@ -122,16 +122,7 @@ class PoolServer:
         )
         self._server = files.server_name()
         self._health = DiskHealth(files)
-        own = DiskServer(
-            name=self._server,
-            pool=name,
-            address=address,
-            host=host,
-            tls=tls.required,
-            protocol=PROTOCOL,
-            renames=True,
-            histories=True,
-        )
+        own = DiskServer(name=self._server, pool=name, address=address, host=host, tls=tls.required)
         self._guest_authorities = frozenset[str]()
         self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
         self._disk_set = self._workers or LocalDisks(self._pool, self._silent_servers)

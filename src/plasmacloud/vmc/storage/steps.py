@@ -218,7 +218,6 @@ def _export(
         name=name,
         address=address,
         tls=tls,
-        guest_certificates=tls,
         closed=tuple(other for other in closed if other != name),
         closed_ns=disk.closed_ns,
         opened_ns=opened_ns,
@@ -232,5 +231,5 @@ def _write(vm: Vm, export: Export) -> Write | None:
 
 
 def _substance(export: Export) -> tuple[object, ...]:
-    where = export.name, export.address, export.tls, export.guest_certificates, export.moving, export.volumes
+    where = export.name, export.address, export.tls, export.moving, export.volumes
     return (export.uuid, export.generation, *where, export.volume_problem, export.problem, export.disk_removed)

@@ -9,7 +9,6 @@ from urllib.parse import parse_qsl
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Path
@@ -61,8 +60,6 @@ async def restore_objects(
             except ChunkDamaged as error:
                 outcome.missing[_label(item)] = str(error)
             except S3Failed as error:
-                if error.code == "NotImplemented" and SUBRESOURCE in str(error):
-                    raise ConfigError("an S3 server runs an earlier release", hint="finish the upgrade") from error
                 if error.code != "PreconditionFailed":
                     outcome.missing[_label(item)] = await explain_failure(s3, path, error)
             else:

@@ -1,7 +1,7 @@
 """VM backups: all volumes at one point in time, with the VM's settings, cloud-init data and security groups.
 
-They are incremental. While a pool still has servers of release 0.2.0, a backup is one file instead: the root volume as
-qcow2, then the settings as JSON, then the JSON's length (8 bytes).
+They are incremental. A backup of release 0.2.0 is one file instead: the root volume as qcow2, then the settings as
+JSON, then the JSON's length (8 bytes).
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import itertools
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -32,8 +32,7 @@ from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.disk_reader import DiskReaderUnsupported, OpenDisk, find_copies, open_disk
-from plasmacloud.vmc.service.images import image_servers, receive_disk
+from plasmacloud.vmc.service.disk_reader import OpenDisk, find_copies, open_disk
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.images.provisioning import make_disk
 
@@ -67,7 +66,7 @@ class VmSource:
         self._name = name
         self._tls = tls
 
-    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest | None:
+    async def save_chunks(self, client: Client, writer: ChunkWriter) -> Manifest:
         pauses_s = list(_RETRY_PAUSES_S)
         while True:
             saved = await self._settings(client)
@@ -81,8 +80,6 @@ class VmSource:
                         for volume in disk.sizes
                         if volume not in self._excluded
                     }
-            except DiskReaderUnsupported:
-                return None
             except ImageRefused:  # a failover interrupts the read; the chunks stored so far are recognized again
                 if not pauses_s:
                     raise
@@ -107,17 +104,6 @@ class VmSource:
 
     async def try_use(self, client: Client, reader: ChunkReader) -> None:
         SavedVm.of(reader.manifest)
-
-    async def save(self, client: Client, file: BinaryIO) -> dict[str, Any]:
-        saved = await self._settings(client)
-        spec = saved.spec
-        if spec.volumes:
-            raise StorageError("a server of its pool runs an older release, which can back up only the root volume")
-        places = (await image_servers(client, spec.pool, self._tls))[spec.pool]
-        await receive_disk(places, spec.disk, file)
-        rest = msgspec.json.encode(saved)
-        file.write(rest + len(rest).to_bytes(8))
-        return {"identity": spec.uuid}
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
         take_settings(file)

@@ -6,17 +6,13 @@ from collections.abc import AsyncIterator, Callable, Mapping
 
 import msgspec
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
-from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.tasks.recorder import TaskRecorder
 from plasmacloud.operations.backup.chunks.extents import Range
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
-from plasmacloud.operations.backup.services.restore_images import delete_images, import_volumes
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.snapshots import Snapshot
-from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot, delete_snapshot
@@ -63,14 +59,6 @@ class VolumeUpload:
     async def for_new_vm(self, spec: VmSpec) -> AsyncIterator[tuple[VmSpec, Txn]]:
         """Yield ``spec`` with the uploaded volumes, and a transaction that the block must commit with the new VM."""
         servers = (await image_servers(self.client, spec.pool, self.tls))[spec.pool]
-        if not all(server.imports_snapshots for server in servers):
-            spec = await import_volumes(self.client, self.reader, spec, self.tls, self._progress)
-            try:
-                yield spec, Txn()
-            except (vm_service.VmError, ConfigError, NetworkError):
-                await delete_images(self.client, spec, self.tls)
-                raise
-            return
         deleted = {volume.name for volume in spec.volumes if volume.deleted}
         content = self._content({volume: volume for volume in self.sizes if volume not in deleted})
         async with upload_for_new_vm(self.client, spec, servers, content) as uploaded:
@@ -81,8 +69,8 @@ class VolumeUpload:
         """Yield a temporary snapshot of an existing VM. ``volumes`` maps its volumes to those of the backup."""
         _, copies = await find_copies(self.client, spec)
         servers = (await image_servers(self.client, spec.pool, self.tls))[spec.pool]
-        if not (primary := [each for each in servers if each.server == copies.server and each.imports_snapshots]):
-            raise ImageRefused(f"the storage server {copies.server} is offline or runs an earlier release")
+        if not (primary := [each for each in servers if each.server == copies.server]):
+            raise ImageRefused(f"the storage server {copies.server} is offline")
         async with contextlib.AsyncExitStack() as stack:
             async with upload_snapshot(primary[0], spec, self._content(volumes)) as uploaded:
                 lease = await stack.enter_async_context(self.client.lease(LEASE_S))

@@ -452,9 +452,8 @@ class GuestLoop:
             found = (await self._client.get(COPIES + spec.disk)).first
             created = records.decode_record(found.value, Copies).volumes if found is not None else {}
         devices = startable_devices(spec.devices, export, created)
-        if devices is None and (export.volume_problem or not export.volumes):
-            why = export.volume_problem or "its storage server runs an older release"
-            raise UnusableSpecError(f"{spec.name} does not start without all its volumes: {why}")
+        if devices is None and export.volume_problem:
+            raise UnusableSpecError(f"{spec.name} does not start without all its volumes: {export.volume_problem}")
         return devices
 
     def _provide_devices(
@@ -532,7 +531,7 @@ class GuestLoop:
             host=self._host,
             address=address,
             tls=self._tls.required,
-            guest_ca=self._tls.target_ca(source_ca),
+            guest_ca=self._tls.target_ca,
             hardware=running_hardware(guest),
             plugged=self._plugged.of(guest),
         )

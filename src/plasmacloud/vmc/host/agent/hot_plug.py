@@ -72,7 +72,6 @@ class HotPlug:
 
     def is_due(self, guest: GuestView, spec: VmSpec, export: Export) -> bool:
         """Return whether `apply` has work for the guest now."""
-        # A client of release 0.2.0 drops the devices together with the version, which must not unplug anything.
         if not has_hot_plug(spec.hardware) or not has_hot_plug(running_hardware(guest)):
             return False
         if not export.name or export.moving or export.generation != guest.generation:

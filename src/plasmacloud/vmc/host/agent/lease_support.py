@@ -42,11 +42,6 @@ class LeaseSupport:
 
     async def run(self) -> None:
         """Run until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
-        if (
-            not self._keeper.view.lease_ttl_s
-        ):  # A keeper of release 0.2.0 disconnects on requests that it does not know.
-            await self._keeper.gone.wait()
-            return
         async with self._client.mirror([COPIES, EXPORTS, FAILOVER, OWNERS, SERVERS, VMS]) as mirror:
             while not self._keeper.gone.is_set():
                 view, revision = self._keeper.view, mirror.revision

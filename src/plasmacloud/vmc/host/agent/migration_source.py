@@ -117,7 +117,6 @@ class OutgoingMigrations:
         await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted during the migration"))
 
     async def _copy(self, guest: GuestView, arrival: MigrationTarget) -> None:
-        # A controller of 0.2.0 orders migrations without regard to hardware versions, so this check has the last word.
         if (hardware := running_hardware(guest)) != arrival.hardware:
             problem = f"{arrival.host} provides hardware version {arrival.hardware}, but the VM runs with {hardware}"
             await self._say(guest, _departure(arrival, self._host, problem=problem))

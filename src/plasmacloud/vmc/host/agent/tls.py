@@ -1,8 +1,7 @@
 """TLS credentials for guests' disk connections and live migrations.
 
 The listening side decides whether TLS is required: the storage server for disks (`Export.tls`), the target host for
-migrations (`MigrationTarget.tls`). QEMU gets a certificate that is valid for its own VM only (`guest_certificates`). It
-gets the host's certificate only for a peer of release 0.2.0, which accepts no other.
+migrations (`MigrationTarget.tls`). QEMU gets a certificate that is valid for its own VM only (`guest_certificates`).
 
 QEMU reads a directory with fixed file names, once, when a credentials object is created. Each set of credentials
 therefore has its own directory and object ID, both named after a digest of what the set depends on.
@@ -18,7 +17,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc import local_disk_socket
-from plasmacloud.vmc.guest_certificates import GuestAuthority, KeyPair, distinguished_name, host_name
+from plasmacloud.vmc.guest_certificates import GuestAuthority, distinguished_name, host_name
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.guest_files import CREDENTIALS
 from plasmacloud.vmc.host.qemu import migration_ca
@@ -35,8 +34,8 @@ _SOURCE_CHECK: Final = "migration-source"
 MIGRATION_PRIORITY: Final = "NORMAL:-VERS-ALL:+VERS-TLS1.2"
 """In TLS 1.3, GnuTLS changes AES keys every 2^24 records, or about 32 GiB of guest memory.
 
-That crashes the source QEMU, whose return path reads in another thread. It is enough that one side insists on TLS 1.2,
-and hosts of earlier releases accept it. ChaCha20 would also avoid the key change, but sends half as fast.
+That crashes the source QEMU, whose return path reads in another thread. It is enough that one side insists on TLS 1.2.
+ChaCha20 would also avoid the key change, but sends half as fast.
 """
 
 
@@ -79,11 +78,11 @@ class HostTls:
 
     def stamp(self, export: Export) -> object:
         """Return a value that changes when a guest needs new credentials for this export."""
-        return self._files.stamp()[2 if export.guest_certificates else 0 :] if export.tls else None
+        return self._files.stamp()[2:] if export.tls else None
 
     def for_disk(self, run: "Run | GuestView", export: Export) -> dict[str, object] | None:
         """Return the QEMU ``-object`` for connecting to the export, or None for plain text. Raises `NoCertificate`."""
-        return self._object(run, "client", own=export.guest_certificates) if export.tls else None
+        return self._object(run, "client") if export.tls else None
 
     async def add_for_disk(self, monitor: "GuestMonitor", guest: "GuestView", export: Export) -> str:
         """Load `for_disk` into QEMU and return its ID, or "". Raises `NoCertificate` or `MonitorError`."""
@@ -97,32 +96,29 @@ class HostTls:
         if not target.tls:
             return {"tls-creds": ""}
         credentials = _for_migration(
-            self._prepared_for_source(guest, target.guest_ca)
-            or self._object(guest, "client", own=bool(target.guest_ca), trusted=target.guest_ca)
+            self._prepared_for_source(guest, target.guest_ca) or self._object(guest, "client", trusted=target.guest_ca)
         )
-        name = host_name(guest.uuid) if target.guest_ca else ""
-        return {"tls-creds": await add_credentials(monitor.execute, credentials), "tls-hostname": name}
+        return {"tls-creds": await add_credentials(monitor.execute, credentials), "tls-hostname": host_name(guest.uuid)}
 
     async def add_for_target(self, monitor: "GuestMonitor", guest: "GuestView", source_ca: str) -> dict[str, object]:
         """Do the same for a migration's target. ``source_ca`` is the source's `HostRecord.guest_ca`."""
         if not self.required:
             return {"tls-creds": ""}
-        credentials = _for_migration(self._object(guest, "server", own=bool(source_ca), trusted=source_ca))
-        parameters: dict[str, object] = {"tls-creds": await add_credentials(monitor.execute, credentials)}
-        if source_ca:
-            check = {"qom-type": "authz-simple", "id": _SOURCE_CHECK, "identity": distinguished_name(guest.uuid)}
-            parameters["tls-authz"] = await add_credentials(monitor.execute, check)
-        return parameters
+        credentials = _for_migration(self._object(guest, "server", trusted=source_ca))
+        check = {"qom-type": "authz-simple", "id": _SOURCE_CHECK, "identity": distinguished_name(guest.uuid)}
+        return {
+            "tls-creds": await add_credentials(monitor.execute, credentials),
+            "tls-authz": await add_credentials(monitor.execute, check),
+        }
 
-    def target_ca(self, source_ca: str) -> str:
+    @property
+    def target_ca(self) -> str:
         """Return the `MigrationTarget.guest_ca` that belongs to `add_for_target`."""
-        return self._authority.certificate if self._authority is not None and self.required and source_ca else ""
+        return self._authority.certificate if self._authority is not None and self.required else ""
 
     def _prepared_for_source(self, guest: "GuestView", target_ca: str) -> dict[str, object] | None:
-        """Return credentials that need no disk write, or None for a guest or target of an earlier release."""
-        if not target_ca:
-            return None
-        directory = f"{self._object(guest, 'client', own=True)['dir']}/{migration_ca.SUBDIRECTORY}"
+        """Return credentials that need no disk write, or None if the guest was started without them."""
+        directory = f"{self._object(guest, 'client')['dir']}/{migration_ca.SUBDIRECTORY}"
         try:
             (self._directory.parent / directory).stat()
             migration_ca.provide(guest.pid, target_ca)
@@ -132,24 +128,21 @@ class HostTls:
         return credentials_object(f"tls-client-{digest}", "client", directory)
 
     def _object(
-        self, run: "Run | GuestView", endpoint: Literal["client", "server"], *, own: bool, trusted: str = ""
+        self, run: "Run | GuestView", endpoint: Literal["client", "server"], *, trusted: str = ""
     ) -> dict[str, object]:
-        """Provide the VM's ``own`` certificate or the host's, with the CA ``trusted`` or else the cluster's."""
+        """Provide the VM's certificate, with the CA ``trusted`` or else the cluster's."""
         if self._authority is None:
             raise NoCertificate(
                 f"{self._host} has no certificate, but the peer requires TLS: start its `plasma host run` with {FLAGS}"
             )
-        assert self._files.certificate is not None
-        assert self._files.key is not None
         assert self._files.authority is not None
         try:
             ca = trusted.encode() or self._files.authority.read_bytes()
-            host = None if own else KeyPair(self._files.certificate.read_bytes(), self._files.key.read_bytes())
-            issued = self._authority.certificate.encode() if host is None else host.certificate
+            issued = self._authority.certificate.encode()
             name = f"tls-{endpoint}-{hashlib.sha256(ca + issued).hexdigest()[:8]}"
             directory = self._directory / f"{run_stem(run.vm, run.uuid, run.generation)}.{name}"
             if not directory.exists():
-                pair = host or self._authority.issue(run.uuid)
+                pair = self._authority.issue(run.uuid)
                 files = {"ca-cert": ca, f"{endpoint}-cert": pair.certificate, f"{endpoint}-key": pair.key}
                 self._write(directory, files | {"dh-params": FFDHE2048.encode()}, run)
         except OSError as error:

@@ -29,8 +29,7 @@ _NO_GRANTS: Final[Mapping[str, float]] = MappingProxyType({})
 class HeldLease(msgspec.Struct, frozen=True):
     """The lease as its holder knows it. ``valid_until_s`` is the last acknowledged renewal's send time plus the TTL.
 
-    ``follows`` is the lease that this one replaced without the host's key ever disappearing from the store. ``ttl_s``
-    is 0 in the state that a keeper of release 0.2.0 hands over.
+    ``follows`` is the lease that this one replaced without the host's key ever disappearing from the store.
     """
 
     id: int

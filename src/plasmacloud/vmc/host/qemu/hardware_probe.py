@@ -36,7 +36,7 @@ def supported_hardware(qemu: Qemu) -> int:
 def running_hardware(guest: GuestView) -> int:
     """Return the version of a guest, or the oldest one if its process has ended.
 
-    It is read from QEMU's command line, because the guest may have been started by an agent or a keeper of 0.2.0.
+    It is read from QEMU's command line, because the guest may have been started by an earlier agent.
     """
     try:
         return _read_hardware(guest.pid, guest.started_ns)

@@ -23,7 +23,7 @@ from plasmacloud.vmc.service.images import image_servers, recipients
 from plasmacloud.vmc.service.importing.in_place import ALL_OR_NONE, await_adoption, with_adopted_images
 from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmChange, launch_vm
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
-from plasmacloud.vmc.storage.images.protocol import READ_BYTES, ImageRefused, WriteExtents
+from plasmacloud.vmc.storage.images.protocol import READ_BYTES, WriteExtents
 from plasmacloud.vmc.storage.images.unpacking import ByteStream
 
 if TYPE_CHECKING:
@@ -84,8 +84,6 @@ async def import_vm(
     spec = await launch_vm(client, new, warnings.append, dry_run=True)
     warnings += missing_bridge_warnings(spec, hosts_that_count(await vms.read_inventory(client)))
     servers = (await image_servers(client, spec.pool, tls))[spec.pool]
-    if not all(server.imports_snapshots for server in servers):
-        raise ImageRefused("an import needs a newer release on the storage servers", hint="finish the upgrade first")
     if header.adopt:
         if await _read_message(stream, DiskWrite) is not None:
             raise ConfigError(ALL_OR_NONE)

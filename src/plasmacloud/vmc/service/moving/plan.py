@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from plasmacloud.client import Txn, create_revision, put
 from plasmacloud.common.authorization.projects import qualify, short_name
-from plasmacloud.vmc.model.admission import BLANK, hosts_before_version_4
+from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.records import (
     COPIES,
@@ -101,9 +101,6 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
     ):
         if is_used and feature in unsupported:
             raise vms.VmError(f"the pool {pool!r} does not support `{feature}`", hint=f"first run `{remedy}`")
-    servers = (each for each in placement.places.servers.values() if each.pool in (pool, vm.spec.pool))
-    if outdated := [*hosts_before_version_4(inventory), *(each.name for each in servers if not each.histories)]:
-        raise vms.VmError(f"a move needs a newer release on {', '.join(outdated)}", hint="finish the upgrade first")
 
 
 def needed_replicas(placement: Placement, source: IdleDisk, pool: str) -> int:

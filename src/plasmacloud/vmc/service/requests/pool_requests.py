@@ -108,8 +108,6 @@ async def rebalance_pool(client: "Client", pool: str, *, dry_run: bool) -> Rebal
     placement = await read_placement(client)
     if pool not in placement.inventory.pools:
         raise NoSuchPool(f"the pool {pool!r} is offline or does not exist", hint="see `plasma pool list`")
-    if any(server.protocol < 2 for server in placement.places.active(pool).values()):
-        raise VmError(f"a server of the pool {pool!r} runs release 0.2.0", hint="finish the upgrade first")
     running = placement.pending_moves(pool)
     moves = dict(running or plan_rebalance(placement, pool))
     if moves and not running and not dry_run:

@@ -111,21 +111,11 @@ def _check(inventory: Inventory, disks: ReplicaStatus, networks: NetworkState, n
     if not _is_stopped(vm):
         raise vms.VmRuns(f"{name} is not stopped", hint=f"stop it first: `plasma vm stop {name}`")
     copies = disks.copies.get(vm.spec.disk)
-    # A server of release 0.3.0 may be about to record the disk under the old name.
-    is_upgraded = all(server.histories for server in disks.active(vm.spec.pool).values())
-    if copies is None and vm.owner is not None and vm.owner.generation and not (is_copy(vm.spec) and is_upgraded):
+    if copies is None and vm.owner is not None and vm.owner.generation and not is_copy(vm.spec):
         raise vms.Busy(f"the disk of {name} has not been created yet", hint=f"see `plasma vm show {name}`")
-    # An older server would drop `Copies.original_name`, and the release of an offline server is not known.
-    # Servers with an outdated replica do not count, because they may never return.
-    able = {server.name for server in disks.servers.values() if server.renames}
-    needed = {server.name for server in disks.servers.values() if server.pool == vm.spec.pool}
-    if lacking := sorted(needed.union(copies.complete if copies else ()) - able):
-        problem = f"these storage servers are offline or run an older release: {', '.join(lacking)}"
-        raise vms.VmError(problem, hint="rename the VM once they are online and upgraded")
-    if outdated := [
-        host.name for host in inventory.hosts.values() if host.record and not host.record.failover_settings
-    ]:
-        raise vms.VmError(f"these hosts run an older release: {', '.join(outdated)}", hint="upgrade them first")
+    if offline := sorted(set(copies.complete if copies else ()) - disks.servers.keys()):
+        problem = f"these storage servers are offline: {', '.join(offline)}"
+        raise vms.VmError(problem, hint="rename the VM once they are online")
     if project_of(name) in networks.trials:
         raise vms.Busy("a network change is unconfirmed", hint="run `plasma network confirm` or `revert`")
     topology = networks.topology

@@ -19,10 +19,8 @@ from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
     OWNERS,
-    SERVERS,
     VMS,
     Copies,
-    DiskServer,
     Export,
     Owner,
     Phase,
@@ -147,10 +145,6 @@ def check_volumes(spec: VmSpec, snapshot: Snapshot, copies: Copies) -> None:
 
 
 async def _check(client: "Client", spec: VmSpec, snapshot: Snapshot, tls: "TlsFiles | None") -> None:
-    for kv in await client.get(f"{SERVERS}{spec.pool}/", prefix=True):
-        if (server := decode_record(kv.value, DiskServer)).protocol < 2:
-            raise vms.VmError(f"the storage server {server.name} runs release 0.2.0", hint="finish the upgrade first")
-
     async def attempt(primary: ImageEndpoint, _disk: str) -> None:
         _, copies = await find_copies(client, spec)
         check_volumes(spec, snapshot, copies)

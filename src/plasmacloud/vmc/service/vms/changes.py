@@ -113,7 +113,7 @@ async def change(
             instance_id = f"{spec.uuid}-{digest(seed)}" if is_new else spec.instance_id
             spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)
             txn = txn.then(put(records.SEEDS + name, records.encode_record(seed)))
-        await admit(client, now, before, spec, warn, new_seed=spec.cloud_init != before.cloud_init)
+        await admit(client, now, before, spec, warn)
         if seed is not None or spec.managed_network:
             check_cloud_init(now, before, spec, seed or await stored_seed(client, before))
         return spec, join_transactions(txn, now.transaction(spec), also(spec) if also else Txn())

@@ -16,7 +16,6 @@ from plasmacloud.vmc.model.admission import (
     bound_refusals,
     disk_refusals,
     host_refusals,
-    hosts_before_version_4,
     hosts_that_count,
     refusals,
     unsupported,
@@ -83,7 +82,6 @@ async def admit(
     spec: VmSpec,
     warn: Warn,
     *,
-    new_seed: bool,
     exempt: bool = False,
 ) -> None:
     """Refuse a spec that the project may not have or the cluster cannot provide. Raises `VmError` or `ConfigError`."""
@@ -93,8 +91,7 @@ async def admit(
     for refusal in () if exempt else allowance_refusals(before, spec, now.limits):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     await require_settings(client, before, spec)
-    servers = now.placement.places.servers.values()
-    for refusal in refusals(before, spec, now.inventory, servers, new_seed=new_seed, needs_images=not exempt):
+    for refusal in refusals(before, spec, now.inventory, needs_images=not exempt):
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
         raise QuotaExceeded(refusal.problem, hint=refusal.hint)
@@ -120,7 +117,7 @@ async def admit(
 
 
 def check_cloud_init(now: Allocator, before: VmSpec | None, spec: VmSpec, seed: CloudInit | None) -> None:
-    """Refuse address and login options that contradict other settings, or that some host would not understand."""
+    """Refuse address and login options that contradict other settings."""
 
     def relevant(vm: VmSpec) -> object:
         return network_settings(vm), vm.network, vm.segment, vm.devices.vlan, vm.cloud_init
@@ -128,10 +125,6 @@ def check_cloud_init(now: Allocator, before: VmSpec | None, spec: VmSpec, seed: 
     if before is not None and relevant(before) == relevant(spec):
         return
     check_network_settings(spec, seed, (vm.spec for vm in now.inventory.vms.values() if vm.spec))
-    has_options = spec.managed_network or (seed is not None and (seed.user or seed.password_hash))
-    if has_options and (outdated := ", ".join(hosts_before_version_4(now.inventory))):
-        hint = "finish the upgrade first; see `plasma upgrade --help`"
-        raise VmError(f"address, user and password options need a newer release on the hosts {outdated}", hint=hint)
 
 
 async def check_pool_supports(client: "Client", pool: str, feature: str) -> None:

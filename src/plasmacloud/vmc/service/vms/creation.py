@@ -13,7 +13,7 @@ from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.admission import BLANK, hosts_before_version_4, hosts_that_count, usable_images
+from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
 from plasmacloud.vmc.model.cloud_init import check_size, digest, seed_warnings
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
@@ -113,7 +113,7 @@ async def launch(
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
     hardware = default_version(host.hardware for host in hosts) if hardware is None else check_hardware(hardware)
-    with_flags = hardware >= FIRST_FOR_SERVERS and not hosts_before_version_4(inventory)
+    with_flags = hardware >= FIRST_FOR_SERVERS
     wanted = VmSpec(
         name=name,
         uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
@@ -218,8 +218,7 @@ async def create(
                 card.address if card else spec.static_address or preferred_address,
             )
             wanted = now.sized(None, msgspec.structs.replace(spec, segment=segment))
-            new_seed = bool(cloud_init and cloud_init.ssh_keys)
-            await admit(client, now, None, wanted, warnings.append, new_seed=new_seed, exempt=exempt)
+            await admit(client, now, None, wanted, warnings.append, exempt=exempt)
             if not exempt:
                 check_cloud_init(now, None, wanted, cloud_init)
             txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())

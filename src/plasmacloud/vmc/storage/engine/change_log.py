@@ -9,7 +9,7 @@ never too old. Chunk stamps are saved after a period has ended. After a crash, a
 stamp count as written::
 
     0             the header: a CRC-32, a length, and `_Header` as MessagePack
-    8 KiB - 32    the `Seal`, which release 0.3.0 leaves alone
+    8 KiB - 32    the `Seal`
     8 KiB         a 32-bit stamp for each region
     8 KiB + 4 MiB for each region, a page with a 32-bit stamp for each chunk
 

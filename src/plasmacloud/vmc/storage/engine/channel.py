@@ -32,8 +32,6 @@ class Channel:
         """A later connection has a higher number."""
         self.peer = ""
         """The address that was dialled."""
-        self.has_queries = False
-        """Whether the dialled server has acknowledged `wire.OPT_QUERIES`."""
         self._socket = connection
         if connection.family == socket.AF_UNIX:  # Unlike that of TCP, its buffer does not grow by itself.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 * BATCH_BYTES)

@@ -22,14 +22,12 @@ class DiskExport:
         group: VolumeGroup,
         *,
         write_through: bool = False,
-        description: str = "",
         guest: str | None = None,
     ) -> None:
         self.name = name
         self.guest = guest
         self.group = group
         self.write_through = write_through
-        self.description = description
         self.closed = False
         self.connections: set[Connection] = set()
         self._writers: dict[str, Connection] = {}  # by volume: the newest connection that has written

@@ -76,10 +76,8 @@ class VolumeGroup:
     def link(self, volume: Volume, link: Link) -> None:
         """Forward all later writes of a volume. When this returns, all earlier ones have been applied locally."""
         with self.lock:
-            if not link.legacy:
-                link.control(wire.Resize(volume.size_bytes, first=True))
-            if link.has_queries:
-                queries.send(link, queries.Announce(reserve.allocated_bytes(volume.file().fileno())))
+            link.control(wire.Resize(volume.size_bytes, first=True))
+            queries.send(link, queries.Announce(reserve.allocated_bytes(volume.file().fileno())))
             with self._linking:
                 if not link.is_released:
                     self._links[volume] = (*self._links.get(volume, ()), link)
@@ -193,10 +191,7 @@ class VolumeGroup:
         with self.lock:
             volume.grow(size_bytes)
             for link in self._links.get(volume, ()):
-                if link.legacy:
-                    link.fail("a server of release 0.2.0 cannot grow a volume during replication")
-                else:
-                    link.control(wire.Resize(size_bytes))
+                link.control(wire.Resize(size_bytes))
         self.flush_and_wait(volume)
 
     def flush_and_wait(self, volume: Volume) -> None:
@@ -238,7 +233,7 @@ class VolumeGroup:
 
     def _begin(self, volume: Volume, message: wire.Checkpoint) -> Callable[[], None]:
         for link in self._links.get(volume, ()):
-            if link.identical and not link.diverged and not link.legacy:
+            if link.identical and not link.diverged:
                 link.control(message)
         return volume.begin_checkpoint(message.id, pinned=message.pinned)
 

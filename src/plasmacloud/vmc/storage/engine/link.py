@@ -37,16 +37,13 @@ class Link:
     is then held, even after a failure, until the primary has recorded the loss and calls `release`.
     """
 
-    def __init__(self, channel: Channel, on_break: Callable[[str], None], *, strict: bool, legacy: bool) -> None:
+    def __init__(self, channel: Channel, on_break: Callable[[str], None], *, strict: bool) -> None:
         self.strict = strict
-        self.legacy = legacy
-        """Whether the secondary is of release 0.2.0, and so speaks plain NBD only."""
         self.identical = False
         """Whether the resync has ended, so that the secondary takes part in checkpoints."""
         self.diverged = False
         """Whether the secondary has a write that has failed on the primary."""
         self.peer = channel.peer
-        self.has_queries = channel.has_queries
         self._channel = channel
         self._on_break = on_break
         self._lock = threading.Lock()
@@ -223,7 +220,6 @@ def _greeted(address: Address, tls: ssl.SSLContext | None, timeout_s: float, exp
 def dial(address: Address, export: str, tls: ssl.SSLContext | None) -> Channel:
     """Connect to an export. Raises `NoSuchExport` and ``OSError``."""
     with _greeted(address, tls, _HANDSHAKE_S, export) as channel:
-        channel.has_queries = _negotiate(channel, wire.OPT_QUERIES, b"")
         name = export.encode()
         if not _negotiate(channel, wire.OPT_GO, struct.pack(">I", len(name)) + name + bytes(2)):
             raise NoSuchExport(f"the secondary has not opened the export {export}")
@@ -237,7 +233,7 @@ def ask_option(address: Address, tls: ssl.SSLContext | None, option: int, data: 
         channel.send(wire.OPTION.pack(wire.OPTION_MAGIC, option, len(data)), data)
         _, _, kind, length = wire.OPTION_REPLY.unpack(channel.read(wire.OPTION_REPLY.size))
         if kind != option or length > wire.MAX_PAYLOAD_BYTES:
-            raise ConnectionError("the server runs an earlier release")
+            raise ConnectionError("the server does not support the request")
         return channel.read(length)
 
 

@@ -290,8 +290,6 @@ def _describe(channel: Channel, option: int, client_flags: int, found: _Found | 
         channel.send(export, b"" if client_flags & wire.NO_ZEROES else bytes(124))
         return
     facts = {wire.INFO_EXPORT: export, wire.INFO_BLOCK_SIZE: struct.pack(">III", 1, 4096, wire.MAX_PAYLOAD_BYTES)}
-    if found is not None and found[0].description:
-        facts[wire.INFO_DESCRIPTION] = found[0].description.encode()
     for kind, fact in facts.items():
         _answer(channel, option, wire.REP_INFO, kind.to_bytes(2) + fact)
     _answer(channel, option, wire.REP_ACK)

@@ -1,8 +1,8 @@
 """Moves an NBD connection, during its handshake, to the process that has its export.
 
 An unencrypted connection is passed as a descriptor. A TLS session cannot leave its process, and NBD names the export
-only after TLS has begun. Storage servers and hosts therefore name it beforehand with `wire.OPT_ROUTE`. For QEMU and for
-earlier releases the server guesses, and after a wrong guess the process with the session relays the plaintext.
+only after TLS has begun. Storage servers and hosts therefore name it beforehand with `wire.OPT_ROUTE`. For QEMU the
+server guesses, and after a wrong guess the process with the session relays the plaintext.
 """
 
 import contextlib

@@ -29,14 +29,14 @@ REPLY_MAGIC: Final = 0x67446698
 FIXED_NEWSTYLE, NO_ZEROES = 1, 2
 OPT_EXPORT_NAME, OPT_ABORT, OPT_LIST, OPT_STARTTLS, OPT_INFO, OPT_GO = 1, 2, 3, 5, 6, 7
 OPT_QUERIES: Final = 0x50435131
-"""A private option that a server acknowledges if it understands `QUERY`. Release 0.3.0 does not."""
+"""A private option with which release 0.4.0 asks whether a server understands `QUERY`."""
 OPT_STORED_FILE: Final = 0x50435132
 """A private option that asks about a snapshot or an image. See `integrity.stored_files`."""
 OPT_ROUTE: Final = 0x50435133
 """A private option that names the export before TLS begins. Its reply does not matter. See `routing`."""
 REP_ACK, REP_SERVER, REP_INFO = 1, 2, 3
 ERR_UNSUPPORTED, ERR_POLICY, ERR_INVALID, ERR_TLS_REQUIRED, ERR_UNKNOWN = (1 << 31 | code for code in (1, 2, 3, 5, 6))
-INFO_EXPORT, INFO_DESCRIPTION, INFO_BLOCK_SIZE = 0, 2, 3
+INFO_EXPORT, INFO_BLOCK_SIZE = 0, 3
 
 READ: Final = 0
 WRITE: Final = 1

@@ -35,13 +35,12 @@ _ANSWER_S: Final = 120.0
 class ImageEndpoint(NamedTuple):
     """The image endpoint of a storage server. ``context`` is set if it uses TLS.
 
-    ``server`` is the server's name. Release 0.2.0 does not publish it, and has no snapshots or change tracking.
+    ``server`` is the server's name.
     """
 
     address: str
     context: ssl.SSLContext | None = None
     server: str = ""
-    imports_snapshots: bool = False
     shared: bool = False
 
 

@@ -7,8 +7,6 @@ offered ``holes``, a part of zeros is sent as its length plus `HOLE`, without da
 
 `ReadImage`, `ReadSnapshot` and `ReadDisk` open a set of volumes, which the response describes. The client then sends
 any number of `ListExtents` and `ReadRange`. The response to the latter is followed by the bytes.
-
-A server of release 0.2.0 closes the connection when it gets a request that it does not know.
 """
 
 import asyncio
@@ -76,15 +74,6 @@ class InspectImage(msgspec.Struct, frozen=True, kw_only=True, tag="inspect-image
     """Ask whether a foreign image can be adopted. The response has its size, and the name to store in a spec."""
 
     name: str
-
-
-class SendDisk(msgspec.Struct, frozen=True, kw_only=True, tag="send"):
-    """A request for a point-in-time copy of a disk.
-
-    The server sends empty responses while it copies, then one that describes the image, and then the image's bytes.
-    """
-
-    disk: str
 
 
 class ReadImage(msgspec.Struct, frozen=True, kw_only=True, tag="read-image"):
@@ -179,7 +168,7 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | CheckRollback
-Request = ImportImage | DeleteImage | ListImages | SendDisk | ReadImage | SaveImage | InspectImage | SnapshotRequest
+Request = ImportImage | DeleteImage | ListImages | ReadImage | SaveImage | InspectImage | SnapshotRequest
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -21,7 +21,6 @@ from plasmacloud.vmc.storage.images.listener import serving_requests
 from plasmacloud.vmc.storage.images.peers import Peers
 from plasmacloud.vmc.storage.images.protocol import (
     NOT_HERE,
-    PART_BYTES,
     Answer,
     DeleteImage,
     ImageInfo,
@@ -32,7 +31,6 @@ from plasmacloud.vmc.storage.images.protocol import (
     ReadImage,
     Request,
     SaveImage,
-    SendDisk,
     SnapshotRequest,
     check_image_name,
 )
@@ -45,8 +43,6 @@ from plasmacloud.vmc.storage.tls import PoolTls
 
 _CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
 
-CopyDisk = Callable[[str, Path, Callable[[], Awaitable[None]]], Awaitable[bool]]
-"""Writes a disk's root volume to a new qcow2 file, with signs of life. False means that the disk is elsewhere."""
 
 log = get_logger("pool")
 
@@ -71,7 +67,6 @@ async def receiving_images(
     peer_tls: PoolTls | None = None,
     name: str = "",
     snapshots: SnapshotHandler | None = None,
-    copy_disk: CopyDisk | None = None,
     stored: Verifier | None = None,
 ) -> AsyncIterator[None]:
     """Serve image requests until the block ends. Port 0 means any free port, and ``tls=None`` means plaintext.
@@ -79,8 +74,8 @@ async def receiving_images(
     ``name`` is the name of this storage server. Raises `ConfigError`.
     """
     catalog = ImageCatalog(client, pool, directory, Peers(client, pool, name, peer_tls or PoolTls()), stored)
-    handler = _RequestHandler(catalog, qemu, snapshots, copy_disk)
-    record = ImageServer(pool=pool, address="", server=name, imports_snapshots=snapshots is not None)
+    handler = _RequestHandler(catalog, qemu, snapshots)
+    record = ImageServer(pool=pool, address="", server=name)
     async with serving_requests(client, record, handler.answer, listen=listen, advertise=advertise, tls=tls):
         following = asyncio.create_task(catalog.follow())
         try:
@@ -92,16 +87,13 @@ async def receiving_images(
 class _RequestHandler:
     """Answers requests from the pool's directory."""
 
-    def __init__(
-        self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler | None, copy_disk: CopyDisk | None
-    ) -> None:
+    def __init__(self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler | None) -> None:
         self._catalog = catalog
         self._directory = catalog.directory
         self._qemu = qemu
         self._scanner = UnbootableImages(catalog.directory)
         self._scanning = asyncio.Lock()
         self._snapshots = snapshots
-        self._copy_disk = copy_disk
 
     async def answer(self, request: Request, session: Session) -> Answer:
         match request:
@@ -114,8 +106,6 @@ class _RequestHandler:
                 log.info("deleted an image", image=name)
             case InspectImage():
                 raise ImageRefused("only a pool in Ceph can adopt an RBD image", hint="choose one with --pool")
-            case SendDisk(disk=disk):
-                await self._send(disk, session)
             case ReadImage(name=name):
                 check_image_name(name)
                 await session.serve_volumes(self._catalog.open(request))
@@ -143,20 +133,6 @@ class _RequestHandler:
             progress = CopyProgress()
             await session.reporting(clone_file(source, draft, progress, self._catalog.verifier), progress)
             await self._catalog.add(request.name, draft, VOLUME_ENDING, secrets.token_hex(16), replace=request.replace)
-
-    async def _send(self, disk: str, session: Session) -> None:
-        with self._catalog.draft("") as draft:
-            if self._copy_disk is None or not await self._copy_disk(disk, draft, lambda: session.respond(Answer())):
-                raise ImageRefused(NOT_HERE)
-            with draft.open("rb") as file:
-                described = ImageInfo(name=disk, format="qcow2", file_bytes=draft.stat().st_size)
-                await session.respond(Answer(images=(described,)))
-                try:
-                    while part := await asyncio.to_thread(file.read, PART_BYTES):
-                        await session.send(part)
-                except OSError as error:  # The client would mistake an error response for disk data.
-                    raise ConnectionAbortedError from error
-            log.info("sent a copy of a disk", disk=disk)
 
     async def _describe(self, *names: str) -> tuple[ImageInfo, ...]:
         async with self._scanning:

@@ -56,8 +56,6 @@ _decoder: Final = msgspec.msgpack.Decoder(Query)
 
 
 def send(link: Link, query: Query) -> Answer:
-    """Send a query to a secondary that understands queries."""
-    assert link.has_queries
     payload = wire.encode(query)
     return link.ask(wire.QUERY, 0, len(payload), payload)
 

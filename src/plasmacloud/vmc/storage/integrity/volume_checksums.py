@@ -5,7 +5,6 @@ chunk's checksum is valid while the chunk's stamp is older than that period. A s
 
 - A write stamps its chunk before it changes the data. So a caller reads the data first, and the checksums afterwards.
 - A stamp is never too old, even after a power cut, which invalidates all chunks of the recently written regions.
-- Release 0.3.0 knows no checksums, but it stamps its writes in the same way.
 - Each page carries a random identity that is stored inside the log. Whenever any release discards the log, because it
   may have missed a write, that identity disappears with it.
 """

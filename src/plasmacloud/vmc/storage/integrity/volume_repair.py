@@ -15,10 +15,9 @@ import msgspec
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.engine import wire
 from plasmacloud.vmc.storage.engine.chunks import chunk_range, digest
-from plasmacloud.vmc.storage.engine.link import Answer, Link
+from plasmacloud.vmc.storage.engine.link import Link
 from plasmacloud.vmc.storage.engine.volume import Fault, Volume
 from plasmacloud.vmc.storage.integrity import queries
-from plasmacloud.vmc.storage.integrity.drive_reads import BLOCK_BYTES
 from plasmacloud.vmc.storage.integrity.verdict import ChunkCopy, correct_content
 
 _ANSWER_S: Final = 10.0
@@ -83,8 +82,6 @@ def yield_to_secondaries(volume: Volume, links: Sequence[Link], chunk: int) -> N
     """
     if not links or volume.valid_checksums(range(chunk, chunk + 1), volume.size_bytes):
         return
-    if not all(link.has_queries for link in links):
-        return
     remote = _read_secondaries(volume, links, chunk).values()
     votes = [copy.data for copy in remote if copy.is_current and copy.problem is None]
     if len(votes) < len(links) or len(set(votes)) > 1 or (agreed := votes[0]) is None:
@@ -107,30 +104,14 @@ def _rewrite_secondary(volume: Volume, link: Link, chunk: int, data: bytes) -> N
 
 
 def _read_secondaries(volume: Volume, links: Sequence[Link], chunk: int) -> dict[Link, ChunkCopy]:
-    """Return the copies of the secondaries that answer in time. Those of earlier releases get a plain NBD read."""
-    query, extent = queries.ReadChunk(chunk), chunk_range(chunk, volume.size_bytes)
+    """Return the copies of the secondaries that answer in time."""
     # A link may become identical at any time, which says nothing about an answer that was read earlier.
-    asked = [
-        (
-            link,
-            link.identical,
-            link.strict,
-            queries.send(link, query) if link.has_queries else link.ask(wire.READ, *extent),
-        )
-        for link in links
-    ]
+    asked = [(link, link.identical, link.strict, queries.send(link, queries.ReadChunk(chunk))) for link in links]
     deadline = time.monotonic() + _ANSWER_S
     copies = {}
     for link, is_identical, is_in_sync, answer in asked:
         with contextlib.suppress(OSError):
-            copy = _receive_copy(link, answer, max(0.0, deadline - time.monotonic()))
+            copy = queries.receive(answer, ChunkCopy, max(0.0, deadline - time.monotonic()))
             is_current = (is_identical or (is_in_sync and copy.is_current)) and not link.diverged
             copies[link] = msgspec.structs.replace(copy, is_current=is_current)
     return copies
-
-
-def _receive_copy(link: Link, answer: Answer, within_s: float) -> ChunkCopy:
-    if link.has_queries:
-        return queries.receive(answer, ChunkCopy, within_s)
-    data = answer.result(within_s)
-    return ChunkCopy([data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES)], is_current=False)

@@ -21,14 +21,12 @@ from plasmacloud.vmc.storage.images.listener import serving_requests
 from plasmacloud.vmc.storage.images.protocol import (
     Answer,
     DeleteImage,
-    ImageRefused,
     ImportImage,
     InspectImage,
     ListImages,
     ReadImage,
     Request,
     SaveImage,
-    SendDisk,
 )
 from plasmacloud.vmc.storage.images.session import Session
 from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
@@ -110,7 +108,7 @@ class PoolContents:
     async def run(self) -> None:
         """Answer requests and clean up until cancelled. Raises `ConfigError` if it cannot listen."""
         pool = self._pool
-        record = ImageServer(pool=pool.config.name, address="", server=pool.server, imports_snapshots=True, shared=True)
+        record = ImageServer(pool=pool.config.name, address="", server=pool.server, shared=True)
         async with serving_requests(
             pool.client, record, self._answer, listen=pool.listen, advertise=pool.advertise, tls=pool.server_tls
         ):
@@ -137,10 +135,6 @@ class PoolContents:
                 await self._images.delete(request.name)
             case InspectImage():
                 return await call(inspect_image, self._pool.ceph, request.name)
-            case SendDisk():
-                raise ImageRefused(
-                    "a Ceph pool does not support the backups of release 0.2.0", hint="upgrade the client"
-                )
             case _:
                 await self._snapshots.handle(request, session)
         return Answer()

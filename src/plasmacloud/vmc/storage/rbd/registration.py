@@ -17,7 +17,7 @@ from plasmacloud.client.leases import Lease
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, encode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.model.storage_records import OPTIONAL_FEATURES, PROTOCOL
+from plasmacloud.vmc.model.storage_records import OPTIONAL_FEATURES
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.rbd.health import CephHealth
 from plasmacloud.vmc.storage.rbd.steps import BACKEND, ServerView
@@ -103,9 +103,6 @@ class Registration:
             full=bool(health.total_bytes) and not health.free_bytes,
             problem=health.problem,
             images=pool.images,
-            protocol=PROTOCOL,
-            renames=True,
-            histories=True,
             backend=BACKEND,
         )
         return server, pool

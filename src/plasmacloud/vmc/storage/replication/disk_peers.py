@@ -49,7 +49,7 @@ class DiskPeers:
             if usable < view.wanted or name in copies.holders:
                 candidates.append(name)
                 is_reachable = name in view.linked or name in view.unprobed
-                is_eligible = not (name in copy.avoided or name in view.poorly_connected or name in view.legacy)
+                is_eligible = not (name in copy.avoided or name in view.poorly_connected)
                 usable += name in copies.complete or (is_reachable and is_eligible)
         return (*secondaries(copies), *candidates)
 

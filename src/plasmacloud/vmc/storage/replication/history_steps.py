@@ -77,7 +77,7 @@ def _allows_writes(step: Step | None, disk: DiskState, copy: ReplicaState) -> bo
 def _advanced(before: Copies, after: Copies, server: PoolView, *, in_use: bool) -> Copies:
     """Return the record that a primary commits, with a new mark if the data may change, and IDs for new volumes."""
     is_changed = before.forced or after.contents != before.contents
-    if is_changed and not server.legacy.intersection(membership.secondaries(after)):
+    if is_changed:
         after = membership.in_epoch_above(after, after.epoch)
     if not (in_use or is_changed):
         return after

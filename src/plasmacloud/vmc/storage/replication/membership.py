@@ -31,7 +31,7 @@ def with_joining(copies: Copies, name: str) -> Copies:
 
 
 def with_joining_in_sync(copies: Copies) -> Copies:
-    """End a resync. The epoch stays, because a secondary of release 0.2.0 would take a new one for a new resync."""
+    """End a resync. The epoch stays, because no link changes."""
     done = _with(copies, secondaries(copies), "")
     return msgspec.structs.replace(done, epoch=copies.epoch, durable=True)
 

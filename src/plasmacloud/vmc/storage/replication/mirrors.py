@@ -146,8 +146,6 @@ class Mirror:
         for volume in self._links.keys() - set(volumes.values()):
             self._group.unlink(volume, self._links.pop(volume))
         new = {name: volume for name, volume in volumes.items() if volume not in self._links}
-        if self.to.legacy and new.keys() - {ROOT}:
-            raise ConnectionError("a server of release 0.2.0 cannot hold further volumes")
         for name, volume in new.items():
             await self._connect(name, volume)
         self._linked = True
@@ -164,8 +162,7 @@ class Mirror:
             log.info("starting a replica resync", **facts, what="whole disk" if progress.whole else "changes")
         for resync in resyncs:
             await in_thread(resync.run)
-        if not self.to.legacy:
-            await in_thread(_ask, lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))))
+        await in_thread(_ask, lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))))
         # From here on the secondary may be recorded as in sync. Earlier flushes are covered by the next one.
         self._strict = True
         for link in self._links.values():
@@ -210,7 +207,7 @@ class Mirror:
             with contextlib.suppress(RuntimeError):  # The event loop has ended.
                 self._loop.call_soon_threadsafe(self._link_broke, volume, problem)
 
-        link = self._links[volume] = Link(channel, broke, strict=self._strict, legacy=self.to.legacy)
+        link = self._links[volume] = Link(channel, broke, strict=self._strict)
         await in_thread(self._group.link, volume, link)
 
 

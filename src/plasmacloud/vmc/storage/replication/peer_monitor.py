@@ -7,7 +7,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.client import Client
-from plasmacloud.vmc.model.storage_records import PROTOCOL
 from plasmacloud.vmc.storage.disk import Disk
 from plasmacloud.vmc.storage.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.placement import Placement
@@ -73,8 +72,6 @@ class PeerMonitor:
             excused=peers.excused(now),
             poorly_connected=poorly_connected,
             well_connected=well_connected,
-            legacy=frozenset(name for name, peer in peers.alive.items() if peer.protocol < PROTOCOL),
-            without_history=frozenset(name for name, peer in peers.alive.items() if not peer.histories),
         )
 
     def for_disk(self, vm: Vm, disk: DiskHandle, copy: ReplicaState, view: PoolView, placement: Placement) -> PoolView:

@@ -146,10 +146,10 @@ class Peers:
         ] + SETTLE_S
 
     def _limit_s(self, name: str) -> float:
-        """Return how long a server that holds its lease may be silent. Servers up to 0.3.0 report no links."""
+        """Return how long a server that holds its lease may be silent."""
         remote, peer = set(filter(self._is_remote, self.alive)), self.alive[name]
         is_alone = len({self._machines[each] for each in remote}) > 1 and remote <= self.responding(Response.SILENT)
-        awaits_report = is_alone and peer.histories and self._name not in peer.links
+        awaits_report = is_alone and self._name not in peer.links
         return _SELF_SUSPICION_S if awaits_report else failure_timeout_s(self.tolerance_s + _DIAGNOSIS_S)
 
     def remedy(self, name: str, created_at: float, broken_at: float, now: float) -> Remedy:

@@ -35,11 +35,10 @@ class Receiver(DiskExport):
         self,
         name: str,
         files: DiskFiles,
-        description: str,
         resynced: Callable[[], None],
         captured: Callable[[str, Moment], None],
     ) -> None:
-        super().__init__(name, files.group, description=description)
+        super().__init__(name, files.group)
         self._files = files
         self._resynced = resynced
         self._captured = captured

@@ -136,6 +136,6 @@ def _take_roll_call(copies: Copies, disk: DiskState, copy: ReplicaState, server:
         awaited |= membership.members(copies) | membership.members(copy.record)
     elif server.name in copies.complete and not server.awaits_peers:
         awaited = set()
-    remaining = tuple(sorted(awaited - server.without_history - {server.name}))
+    remaining = tuple(sorted(awaited - {server.name}))
     after = replace(copies, awaited=remaining, store_id=server.store_id)
     return None if after == copies else Commit(after)

@@ -315,7 +315,6 @@ class Replica:
             return  # It now leaves the in-sync set.
         notes, exists = files.notes, ROOT in files.sizes and not files.unavailable
         intact = notes.boot_id in ("", boot_id())
-        kept = notes.copied and not self._failed and intact and exists
         if self._failed:
             await in_thread(files.group.reset)
             await in_thread(files.staged.recover)
@@ -328,16 +327,13 @@ class Replica:
             shared=True,
             unflushed=None,
             failed=False,
-            suspect=(notes.suspect or self._failed) and not step.from_legacy,
-            since=notes.since if kept else step.epoch,
-            partial=not (step.in_sync or staged or step.from_legacy),
+            suspect=notes.suspect or self._failed,
+            partial=not (step.in_sync or staged),
         )
         self.forget_faults()
         self._term, self._fresh = None, {}
         await in_thread(self._prepare_root, step.size_bytes)
-        # A primary of release 0.2.0 reads from the description whether it may send only its recent changes.
-        about = f"after {notes.epoch} since {files.notes.since}" if kept else ""
-        receiver = Receiver(copy_name(files.name, step.epoch), files, about, self._resynced, self._captured)
+        receiver = Receiver(copy_name(files.name, step.epoch), files, self._resynced, self._captured)
         self._incoming[step.epoch] = receiver
         try:
             if staged:

@@ -18,7 +18,7 @@ import msgspec
 
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS, digest, runs
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, digest, runs
 from plasmacloud.vmc.storage.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.engine.link import Answer, Link
 from plasmacloud.vmc.storage.engine.pacing import yield_to_guests
@@ -86,11 +86,9 @@ class VolumeResync:
         self._limit, self._progress = limit, progress
         self._unanswered: collections.deque[Answer] = collections.deque()
         self._rested_at = 0.0
-        self._checkpoint, regions = 0, list(range(-(-volume.size_bytes // REGION_BYTES)))
-        if not link.legacy:
-            surveyed = _decode(link.control(wire.Survey(volume.checkpoints())), wire.Surveyed)
-            self._checkpoint = surveyed.checkpoint
-            regions = sorted({*surveyed.regions, *volume.regions(self._checkpoint)})
+        surveyed = _decode(link.control(wire.Survey(volume.checkpoints())), wire.Surveyed)
+        self._checkpoint = surveyed.checkpoint
+        regions = sorted({*surveyed.regions, *volume.regions(self._checkpoint)})
         self._plan = {region: len(volume.chunks(self._checkpoint, region)) for region in regions}
         progress.total_bytes += sum(self._plan.values()) * CHUNK_BYTES
         progress.whole |= not self._checkpoint
@@ -98,8 +96,7 @@ class VolumeResync:
     def run(self) -> None:
         for region, planned in self._plan.items():
             done, self._rested_at = self._progress.done_bytes, time.monotonic()
-            differing = self._everything(region) if self._link.legacy else self._differing(region)
-            for offset, length in runs(differing, self._volume.size_bytes):
+            for offset, length in runs(self._differing(region), self._volume.size_bytes):
                 self._send(offset, length)
             self._progress.done_bytes = done + planned * CHUNK_BYTES
             self._rest(0)
@@ -121,16 +118,6 @@ class VolumeResync:
                     with self._group.lock:
                         yield_to_secondaries(volume, self._group.links(volume), chunk)
                 yield chunk
-
-    def _everything(self, region: int) -> Iterator[int]:
-        """Return all chunks to send to a secondary of release 0.2.0, which cannot hash."""
-        start = region * REGION_BYTES
-        with self._group.lock:
-            if not self._volume.chunks(0, region):
-                length = min(REGION_BYTES, self._volume.size_bytes - start)
-                self._unanswered.append(self._link.ask(wire.WRITE_ZEROES, start, length))
-                return iter(())
-        return iter(range(region * REGION_CHUNKS, (region + 1) * REGION_CHUNKS))
 
     def _send(self, offset: int, length: int) -> None:
         sent_bytes = 0

@@ -53,7 +53,7 @@ class StagedResync:
         """Return whether the next resync must do without stages. Call `recover` first.
 
         That is so if the last stages did not fit, but the new replica will. Otherwise the old one would be given up for
-        nothing. A primary of release 0.3.0 does not announce its size, so its volumes count as fully allocated.
+        nothing. A volume whose size the primary has not announced yet counts as fully allocated.
         """
         has_overflowed, self._has_overflowed = self._has_overflowed, False
         if not has_overflowed:

@@ -88,8 +88,6 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses of the other servers that hold a lease, by name."""
     linked: frozenset[str] = frozenset()
     """The live servers that respond to this server's probes."""
-    legacy: frozenset[str] = frozenset()
-    """The live servers of release 0.2.0. Such a secondary must be the only one, of a disk with one volume."""
     failing: frozenset[str] = frozenset()
     """The servers that report a failing disk. This one may be among them."""
     settled: bool = True
@@ -108,10 +106,8 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     guest_is_idle: bool = True
     """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
     incarnation: str = ""
-    """The `DiskHandle.incarnation`. Without one, the server keeps no histories, like release 0.3.0."""
+    """The `DiskHandle.incarnation`. Models that leave it out check the steps without histories."""
     store_id: int = 0
-    without_history: frozenset[str] = frozenset()
-    """The live servers of releases up to 0.3.0."""
     awaits_peers: bool = True
     """Whether this server still waits for the servers in `Copies.awaited`."""
     unprobed: frozenset[str] = frozenset()
@@ -150,15 +146,13 @@ class Commit(msgspec.Struct, frozen=True):
 class OpenIncoming(msgspec.Struct, frozen=True):
     """Record the epoch, create the replica's file, and open the export for the primary's writes.
 
-    With ``in_sync``, the replica only gets a new primary. With ``keep_usable``, the resync is staged. A primary of
-    release 0.2.0 (``from_legacy``) does not announce the end of its resync, so it cannot be staged.
+    With ``in_sync``, the replica only gets a new primary. With ``keep_usable``, the resync is staged.
     """
 
     epoch: int
     size_bytes: int
     in_sync: bool = False
     keep_usable: bool = False
-    from_legacy: bool = False
 
 
 class CloseIncoming(msgspec.Struct, frozen=True):
@@ -209,7 +203,6 @@ class Attach(msgspec.Struct, frozen=True):
     replica: str
     address: str
     in_sync: bool = False
-    legacy: bool = False
 
 
 class Detach(msgspec.Struct, frozen=True):

@@ -348,11 +348,10 @@ def _settle_mirrors(copies: Copies, disk: DiskState, copy: ReplicaState, server:
     def is_kept(name: str) -> bool:
         mirror = copy.mirrors.get(name)
         if mirror is not None and mirror.epoch == epochs[name]:
-            may_reconnect = name in server.reconnectable and name not in server.legacy and not copy.task
+            may_reconnect = name in server.reconnectable and not copy.task
             may_recover = name in copies.synced and (name in server.interrupted or may_reconnect)
             return mirror.state is not MirrorState.BROKEN or may_recover
-        is_reachable = name in server.alive and not (name in server.legacy and name in copies.synced)
-        return is_reachable and copy.fresh.get(name) == epochs[name]
+        return name in server.alive and copy.fresh.get(name) == epochs[name]
 
     if lost := [name for name in epochs if not is_kept(name)]:
         return Commit(membership.without(copies, lost))
@@ -362,9 +361,7 @@ def _settle_mirrors(copies: Copies, disk: DiskState, copy: ReplicaState, server:
 def _attach(copies: Copies, copy: ReplicaState, server: PoolView) -> Attach | None:
     for name in membership.secondaries(copies):
         if name not in copy.mirrors:
-            return Attach(
-                copies.link_epoch(name), name, server.alive[name], name in copies.synced, name in server.legacy
-            )
+            return Attach(copies.link_epoch(name), name, server.alive[name], name in copies.synced)
     return None
 
 
@@ -406,17 +403,13 @@ def _overtake_full_copy(copies: Copies, copy: ReplicaState, server: PoolView) ->
 def _add(name: str, copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
     """Return the commit that begins a resync to a server, or None if that server cannot join now."""
     is_free = name in server.linked - server.failing - copy.avoided and name not in copies.complete
-    if not is_free or name in copies.diverged or server.copying or _excludes_legacy(name, copies, server):
+    if not is_free or name in copies.diverged or server.copying:
         return None
-    if (name in server.legacy and copies.volumes) or (server.holds and name not in copies.holders):
+    if server.holds and name not in copies.holders:
         return None
     base = copies if copy.term == copies.term else membership.in_new_term(copies, server.name, ())
     size_bytes = copies.size_bytes if copies.synced else copy.sizes.get(ROOT, copies.size_bytes)
     return Commit(msgspec.structs.replace(membership.with_joining(base, name), size_bytes=size_bytes, before=""))
-
-
-def _excludes_legacy(name: str, copies: Copies, server: PoolView) -> bool:
-    return bool(copies.synced and server.legacy.intersection((name, *copies.synced)))
 
 
 def _move(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None:
@@ -425,11 +418,9 @@ def _move(copies: Copies, copy: ReplicaState, server: PoolView) -> Commit | None
     ready = [name for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.READY]
     if not (server.may_move and best) or copies.joining or copy.task or not set(copies.synced) <= set(ready):
         return None
-    missing = [name for name in best if name not in copies.complete]
-    if missing and not _excludes_legacy(missing[0], copies, server):
+    if missing := [name for name in best if name not in copies.complete]:
         return _add(missing[0], copies, copy, server)
-    surplus = [name for name in copies.synced if name not in best]
-    if surplus and (not missing or missing[0] in server.linked):
+    if surplus := [name for name in copies.synced if name not in best]:
         return Commit(membership.without(copies, surplus))
     for name in best:
         if name == server.name:
@@ -467,9 +458,8 @@ def _stand_by(copies: Copies, disk: DiskState, copy: ReplicaState, server: PoolV
             return Commit(membership.without(copies, [name]))
         is_complete = _has_flushed_writes(copies, copy)
         return Commit(membership.handed_to(copies, name), takes_over=True) if is_complete else None
-    if epoch > copy.epoch and not copy.pausing:
-        legacy = copies.server in server.legacy or not copies.term
-        return OpenIncoming(epoch, copies.size_bytes, in_sync, not (copies.synced or legacy), legacy)
+    if epoch > copy.epoch and copies.term and not copy.pausing:  # A primary commits a term before it connects.
+        return OpenIncoming(epoch, copies.size_bytes, in_sync, keep_usable=not copies.synced)
     return None
 
 

@@ -144,7 +144,7 @@ def next_volume_step(
     if rollback and copy.restored == rollback:
         restored = max(rollback, copies.restored, key=rollback_number)
         return Commit(msgspec.structs.replace(copies, restored=restored, restoring=""))
-    if not copy.task_may_retry or server.legacy.intersection(copies.synced):
+    if not copy.task_may_retry:
         return None
     if rollback and not guest_has_run:
         is_recorded = copies.restoring == rollback

@@ -47,7 +47,7 @@ async def discard_invalid_checksums(disk: Disk, volume: str) -> None:
 
 async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
     group, volume = disk.copy.files.group, _find(disk, subject.volume)
-    links = [link for link in _identical_links(disk, volume) if link.has_queries]
+    links = _identical_links(disk, volume)
     async for progress in follow_walk(subject, walk_volume(group, volume, links, region), volume.damage, region):
         yield progress._replace(secondaries=len(links))
     if not (disk.state().open or disk.copy.mirrors or disk.replica_state().incoming):

@@ -211,7 +211,7 @@ class Scrubber:
             await self._find_primary(subject)  # This raises a clearer error if the disk was deleted or has moved.
             raise
         if result.secondaries < wanted:
-            _skip(run, subject, "a secondary replica is not connected, or runs an earlier release")
+            _skip(run, subject, "a secondary replica is not connected")
 
     async def _find_primary(self, subject: ScrubSubject) -> Copies:
         """Return a disk's record. Raises ``OSError`` unless this server is the primary and has the volume."""

@@ -163,7 +163,7 @@ class SnapshotFollower:
         return is_idle and recorded.issuperset(stored)
 
     async def _clear_rollbacks(self, view: Mapping[str, KeyValue]) -> None:
-        """Withdraw finished requests, which would be repeated if a 0.2.0 server dropped `Copies.restored`."""
+        """Remove finished rollback requests from the VMs' specs."""
         done = {each.disk: each.restored for each in _records(view, COPIES, Copies) if each.server == self._server}
         for spec in _records(view, VMS, VmSpec):
             is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.disk, ""))

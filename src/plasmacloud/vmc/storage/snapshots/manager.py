@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -40,10 +40,8 @@ from plasmacloud.vmc.storage.images.protocol import (
     SnapshotRequest,
     TakeSnapshot,
 )
-from plasmacloud.vmc.storage.images.provisioning import write_image
 from plasmacloud.vmc.storage.images.session import Session
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, Verifier, check_space, reflink
-from plasmacloud.vmc.storage.integrity.checksum_file import SUFFIX
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, Verifier, reflink
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.snapshots.importing import receive_snapshot
@@ -51,7 +49,6 @@ from plasmacloud.vmc.storage.snapshots.moments import Moment, using
 from plasmacloud.vmc.storage.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.tls import PoolTls
 
-_ALIVE_S: Final = 1.0
 _VERIFY_S: Final = 60.0
 """How long the check of a rollback reads the snapshot. The client waits for twice as long."""
 _ATTEMPTS: Final = 10
@@ -157,31 +154,6 @@ class SnapshotManager:
                         hint="delete snapshots, images or VMs that you no longer need",
                     )
                 await session.respond(Answer(total_bytes=needed))
-
-    async def copy_disk(self, disk: str, target: Path, alive: Callable[[], Awaitable[None]]) -> bool:
-        """Write the root volume to a qcow2 file for a 0.2.0 backup. Return False unless this is the primary."""
-        try:
-            moment = await self._capture(disk)
-        except ImageRefused:
-            return False
-        raw = target.with_name(f"{target.name}.raw")
-
-        async def copy() -> None:
-            async with using(moment) as source:
-                await source.save({ROOT: raw}, CopyProgress())
-            check_space(target.parent, (await asyncio.to_thread(raw.stat)).st_blocks * 512)
-            await write_image(self._qemu, raw, target, "qcow2")
-
-        task = asyncio.create_task(copy())
-        try:
-            while not (await asyncio.wait({task}, timeout=_ALIVE_S))[0]:
-                await alive()
-            task.result()
-        finally:
-            await cancel_all(task)
-            for path in (raw, raw.with_suffix(SUFFIX)):
-                await asyncio.to_thread(path.unlink, missing_ok=True)
-        return True
 
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
         """Take a snapshot. If this fails, the follower finds an abandoned record and deletes it."""

@@ -1,7 +1,7 @@
 """Snapshots that exist only while a command runs, such as the one behind a clone.
 
 The command holds a lease, and the snapshot's name ends with its ID. If the command dies, the storage servers delete the
-snapshot. The name carries the ID because servers of earlier releases drop unknown fields when they rewrite a record.
+snapshot.
 """
 
 import re
