@@ -5,6 +5,7 @@ import itertools
 import random
 
 import pytest
+from cryptography.hazmat.primitives.keywrap import aes_key_wrap
 
 from plasmacloud.lightningstor.encryption import SEGMENT_BYTES, Encryptor, Keyring, cipher, read_data
 from plasmacloud.lightningstor.errors import S3Error
@@ -58,11 +59,10 @@ def test_changed_reordered_foreign_and_truncated_data_is_detected():
             decrypt(record, altered, 0, record.plain_size)
 
 
-def test_the_format_of_release_0_3_is_still_written_and_read():
-    sealed = KEYS.new_sealed_key(authenticated=False)
+def test_an_upload_that_release_0_3_began_is_continued_in_its_format():
+    sealed = b"S" + aes_key_wrap(bytes(32), DATA[:32])
     key = KEYS.unseal(sealed)
     blob, stored = encrypt(DATA, key)
-    assert len(sealed) == 41
     assert stored == cipher(key, BLOB_ID).update(DATA)
     assert decrypt(blob, stored, 7, 99, key) == DATA[7:99]
 

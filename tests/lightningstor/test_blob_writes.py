@@ -1,4 +1,4 @@
-"""From the bytes of a body to pieces on disks that fail, hang, or belong to an earlier release."""
+"""From the bytes of a body to pieces on disks that fail or hang."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ from support.wait import DEADLINE_S, wait_until_async
 
 
 @contextlib.asynccontextmanager
-async def machines(path, count, last_call=DiskCall.PUT_MANY):
+async def machines(path, count):
     """The blobs of one more that has no disk, the disks, and the calls that these have got."""
     mirror, disks, calls = SimpleNamespace(view={}), [], []
     async with asyncio.timeout(DEADLINE_S), contextlib.AsyncExitStack() as stack:
@@ -37,7 +37,7 @@ async def machines(path, count, last_call=DiskCall.PUT_MANY):
             stack.callback(disk.close)
             sock = socket.create_server(("127.0.0.1", 0))
             peer = f"127.0.0.1:{sock.getsockname()[1]}"
-            server = ObjectServer(name=name, url="", peer=peer, free_bytes={disk.id: 1}, last_call=last_call)
+            server = ObjectServer(name=name, url="", peer=peer, free_bytes={disk.id: 1})
             record = ObjectDisk(id=disk.id, server=name, path="", size_bytes=1)
             for key, value in ((records.SERVERS + name, server), (records.DISKS + disk.id, record)):
                 mirror.view[key] = KeyValue(key.encode(), msgspec.json.encode(value), 1, 1, 1, 0)
@@ -90,18 +90,13 @@ def test_a_blob_round_trips_however_its_body_is_chunked(tmp_path, cuts):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(
-    ("last_call", "calls"),
-    [(DiskCall.PUT_MANY, [DiskCall.PUT_MANY] * 6), (0, [DiskCall.PUT] * 300)],
-    ids=["new", "old"],
-)
-def test_concurrent_writes_are_batched_if_the_server_supports_it(tmp_path, last_call, calls):
+def test_concurrent_writes_are_batched(tmp_path):
     async def main():
-        async with machines(tmp_path, 3, last_call) as (blobs, disks, made):
+        async with machines(tmp_path, 3) as (blobs, disks, made):
             bodies = [random.randbytes(number + 1) for number in range(100)]
             written = await asyncio.gather(*(write(blobs, body) for body in bodies))
             await wait_until_async(lambda: hold(disks, [100] * 3))
-            assert (made, blobs.writer.short_writes) == (calls, 0)
+            assert (made, blobs.writer.short_writes) == ([DiskCall.PUT_MANY] * 6, 0)
             assert [await read(blobs, blob) for blob in written] == bodies
 
     asyncio.run(main())

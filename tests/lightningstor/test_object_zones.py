@@ -11,7 +11,6 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blob_writer import BlobWriter
 from plasmacloud.lightningstor.data.catalog_copies import CatalogCopies
-from plasmacloud.lightningstor.data.peers import DiskCall
 from plasmacloud.lightningstor.data.repair_plan import plan_repair, zones_needed
 from plasmacloud.lightningstor.data.stripe_writer import StripeWriter
 from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES
@@ -25,7 +24,7 @@ class Disks:
         store = MemoryStore()
         for name, zone in zip("123456789", zones, strict=False):
             disk = records.ObjectDisk(id=name, server=name, path="", size_bytes=1, zone=zone)
-            server = records.ObjectServer(name=name, url="", peer="", free_bytes={name: 1}, last_call=max(DiskCall))
+            server = records.ObjectServer(name=name, url="", peer="", free_bytes={name: 1})
             store.put(records.DISKS + name, msgspec.json.encode(disk))
             store.put(records.SERVERS + name, msgspec.json.encode(server))
         self.layout, self.local, self.written, self.far, self.memory = DiskLayout(store.view), {}, [], None, self

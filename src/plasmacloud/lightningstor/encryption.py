@@ -46,9 +46,8 @@ class Keyring:
         self._keys = keys
         self.ids = tuple(hashlib.sha256(b"key ID " + key).hexdigest()[:12] for key in keys)
 
-    def new_sealed_key(self, *, authenticated: bool = True) -> bytes:
-        sealed = seal(BY_SERVER, self._keys[0], authenticated=authenticated)
-        return sealed + self.ids[0].encode() if authenticated else sealed
+    def new_sealed_key(self) -> bytes:
+        return seal(BY_SERVER, self._keys[0]) + self.ids[0].encode()
 
     def unseal(self, sealed: bytes) -> bytes:
         """Return the data key. Raises `S3Error` if no master key fits."""
@@ -70,9 +69,9 @@ def read_keyring(text: str, source: str) -> Keyring:
     return Keyring(keys)
 
 
-def seal(kind: bytes, key: bytes, *, authenticated: bool = True) -> bytes:
+def seal(kind: bytes, key: bytes) -> bytes:
     """Return a new data key, wrapped by ``key``."""
-    return kind + aes_key_wrap(key, os.urandom(KEY_BYTES) + (_GCM_MARKER if authenticated else b""))
+    return kind + aes_key_wrap(key, os.urandom(KEY_BYTES) + _GCM_MARKER)
 
 
 def unseal(sealed: bytes, key: bytes) -> bytes | None:

@@ -15,7 +15,7 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.garbage import advance_epoch, empty_trash
 from plasmacloud.lightningstor.data.healer import Healer
-from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
+from plasmacloud.lightningstor.data.peers import DiskPeers
 from plasmacloud.lightningstor.encryption import Keyring
 from plasmacloud.lightningstor.expiry import expire
 from plasmacloud.lightningstor.metadata import entries
@@ -127,10 +127,11 @@ class LeaderJobs:
         )
 
     async def _enable(self) -> None:
-        """Start the catalog on the disks once the servers of all disks support it."""
+        """Start the catalog for the data of release 0.2.0, which had none, once all disks are online."""
         layout = self._peers.layout
-        able = {name for name, server in layout.servers.items() if server.last_call >= DiskCall.QUARANTINE}
-        if able and able >= layout.servers.keys() | {disk.server for disk in layout.disks.values() if not disk.leaving}:
+        if layout.servers and layout.servers.keys() >= {
+            disk.server for disk in layout.disks.values() if not disk.leaving
+        }:
             state = put(records.CATALOG, msgspec.json.encode(CatalogState(enabled=True, since_ms=now_ms())))
             marks = entries.bookkeeping(records.OPERATOR, [])
             await self._client.txn(Txn().when(missing(records.CATALOG)).then(state, put(records.HEAL_WANTED), *marks))

@@ -21,7 +21,6 @@ from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.metadata.listing import scan_slowly
 from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk, Rebuild
-from plasmacloud.lightningstor.rules.policies import needs_upgrade
 
 _SAMPLED_BLOBS = 5000
 _SERVERS_S = 10.0
@@ -159,7 +158,6 @@ async def add_key(
     ``iam`` is the store that holds the IAM user whose roles the key gets. Without ``services``, the key is valid
     for all services that can accept it.
     """
-    await _check_understood(client, policies)
     since_s = None
     if iam is not None:
         if (found := (await iam.get(USERS + user)).first) is None:
@@ -184,18 +182,6 @@ async def add_key(
     return key
 
 
-async def require_upgraded(client: Client, feature: str) -> None:
-    """Raise `ConfigError` while a server of an earlier release would ignore a feature."""
-    layout = await read_layout(client)
-    if layout.disks and not layout.catalog.enabled:
-        raise ConfigError(f"{feature} is available once all S3 servers run this release")
-
-
-async def _check_understood(client: Client, policies: dict[str, str]) -> None:
-    if any(map(needs_upgrade, policies.values())):
-        await require_upgraded(client, "a policy with these conditions")
-
-
 async def list_keys(client: Client) -> list[AccessKey]:
     """Return all access keys, sorted by user."""
     found = [records.decode_access_key(kv.value) async for kv in client.scan(ACCESS_KEYS, prefix=True, page=50)]
@@ -205,7 +191,6 @@ async def list_keys(client: Client) -> list[AccessKey]:
 async def set_policies(client: Client, name: str, policies: dict[str, str] | None) -> list[AccessKey]:
     """Replace the policies of one key, by ID, or all keys of a user. None removes the keys. Raises `ConfigError`."""
     meant = await _keys_named(client, name)
-    await _check_understood(client, policies or {})
     for key in meant:
         at = ACCESS_KEYS + key.id.encode()
         if policies is None:

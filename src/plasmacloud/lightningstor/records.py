@@ -138,8 +138,8 @@ HOLDS: Final = {
 class CatalogState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the catalog on the disks. Every commit depends on this record being unchanged.
 
-    ``enabled`` has been true since ``since_ms``, when all servers first supported the catalog and the record fields
-    that came with it. ``base`` is added to revisions to form stamps and version IDs. ``trusted`` is the revision at
+    ``enabled`` has been true since ``since_ms``; it is false only for the data of release 0.2.0.
+    ``base`` is added to revisions to form stamps and version IDs. ``trusted`` is the revision at
     which the hold began.
     """
 
@@ -212,9 +212,8 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     """A live server's record, attached to a lease.
 
     ``free_bytes`` covers its working disks; 0 means full. ``scrubbed`` is the revision of the last scrub request that
-    all of them have completed. ``last_call`` is the newest `DiskCall` that it supports; 0 means up to ``REBUILD``.
+    all of them have completed.
     ``shortage`` says why it refuses new objects. ``key_ids`` identifies its encryption keys.
-    ``authenticates`` says that it can read objects with authenticated encryption.
     """
 
     name: str
@@ -223,11 +222,12 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: dict[str, int]
     scrubbed: int = 0
     hour: int = 0
-    last_call: int = 0
-    knows_roles: bool = False  # It enforces `SiteRole`.
     shortage: str = ""
     key_ids: tuple[str, ...] = ()
-    authenticates: bool = False
+    # Only release 0.4.0 and API clients read these constants.
+    last_call: int = 12
+    knows_roles: bool = True
+    authenticates: bool = True
 
 
 class HealTally(msgspec.Struct, kw_only=True):

@@ -31,7 +31,7 @@ from plasmacloud.lightningstor.api.request import S3Backend
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.catalog_copies import CatalogCopies
 from plasmacloud.lightningstor.data.disk_opening import installation_of, open_disks
-from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
+from plasmacloud.lightningstor.data.peers import DiskPeers
 from plasmacloud.lightningstor.data.scrubber import Scrubber
 from plasmacloud.lightningstor.encryption import Keyring, read_keyring
 from plasmacloud.lightningstor.http.request_batching import WriteBatcher
@@ -252,11 +252,8 @@ class _RunningServer:
                 peer=str(config.peer.listen),
                 free_bytes=free,
                 hour=this_hour(),
-                last_call=max(DiskCall),
-                knows_roles=True,
                 shortage=self._guard.shortage,
                 key_ids=config.keys.ids,
-                authenticates=True,
                 scrubbed=min((state.order for state in working), default=0),
             )
         )

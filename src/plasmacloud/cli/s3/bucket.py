@@ -180,11 +180,9 @@ def replicate(
 
 def _check(settings: Settings, given: dict[str, Any]) -> None:
     from plasmacloud.common.authorization.records import check_name
-    from plasmacloud.lightningstor.operations import require_upgraded
 
     if given.get("quota_objects"):
         not_for_ceph("--max-objects", "radosgw-admin quota set")
-        on_metadata(settings, lambda client: require_upgraded(client, "--max-objects"))
     if given.get("project", "default") != "default":
         not_for_ceph("--project", "--owner")
     for field in given.keys() & {"owner", "project"}:

@@ -63,7 +63,7 @@ async def with_grants(request: S3Request, draft: Version) -> Version:
     if not _has_acl(*request.headers) or not (grants := acl.from_headers(request.headers, bucket.owner)):
         return draft
     permitted = may(request, "PutObjectAcl", bucket, request.key) or acl.allows(bucket, (), request.user, "PutObject")
-    usable = permitted and request.backend.peers.layout.catalog.enabled and not acl.is_disabled(bucket)
+    usable = permitted and not acl.is_disabled(bucket)
     if not usable and grants == acl.CANNED["public-read"] and is_world_readable(bucket, request.key):
         return draft  # the bucket policy already does what the ACL asks for
     if not permitted:
@@ -74,8 +74,6 @@ async def with_grants(request: S3Request, draft: Version) -> Version:
 
 async def check_grants(request: S3Request, bucket: Bucket, grants: Grants) -> None:
     """Raise `S3Error` unless the bucket accepts these grants and all their users exist."""
-    if grants:
-        request.backend.require_upgraded("an ACL")
     acl.check_allowed(bucket, grants)
     if unknown := {name for name, _ in grants} - {acl.OWNER, "root", *acl.GROUPS}:
         keys = request.catalog.client.scan(records.ACCESS_KEYS, prefix=True, page=50)

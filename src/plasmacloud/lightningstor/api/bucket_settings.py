@@ -17,7 +17,7 @@ from plasmacloud.lightningstor.records import Bucket
 from plasmacloud.lightningstor.rules import acl, notifications, object_lock
 from plasmacloud.lightningstor.rules.cors import read_cors
 from plasmacloud.lightningstor.rules.lifecycle import check_lifecycle
-from plasmacloud.lightningstor.rules.policies import check_policy, is_public, needs_upgrade
+from plasmacloud.lightningstor.rules.policies import check_policy, is_public
 from plasmacloud.lightningstor.rules.values import read_xml, tags_in
 
 
@@ -67,18 +67,12 @@ class BucketSetting(NamedTuple):
         return request.reply(204)
 
 
-async def _admit_policy(request: S3Request, text: str) -> None:
-    if needs_upgrade(text):
-        request.backend.require_upgraded("a policy with these conditions")
-
-
 async def _admit_encryption(request: S3Request, _: str) -> None:
     sse.require_master_key(request.backend)
 
 
 async def _admit_notifications(request: S3Request, text: str) -> None:
     for name in {rule.webhook for rule in notifications.read_notifications(text)}:
-        request.backend.require_upgraded("bucket notification")
         if not (await request.catalog.client.get(records.WEBHOOKS + name.encode())).kvs:
             raise S3Error(
                 "InvalidArgument", f"there is no webhook {name}; an operator adds it with plasma s3 webhook add"
@@ -100,9 +94,7 @@ def _consistent(bucket: Bucket) -> Bucket:
 
 
 SETTINGS: Final = (
-    BucketSetting(
-        "policy", "BucketPolicy", "NoSuchBucketPolicy", lambda text: check_policy(text, of_bucket=True), _admit_policy
-    ),
+    BucketSetting("policy", "BucketPolicy", "NoSuchBucketPolicy", lambda text: check_policy(text, of_bucket=True)),
     BucketSetting("cors", "BucketCORS", "NoSuchCORSConfiguration", read_cors),
     BucketSetting("lifecycle", "LifecycleConfiguration", "NoSuchLifecycleConfiguration", check_lifecycle),
     BucketSetting("tagging", "BucketTagging", "NoSuchTagSet", lambda text: tags_in(read_xml(text, "Tagging"), 50)),

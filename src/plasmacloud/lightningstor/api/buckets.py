@@ -89,8 +89,6 @@ async def get_site(request: S3Request) -> Response:
     bucket, remote = request.bucket, request.bucket.remote
     if not may(request, "PutObject", bucket, request.query.get("prefix", "") + ".plasma-site"):
         authorize(request, "ListBucket", bucket, "")
-    if not all(server.knows_roles for server in request.backend.peers.layout.servers.values()):
-        raise S3Error("NotImplemented", "bucket roles are available once all S3 servers run this release")
     state = PeerState(bucket.site, remote is not None, remote is not None and remote.deletes)
     return request.reply(200, {"Content-Type": "application/json"}, msgspec.json.encode(state))
 

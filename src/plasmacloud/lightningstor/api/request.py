@@ -53,11 +53,6 @@ class S3Backend(NamedTuple):
     secret: bytes
     project_quotas: ProjectQuotas
 
-    def require_upgraded(self, feature: str) -> None:
-        """Raise `S3Error` while a server of an earlier release might ignore or drop what a feature stores."""
-        if not self.peers.layout.catalog.enabled:
-            raise S3Error("NotImplemented", f"{feature} is available once all S3 servers run this release")
-
 
 class OptimisticAdmission(NamedTuple):
     """An optimistic admission, based on cached records and without reading the object's head.

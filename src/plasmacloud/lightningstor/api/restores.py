@@ -71,8 +71,7 @@ def _saved_version(request: S3Request) -> Version:
         object_lock.require_lock(request.bucket)
     if saved.sealed_key:
         sse.require_master_key(request.backend)
-        sealed_key = request.backend.keys.new_sealed_key(authenticated=sse.can_authenticate(request.backend))
-        saved = replace(saved, sealed_key=sealed_key)
+        saved = replace(saved, sealed_key=request.backend.keys.new_sealed_key())
     return replace(saved, blob=None, upload_id="")
 
 

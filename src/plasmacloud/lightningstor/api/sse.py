@@ -32,17 +32,11 @@ def check_default(text: str) -> None:
 
 def require_master_key(backend: S3Backend) -> None:
     """Raise `S3Error` unless every server could read what this one encrypts."""
-    backend.require_upgraded("encryption")
     if not backend.keys.ids:
         raise S3Error("NotImplemented", "SSE-S3 needs a master key; start the servers with --encryption-key-file")
     for server in backend.peers.layout.servers.values():
         if backend.keys.ids[0] not in server.key_ids:
             raise S3Error("ServiceUnavailable", f"{server.name} lacks this server's key in its --encryption-key-file")
-
-
-def can_authenticate(backend: S3Backend) -> bool:
-    """Return whether all online servers can read objects with authenticated encryption."""
-    return all(server.authenticates for server in backend.peers.layout.servers.values())
 
 
 def new_sealed_key(request: S3Request) -> bytes:
@@ -57,14 +51,12 @@ def new_sealed_key(request: S3Request) -> bytes:
         raise not_implemented(f"SSE-KMS; use {HEADER}: {_ALGORITHM}")
     if algorithm not in (None, _ALGORITHM) or with_kms:
         raise S3Error("InvalidArgument", f"{HEADER} must be {_ALGORITHM}, without a KMS key")
-    authenticated = can_authenticate(request.backend)
     if customer is not None:
-        request.backend.require_upgraded("encryption")
-        return encryption.seal(BY_CUSTOMER, customer, authenticated=authenticated)
+        return encryption.seal(BY_CUSTOMER, customer)
     if algorithm is None and SETTING not in request.bucket.settings:
         return b""
     require_master_key(request.backend)
-    return request.backend.keys.new_sealed_key(authenticated=authenticated)
+    return request.backend.keys.new_sealed_key()
 
 
 def data_key(request: S3Request, version: Version, prefix: str = HEADER) -> bytes:

@@ -81,7 +81,6 @@ def _terms(given: dict[str, str], longest_s: int) -> tuple[bytes, int, str]:
 
 
 def _credentials(request: S3Request, session: sessions.Session, user: str, parent_secret: str) -> Xml:
-    request.backend.require_upgraded("STS")
     token = sessions.token_of(session)
     credentials = fields(
         AccessKeyId=sessions.access_key_of(token),

@@ -38,15 +38,10 @@ class CatalogCopies:
         self._cached: tuple[DiskLayout | None, list[ObjectDisk]] = None, []
 
     def online(self) -> list[ObjectDisk]:
-        """Return the working disks whose servers keep a catalog, in order of preference. Full disks have a reserve."""
+        """Return the working disks in order of preference. Full disks have a reserve."""
         layout = self._peers.layout
         if self._cached[0] is not layout:
-            able = {name for name, server in layout.servers.items() if server.last_call >= DiskCall.QUARANTINE}
-            disks = [
-                disk
-                for disk in layout.ranking(_PLACEMENT)
-                if disk.id in layout.free_bytes and (disk.server in able or disk.id in self._peers.local)
-            ]
+            disks = [disk for disk in layout.ranking(_PLACEMENT) if disk.id in layout.free_bytes]
             self._cached = layout, sorted(disks, key=lambda disk: disk.leaving)
         return self._cached[1]
 

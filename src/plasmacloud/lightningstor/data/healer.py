@@ -279,7 +279,7 @@ class Healer:
         before_ms = now_ms() - self._quarantine_ms if self._may_collect(layout, tally) else 0
 
         async def tell(disk: str) -> None:
-            with contextlib.suppress(PlasmaError):  # an earlier release rejects the call, and so keeps its orphans
+            with contextlib.suppress(PlasmaError):  # The next pass tells the disk again.
                 arguments = *span, garbage[disk], before_ms, self._quarantine_ms
                 await self._peers.ask(layout.disks[disk], DiskCall.QUARANTINE, *arguments)
 

@@ -1,6 +1,5 @@
 """Uniform access to the disks of all servers, local or remote."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final
@@ -72,11 +71,9 @@ class DiskPeers:
         """Write up to 64 pieces to a disk. After an error, some of them may have been written."""
         if disk.id in self.local:
             await self.local[disk.id].put(pieces)
-        elif self._server_of(disk).last_call >= DiskCall.PUT_MANY:
+        else:
             heads = [(name, checksum, len(data)) for name, checksum, data in pieces]
             await self._call(disk, DiskCall.PUT_MANY, heads, *[data for _, _, data in pieces])
-        else:
-            await asyncio.gather(*(self._call(disk, DiskCall.PUT, head, data) for *head, data in pieces))
 
     async def answer(self, method: int, head: Bytes, body: Bytes) -> Message:
         """Serve a disk call from another server."""

@@ -101,7 +101,7 @@ class Rebuilder:
     async def _check_disks(self, state: CatalogState, layout: DiskLayout) -> list[ObjectDisk]:
         """Make sure that the online disks have every acknowledged entry. Return the offline disks to register again."""
         if not state.enabled and not state.hold:
-            raise ConfigError("the disks keep no catalog until all servers run this release")
+            raise ConfigError("the disks keep no catalog until all their servers have been online together")
         found = [each async for page in self._copies.scan(self._disks, ROSTER, ROSTER + b"\0") for each in page.entries]
         known = [disk for *_, value in found if isinstance(value, bytes) for disk in records.decode_roster(value)]
         absent = [disk for disk in known if disk.id not in {each.id for each in self._disks}]

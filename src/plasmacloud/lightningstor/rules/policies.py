@@ -38,7 +38,7 @@ CANNED: Final = {
     "readwrite": _allow("s3:*"),
 }
 """The built-in policies. ``own`` allows creating buckets and full access to them; the others match MinIO's."""
-_FIRST_HEADER_KEYS: Final = (
+HEADER_KEYS: Final = (
     "x-amz-acl",
     "x-amz-content-sha256",
     "x-amz-copy-source",
@@ -47,23 +47,16 @@ _FIRST_HEADER_KEYS: Final = (
     "x-amz-storage-class",
     "if-match",
     "if-none-match",
-)
-HEADER_KEYS: Final = (
-    *_FIRST_HEADER_KEYS,
     *acl.HEADERS,
     "x-amz-object-ownership",
     "x-amz-server-side-encryption-aws-kms-key-id",
     "x-amz-server-side-encryption-customer-algorithm",
 )
 QUERY_KEYS: Final = ("prefix", "delimiter", "max-keys", "versionId")
-_FIRST_KEYS: Final = {
-    *(f"s3:{name.lower()}" for name in (*_FIRST_HEADER_KEYS, *QUERY_KEYS, "resourceaccount")),
-    *(f"aws:{name}" for name in ("username", "sourceip", "securetransport", "referer", "useragent", "currenttime")),
-}
-"""The condition keys that release 0.2.0 evaluates."""
 _KEYS: Final = {
-    *_FIRST_KEYS,
-    *(f"s3:{name}" for name in (*HEADER_KEYS, "authtype", "signatureversion", "signatureage", "requestobjecttagkeys")),
+    *(f"s3:{name.lower()}" for name in (*HEADER_KEYS, *QUERY_KEYS, "resourceaccount")),
+    *(f"aws:{name}" for name in ("username", "sourceip", "securetransport", "referer", "useragent", "currenttime")),
+    *(f"s3:{name}" for name in ("authtype", "signatureversion", "signatureage", "requestobjecttagkeys")),
     *(f"s3:object-lock-{name}" for name in ("mode", "retain-until-date", "remaining-retention-days", "legal-hold")),
     *(f"aws:{name}" for name in ("userid", "principalarn", "principaltype", "epochtime")),
 }
@@ -131,16 +124,6 @@ def check_policy(text: str, *, of_bucket: bool) -> None:
             _check_statement(statement, of_bucket=of_bucket)
     except (ValueError, msgspec.MsgspecError, S3Error, RecursionError) as error:
         raise S3Error("MalformedPolicy", f"invalid policy: {error}") from None
-
-
-def needs_upgrade(text: str) -> bool:
-    """Return whether a valid policy uses something that release 0.2.0 would not evaluate."""
-    conditions = [each for statement in _statements(text) for each in statement.condition.items()]
-    return (
-        "${aws:userid}" in text
-        or any(statement.not_principal is not None for statement in _statements(text))
-        or any(":" in name or "Arn" in name or {*map(str.lower, tests)} - _FIRST_KEYS for name, tests in conditions)
-    )
 
 
 def principal_arn(user: str) -> str:

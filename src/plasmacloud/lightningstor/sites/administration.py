@@ -10,7 +10,6 @@ from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.operations import read_layout
 from plasmacloud.lightningstor.records import Bucket, RemoteBucket, SiteRole, now_ms
 from plasmacloud.lightningstor.sites import roles
 from plasmacloud.lightningstor.sites.destination import Destination
@@ -57,7 +56,6 @@ async def stop_replication(catalog: Catalog, name: str) -> None:
 
 async def promote(catalog: Catalog, name: str) -> None:
     """Make a bucket writable and fence its source. This does not contact the other site."""
-    await _require_roles(catalog)
     new_id = secrets.token_hex(8)
     await catalog.update_bucket(name, lambda old: replace(old, site=roles.promoted(old.site, new_id, now_ms())))
 
@@ -70,14 +68,7 @@ async def demote(catalog: Catalog, name: str) -> None:
             return bucket
         return replace(bucket, site=replace(bucket.site, role=SiteRole.STANDBY, successor=""))
 
-    await _require_roles(catalog)
     await catalog.update_bucket(name, demoted)
-
-
-async def _require_roles(catalog: Catalog) -> None:
-    servers = (await read_layout(catalog.client)).servers.values()
-    if outdated := sorted(server.name for server in servers if not server.knows_roles):
-        raise ConfigError(f"the S3 servers on {', '.join(outdated)} would ignore the role", hint="upgrade them first")
 
 
 async def _probe(catalog: Catalog, name: str, destination: Destination) -> bool:
