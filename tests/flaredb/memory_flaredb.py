@@ -82,7 +82,6 @@ class MemoryStore:
         return Result()
 
     async def create(self, *names):
-        await self.put(records.UPGRADED, "2")
         await self.put(f"{records.STORES}1", msgspec.json.encode(records.MetricsStore(id=1, name="n", hour=NOW_HOUR)))
         for number, name in enumerate(names, 1):
             await create_tenant(self, records.Tenant(name=name, copies=1, last_wins=True, regions=(region(number),)))

@@ -6,6 +6,8 @@ import random
 import struct
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from flare_cluster import PROTO, wire
 from google.protobuf.message import DecodeError
@@ -62,11 +64,25 @@ def flat(found):
     ]
 
 
+def write_parquet_block(directory, runs, *, written, as_of, replaces):
+    """Write a block in the format of release 0.2.0, with 16 rows in each group."""
+    assert not replaces
+    ids, times, values = map(np.concatenate, zip(*(run[:3] for run in runs), strict=True))
+    with np.errstate(invalid="ignore"):
+        is_whole = (np.abs(values) < 2.0**62) & (values == np.trunc(values)) & (values != 0)
+    whole, other = np.where(is_whole, values, 0).astype(np.int64), np.where(is_whole, 0.0, values)
+    table = pa.table({"series": ids.astype(np.int32), "time": times, "whole": whole, "other": other})
+    pq.write_table(table, sink := pa.BufferOutputStream(), row_group_size=16, use_dictionary=False)
+    file = blocks.write_file(directory, "parquet", memoryview(sink.getvalue()))
+    groups = [(int(ids[at]), int(ids[at : at + 16][-1])) for at in range(0, len(ids), 16)]
+    info = blocks.BlockInfo(file, len(ids), int(times.min()), int(times.max()), written, as_of, groups)
+    return parquet_blocks.ParquetBlock(directory, info)
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
     """The region starts with the files of release 0.2.0, is upgraded, and later lets the last write win."""
-    for module in (blocks, parquet_blocks):
-        monkeypatch.setattr(module, "_GROUP_ROWS", 16)
+    monkeypatch.setattr(blocks, "_GROUP_ROWS", 16)
     monkeypatch.setattr(blocks, "_SERIES_ROWS", 4)
     monkeypatch.setattr(compaction, "_PIECE_SAMPLES", 50)
     monkeypatch.setattr(compaction, "_DAY_MS", 20)
@@ -76,7 +92,9 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
         as_python(module, monkeypatch)
     rng, region, model, floor, sealing = random.Random(seed), empty_region(), {}, 0, None
     upgraded_at, last_wins_at = 8 * seed, 25 * seed
+    write_block = blocks.write_block
     for index in range(1, 200):
+        monkeypatch.setattr(blocks, "write_block", write_parquet_block if index <= upgraded_at else write_block)
         (start, end), choice = sorted(rng.randrange(-20, 80) for _ in range(2)), rng.random()
         if choice < 0.5:
             ranks = [rank for rank, each in enumerate(RISING) if index > upgraded_at or isinstance(each, float)]
@@ -96,7 +114,7 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
             sealing = None
         else:
             state = GroupState(sequence=0, applied=index)
-            sealing = checkpoints.CheckpointWriter(region, state, None, parquet=index <= upgraded_at)
+            sealing = checkpoints.CheckpointWriter(region, state, None)
             if choice > 0.93:
                 sealing.write(tmp_path)
                 region, sealing = checkpoints.load(tmp_path, checkpoints.read_checkpoint(tmp_path)), None

@@ -1,4 +1,4 @@
-"""Unmounted and replaced disks, and the point at which an upgrade is complete."""
+"""Unmounted and replaced disks."""
 
 import random
 import shutil
@@ -14,17 +14,15 @@ from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import KnownStore, MetricsStore, Region, RegionMap, ReplicaReport, Tenant
 
 
-def view(formats, **more):
-    """Return the records of one region on the stores 1, 2 and 3. ``formats`` has the stores that are online."""
+def view(online, **more):
+    """Return the records of one region on the stores 1, 2 and 3."""
     region = Region(id=1, first=0, end=1 << 16, founders=(1, 2, 3), members=(1, 2, 3))
     values = {f"{records.TENANTS}t": Tenant(name="t", regions=(region,))} | {
         records.PREFIX + k: v for k, v in more.items()
     }
-    for number, version in formats.items():
+    for number in online:
         replicas = {number: ReplicaReport(leads=number == 1, settled=1)}
-        values[f"{records.STORES}{number}"] = MetricsStore(
-            id=number, name=f"n{number}", format=version, replicas=replicas
-        )
+        values[f"{records.STORES}{number}"] = MetricsStore(id=number, name=f"n{number}", replicas=replicas)
     return {
         key: KeyValue(
             key=key.encode(), value=msgspec.json.encode(value), create_revision=1, mod_revision=1, version=1, lease=0
@@ -37,17 +35,10 @@ def decided(records_now):
     return [write.why for write in RegionPlacement(300, random.Random(1)).decide(records_now, 0).writes]
 
 
-def test_new_formats_wait_for_every_store_with_a_replica():
-    assert decided(view({1: 2, 2: 2, 3: 1})) == decided(view({1: 2, 2: 2})) == []
-    assert decided(view({1: 2, 2: 2, 3: 2})) == ["all stores support the current formats"]
-
-
 def test_only_a_replaced_store_is_rebuilt_at_once():
     known = {"known/n4": KnownStore(id=4, path="", identity="", replaces=(3,))}
-    assert decided(view({1: 2, 2: 2, 4: 2}, format=2)) == decided(view({1: 2, 2: 2, 4: 1}, format=2, **known)) == []
-    assert decided(view({1: 2, 2: 2, 4: 2}, format=2, **known)) == [
-        "t: region 1 moves to n4: the store's disk was replaced"
-    ]
+    assert decided(view((1, 2, 4))) == []
+    assert decided(view((1, 2, 4), **known)) == ["t: region 1 moves to n4: the store's disk was replaced"]
 
 
 @pytest.mark.parametrize("unmounted", ["disk", "disk/metrics"])

@@ -65,9 +65,6 @@ async def set_rules(client: Client, name: str, text: str) -> None:
     now = await read_map(client)
     if name not in now.tenants:
         raise NoSuchTenant(name)
-    if old := [each.name for each in now.stores.values() if each.format < records.FORMAT]:
-        # One file that such a store cannot parse would stop the rules of all tenants.
-        raise ConfigError(f"rules cannot be changed while store {old[0]} runs release 0.2.0", hint="finish the upgrade")
     await client.put(records.RULES + name, text)
 
 
@@ -96,8 +93,6 @@ def _check_settings(now: RegionMap, before: Tenant, after: Tenant) -> None:
             f"the last write wins in tenant {before.name}, and that cannot be undone",
             hint="create a tenant with --duplicates largest",
         )
-    if not now.upgraded and (before.last_wins, before.replica_labels) != (after.last_wins, after.replica_labels):
-        raise ConfigError("this setting needs all stores to run the current release", hint="upgrade and start them all")
 
 
 def _check_rollups(tenants: dict[str, Tenant]) -> None:

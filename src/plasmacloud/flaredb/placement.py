@@ -16,11 +16,9 @@ from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.control.reconciler import Decision, View, Write
 from plasmacloud.flaredb.labels import SLOTS
 from plasmacloud.flaredb.records import (
-    FORMAT,
     RETIRED,
     STORE_BITS,
     TENANTS,
-    UPGRADED,
     Region,
     RegionMap,
     Tenant,
@@ -61,14 +59,10 @@ class RegionPlacement:
         known = self._away_since if now_s - self._asked_s < 10 else {}  # otherwise left from an earlier term
         self._away_since = {store: known.get(store, now_s) for store in load if store not in now.stores}
         self._asked_s = now_s
-        current = {store.id for store in now.stores.values() if store.format >= FORMAT}
-        if not now.upgraded and current and current | now.replaced >= {*now.stores, *map(store_of, now.members())}:
-            return Decision((Write(Txn().then(put(UPGRADED, str(FORMAT))), "all stores support the current formats"),))
         usable = {
             store.name: store.id
             for store in now.stores.values()
             if not (store.full or store.name in now.drained or store.id in now.replaced)
-            and (store.id in current or not now.upgraded)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
         for step in (self._adopt, self._repair, self._resize, self._spread, self._balance):

@@ -25,7 +25,7 @@ SITES: Final = PREFIX + "sites/"
 PAUSED: Final = PREFIX + "paused/"
 """Key prefix of the tenants whose writes are paused for a failback. The keys have leases."""
 UPGRADED: Final = PREFIX + "format"
-"""The key that the placement driver writes once all stores understand `FORMAT`."""
+"""Stores of release 0.4.0 use `FORMAT` only if this key exists."""
 FORMAT: Final = 2
 """The version of commands, files and tenant settings that this release understands. Release 0.2.0 has version 1."""
 
@@ -38,7 +38,7 @@ FORWARDING: Final = PRIVATE + "forwarding/"
 """Key prefix of each tenant's `ForwardState`. Unlike the cursors, it is kept by a restore, which it helps to detect."""
 RULES: Final = PRIVATE + "rules/"
 RULE_STATES: Final = PRIVATE + "rule-states/"
-"""Key prefix of the rule states that release 0.2.0 reads and writes."""
+"""Key prefix of the rule states that release 0.2.0 has left."""
 
 DEFAULT_TENANT: Final = "default"
 USAGE_TENANT: Final = "plasma.usage"
@@ -160,7 +160,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     no longer active. ``fetched`` is the progress of a rebuild in
     percent.
 
-    Since release 0.4.0, a leader reports its Raft group's ``voters`` and the `Region.version` that they came from.
+    A leader also reports its Raft group's ``voters`` and the `Region.version` that they came from.
     ``unlisted`` is set if the tenant's record does not list the replica, and ``deleted`` if it lists one that is gone.
     ``frozen`` means that a merge of the region has begun, and ``heir`` is its destination if the store knows it.
     """
@@ -197,11 +197,11 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False
     places: bool = False
     replicas: dict[int, ReplicaReport] = {}
-    format: int = 1
+    format: int = FORMAT  # a constant that only release 0.4.0 and API clients read
     zone: str = ""
     problems: tuple[str, ...] = ()
-    site_revision: int | None = None
-    """The store's `WriteGate.revision`. Stores before release 0.4.0 have none."""
+    site_revision: int = 0
+    """The store's `WriteGate.revision`."""
     merged: tuple[int, ...] = ()
     """The IDs of the regions that the records list although this store has seen their merge finish."""
 
@@ -221,7 +221,7 @@ class KnownStore(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RegionMap:
-    """A consistent snapshot of all FlareDB records. ``upgraded`` is true once `FORMAT` may be used."""
+    """A consistent snapshot of all FlareDB records."""
 
     def __init__(self, view: Mapping[str, KeyValue]) -> None:
         def below(prefix: str) -> dict[str, bytes]:
@@ -239,7 +239,6 @@ class RegionMap:
         self.sites = {name: msgspec.json.decode(value, type=SiteRecord) for name, value in below(SITES).items()}
         self.paused = set(below(PAUSED))
         self.site_revision = max([0, *(kv.mod_revision for key, kv in view.items() if key.startswith((SITES, PAUSED)))])
-        self.upgraded = UPGRADED in view
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
         self.unlisted = {member: each.unlisted for member, each in self.reports.items() if each.unlisted}
 
@@ -254,10 +253,6 @@ class RegionMap:
     def zone_of(self, store: int) -> str:
         """Return a store's zone, or an empty string if it has none or is offline."""
         return self.stores[store].zone if store in self.stores else ""
-
-    def last_wins(self, tenant: Tenant) -> bool:
-        """Return whether the tenant's last write wins. Stores of release 0.2.0 always keep the larger value."""
-        return tenant.last_wins and self.upgraded
 
     def leader(self, region: Region) -> ReplicaReport | None:
         """Return the report of the region's leader, or None if it has no leader."""

@@ -130,6 +130,7 @@ def _refuse_twins(twins: list[MetricsStore]) -> None:
 async def _found(client: Client, copies: int) -> bytes:
     """Create the stores' shared secret and the default tenant if they are missing, and return the secret."""
     await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
+    await client.txn(Txn().when(missing(records.UPGRADED)).then(put(records.UPGRADED, str(records.FORMAT))))
     await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=copies, last_wins=True))
     return (await client.get(records.SECRET)).kvs[0].value
 
@@ -245,7 +246,6 @@ class _RunningStore:
                 hour=this_hour(),
                 full=self._is_full(),
                 places=self._rules is not None,
-                format=records.FORMAT,
                 zone=self._zone,
                 problems=self._problems(),
                 site_revision=self.backend.gate.revision,

@@ -151,7 +151,7 @@ def list_tenants(settings: Settings) -> None:
             f"{each.retention_ms / 86_400_000:g}d" if each.retention_ms else "forever",
             " ".join(f"{rollup.every_ms / 60_000:g}m:{rollup.into}" for rollup in each.rollups),
             each.forward,
-            "last" if now.last_wins(each) else "largest",
+            "last" if each.last_wins else "largest",
         ]
         for each in now.tenants.values()
     ]

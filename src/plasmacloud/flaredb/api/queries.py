@@ -9,7 +9,6 @@ import numpy as np
 from aiohttp import web
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.request import MetricsRequest
 from plasmacloud.flaredb.api.results import instant_row, matrix_rows
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable, TooManySamples
@@ -124,11 +123,6 @@ async def rules(request: MetricsRequest) -> web.Response:
     deadline_s, problem = asyncio.get_running_loop().time() + DEADLINE_S, "no store evaluates the rules"
     while asyncio.get_running_loop().time() < deadline_s:
         for store in (each for each in links.map.stores.values() if each.places):
-            if store.format < records.FORMAT:
-                stored = (await request.backend.client.get(records.RULE_STATES + request.tenant)).first
-                return request.success(
-                    msgspec.Raw(reports.answer(asked, [] if stored is None else msgspec.json.decode(stored.value)))
-                )
             try:
                 _, body = await links.call(store.id, StoreCall.RULES, encode(asked), timeout_s=QUERY_S)
                 return request.success(msgspec.Raw(bytes(body)))

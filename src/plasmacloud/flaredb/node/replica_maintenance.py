@@ -50,8 +50,6 @@ class ReplicaMaintenance:
     async def follow_placement(self) -> None:
         """Create and delete replicas to match the placement, and give each its desired membership."""
         now, store = self._links.map, self._store
-        if now.upgraded and self._directory.label.format < records.FORMAT:
-            await asyncio.to_thread(self._directory.upgrade)
         for member in now.retired and now.retired - now.members():  # Records from a backup may contradict each other.
             if store_of(member) == self._links.own and not self._locks[member].locked():
                 await self._delete(member, int(now.view[f"{records.RETIRED}{member}"].value or 0))
@@ -125,10 +123,6 @@ class ReplicaMaintenance:
         await asyncio.to_thread(self._directory.note, member, has=False)
         await self._client.delete(f"{records.RETIRED}{member}")
 
-    @property
-    def _writes_parquet(self) -> bool:
-        return self._directory.label.format < records.FORMAT
-
     def _is_unsaved(self, member: int) -> bool:
         return self._store.groups.written.get(member, 0) > self._store.replicas[member].saved.group.sequence
 
@@ -138,19 +132,13 @@ class ReplicaMaintenance:
             data.head_samples >= _HEAD_SAMPLES
             or replica.group.raft.applied - replica.saved.group.applied >= _HEAD_ENTRIES
             or (self._is_unsaved(member) and time.monotonic() - replica.saved_s >= self._seal_every_s)
-            or (
-                member not in self._store.damaged
-                and bool(due_blocks(data.blocks, data.tombstones, data.floor_ms, parquet=self._writes_parquet))
-            )
+            or (member not in self._store.damaged and bool(due_blocks(data.blocks, data.tombstones, data.floor_ms)))
         )
 
     async def _seal(self, member: int, replica: HostedReplica) -> None:
         state, changes = replica.group.capture(self._store.groups.sequence), replica.data.series.changes
         sealing = CheckpointWriter(
-            replica.data,
-            state,
-            replica.saved.keys if changes == replica.saved_changes else None,
-            parquet=self._writes_parquet,
+            replica.data, state, replica.saved.keys if changes == replica.saved_changes else None
         )
         await self._durable(state.sequence)
         path = self._directory.of(member)

@@ -108,7 +108,7 @@ class RegionRouter:
             return await self.select(name, selection)
         if len(filled := [each for each in found if each.keys]) < 2:
             return (filled or found)[0]
-        last_wins = self.links.map.last_wins(self.tenant(name))
+        last_wins = self.tenant(name).last_wins
         return await asyncio.to_thread(lambda: union([each.as_batch() for each in filled], last_wins=last_wins))
 
     async def scan(

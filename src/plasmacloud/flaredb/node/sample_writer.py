@@ -103,11 +103,11 @@ class SampleWriter:
             if any(map(self._router.links.map.is_full, tenant.regions)):
                 raise RegionUnavailable(f"the disks of tenant {name} are full: delete samples or shorten the retention")
             routes = self._routes.get(name) if into is None else _Routes(tenant, self._router, into)
-            if into is None and self._router.links.map.last_wins(tenant):
+            if into is None and tenant.last_wins:
                 await self._wait_for_merges(tenant, batch)
             if routes is None or not routes.serve(tenant):
                 routes = self._routes[name] = _Routes(tenant, self._router)
-            if not routes.fences_set and self._router.links.map.last_wins(tenant):
+            if not routes.fences_set and tenant.last_wins:
                 await set_fences(self._router, tenant)
                 routes.fences_set = True
             try:
@@ -146,9 +146,6 @@ class SampleWriter:
             why = "lies in 1970: its timestamp seems to be in seconds, but must be in milliseconds"
             refusals.append(f"a sample of {_metric(keys[run.ids[at]])} at {run.times[at]} ms {why}")
             run = run.take(~seconds)
-        if run.histograms and not self._router.links.map.upgraded:
-            refusals.append("native histograms need all stores to run the current release")
-            run = run.take(~is_reference(run.values))._replace(histograms=())
         oldest = max(0, now_ms - tenant.retention_ms) if tenant.retention_ms else 0
         if limited and not (timely := (run.times >= oldest) & (run.times <= now_ms + AHEAD_MS)).all():
             at = int(timely.argmin())
@@ -203,9 +200,7 @@ class SampleWriter:
             except BadData as error:
                 refusals.append(str(error))
         # Series that ended before these samples do not count, so backfill is limited like live ingestion.
-        active_ms = (
-            max(0, min(at_ms, time.time_ns() // 1_000_000) - ACTIVE_MS) if self._router.links.map.upgraded else 0
-        )
+        active_ms = max(0, min(at_ms, time.time_ns() // 1_000_000) - ACTIVE_MS)
         for place, keys in by_place.items():
             region = routes.regions[place]
             share = -(-most * (region.end - region.first) // SLOTS)
@@ -233,7 +228,7 @@ async def _append(router: RegionRouter, tenant: Tenant, region: Region, runs: li
         run = SampleRun(ids, times, values, pool)
     if run.histograms:
         size = min(size, _BYTES_A_COMMAND // max(1, *map(len, run.histograms)))
-    last_wins = router.links.map.last_wins(router.tenant(tenant.name))
+    last_wins = router.tenant(tenant.name).last_wins
     for at in range(0, len(run.ids), size):
         (part,) = pooled([run.take(slice(at, at + size))], histograms := list[bytes]())
         command = AppendSamples(pack_run(part), histograms, last_wins, region.end if last_wins else 0)

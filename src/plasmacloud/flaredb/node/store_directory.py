@@ -59,7 +59,7 @@ class StoreDirectory:
                     raise ConfigError(
                         f"{path} is neither empty nor a FlareDB data directory", hint="use an empty directory"
                     )
-                new = StoreLabel(1, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
+                new = StoreLabel(FORMAT, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
                 write_durably(path / _LABEL, msgspec.json.encode(new))
                 sync_directory(path.parent)
             self.label = msgspec.json.decode((path / _LABEL).read_bytes(), type=StoreLabel)
@@ -81,6 +81,8 @@ class StoreDirectory:
             segment_bytes=16 << 20,
             window_bytes=1 << 20,
         )
+        if installation is not None and self.label.format < FORMAT:  # From now on, release 0.2.0 refuses it.
+            self._write_label(msgspec.structs.replace(self.label, format=FORMAT))
 
     def of(self, member: int) -> Path:
         return self.path / "regions" / str(member)
@@ -99,10 +101,6 @@ class StoreDirectory:
     def note_merged(self, region: int) -> None:
         """Durably record that all samples of a region were copied into another."""
         self._write_label(msgspec.structs.replace(self.label, merged=self.label.merged | {region}))
-
-    def upgrade(self) -> None:
-        """Durably mark the directory as having the current format, which makes release 0.2.0 refuse it."""
-        self._write_label(msgspec.structs.replace(self.label, format=FORMAT))
 
     def _write_label(self, label: StoreLabel) -> None:
         write_durably(self.path / _LABEL, msgspec.json.encode(label))

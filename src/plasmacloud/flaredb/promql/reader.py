@@ -160,11 +160,6 @@ class SelectorReader:
         except TooManySamples:
             raise _SliceTooLarge from None
         self._load += len(found.times) + HISTOGRAM_AS_SAMPLES * len(found.histograms)
-        if selection.keys is not None and not (wanted := {*selection.keys}).issuperset(
-            found.keys
-        ):  # from release 0.2.0
-            unwanted = np.array([key not in wanted for key in found.keys])
-            found = found.without(np.flatnonzero(unwanted.repeat(np.diff(found.offsets))))
         return found
 
 

@@ -30,14 +30,13 @@ from plasmacloud.flaredb.rules.notifier import AlertQueue
 from plasmacloud.flaredb.rules.rule_file import RuleGroup, read_rules
 
 _MAX_PROBLEMS: Final = 10
-_ALERTS_FOR_OLD_STORES: Final = 20
 
 
 class _TenantRules:
     """A tenant's running groups. ``revision`` is that of its rule file, and ``error`` says why that is unusable."""
 
     def __init__(self, services: RuleServices) -> None:
-        self.services, self.revision, self.error, self.published = services, -1, "", b""
+        self.services, self.revision, self.error = services, -1, ""
         self.groups: dict[str, GroupTask] = {}
         self.tasks: dict[str, asyncio.Task[None]] = {}
 
@@ -80,7 +79,6 @@ class RuleRunner:
         try:
             await run_until_first_ends(
                 repeat("loading rules", self._load, 0.5),
-                repeat("publishing the state of rules", self._publish, 1.0),
                 *(repeat("delivering alerts", functools.partial(self._deliver, each), 1.0) for each in self._queues),
             )
         finally:
@@ -201,22 +199,11 @@ class RuleRunner:
             for rule in group["rules"]
             for alert in rule["alerts"]
         }
+        if stored is not None:
+            await self._client.delete(stored.key)
         querier = Querier(self._router, quick=2, slow=2, most=math.inf)
         return RuleServices(name, querier, SeriesFeed(self._writer), functools.partial(self._notify, name), inherited)
 
     def _notify(self, tenant: str, notices: list[Notice]) -> None:
         for queue in self._queues:
             queue.add(tenant, notices)
-
-    async def _publish(self) -> None:
-        """Keep a summary in ChainFire for the stores of release 0.2.0, and remove it after the upgrade."""
-        for name, tenant in [*self._tenants.items()]:
-            if not all(each.evaluated_ms for each in tenant.working()):
-                continue
-            groups = [] if self._router.links.map.upgraded else tenant.working()
-            summary = msgspec.json.encode([reports.describe_group(each, _ALERTS_FOR_OLD_STORES) for each in groups])
-            if summary != tenant.published:
-                tenant.published = summary
-                await (
-                    self._client.put(RULE_STATES + name, summary) if groups else self._client.delete(RULE_STATES + name)
-                )

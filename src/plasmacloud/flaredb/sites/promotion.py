@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn
 from plasmacloud.flaredb.errors import RegionUnavailable
@@ -20,10 +19,6 @@ _STORES_S: Final = 60.0
 
 async def promote(client: Client, name: str) -> None:
     """Make a tenant the primary. Once this returns, no sample of an earlier primary can be written to it."""
-    if old := [store.name for store in (await read_map(client)).stores.values() if store.site_revision is None]:
-        raise ConfigError(
-            f"store {old[0]} is older than release 0.4.0 and cannot fence a site", hint="upgrade it first"
-        )
 
     def begin_term(link: Link) -> Txn:
         return link.update(site=SiteRecord(term=link.site.next_term(link.tenant.identity, time.time())))
@@ -49,7 +44,7 @@ async def wait_for_stores(client: Client, revision: int, outcome: str, timeout_s
     """Wait until all stores respect a site record, and have finished the writes that they admitted before it."""
 
     async def all_respect_it() -> bool:
-        return all((store.site_revision or 0) >= revision for store in (await read_map(client)).stores.values())
+        return all(store.site_revision >= revision for store in (await read_map(client)).stores.values())
 
     if not await poll(all_respect_it, timeout_s):
         raise RegionUnavailable(f"{outcome}; a store has not finished its earlier writes", hint="repeat the command")

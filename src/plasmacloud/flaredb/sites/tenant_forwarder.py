@@ -74,7 +74,7 @@ class TenantForwarder:
         ):
             await self._save(link, _initial_state(link, link.site))
             return False
-        await self._check_own_site(link)
+        await self._check_own_site()
         if self._destination is None or self._destination.account != link.account:
             await self.close()
             self._destination = Destination(link.account)
@@ -98,15 +98,11 @@ class TenantForwarder:
         await self._save(link, replace(state, flushed=link.flush_revision) if complete else state)
         return complete
 
-    async def _check_own_site(self, link: Link) -> None:
+    async def _check_own_site(self) -> None:
         if await is_silent(self._client):
             raise MetricsError(f"the cluster was restored from a backup and waits for `{RESUME_COMMAND}`")
         if not await self._router.refresh(self._name):
             raise RegionUnavailable("ChainFire is unreachable")
-        members = {member for region in link.tenant.regions for member in region.members}
-        for store in self._router.links.map.stores.values():
-            if store.site_revision is None and any(store.replicas[m].leads for m in members & store.replicas.keys()):
-                raise RegionUnavailable(f"store {store.name} forwards its own regions until it is upgraded")
 
     async def _inherit_cursors(self, link: Link) -> bool:
         """Continue where an earlier release has stopped. Return whether it had left any cursors."""

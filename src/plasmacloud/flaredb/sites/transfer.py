@@ -51,7 +51,7 @@ class Transfer:
         return replace(state, complete_s=max(state.complete_s, min(began_s, state.backfill_ms / 1000))), False
 
     async def _follow_logs(self, tenant: Tenant, state: ForwardState, delivery: Delivery) -> tuple[ForwardState, bool]:
-        last_wins, several = self._router.links.map.last_wins(tenant), len(tenant.regions) > 1
+        last_wins, several = tenant.last_wins, len(tenant.regions) > 1
         positions, batches, more, rescans = {}, [], False, [state.backfill_ms]
         for region in tenant.regions:
             # No log has entry 1, so index 0 asks for a backfill, and index 1 for the whole log of a new region.

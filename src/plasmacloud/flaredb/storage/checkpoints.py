@@ -113,15 +113,12 @@ def _unpacked(data: bytes) -> bytes:
 class CheckpointWriter:
     """One checkpoint in progress. Create and finish it on the thread that owns ``data``, and write it on another.
 
-    ``keys`` is the existing file of series keys, if they have not changed since it was written. ``parquet`` selects the
-    file formats of release 0.2.0, unless the region's content shows that the upgrade is already complete.
+    ``keys`` is the existing file of series keys, if they have not changed since it was written.
     """
 
-    def __init__(self, data: RegionData, group: GroupState, keys: StoredFile | None, *, parquet: bool = False) -> None:
+    def __init__(self, data: RegionData, group: GroupState, keys: StoredFile | None) -> None:
         data.close_chunk()
         self._last_wins, self._fence = data.last_wins, data.fence
-        newer = data.last_wins or any(chunk.run.histograms for chunk in data.chunks)
-        self._parquet = parquet and not newer and all(block.info.file.is_parquet for block in data.blocks)
         self._data, self._group, self._keys, self._frozen = data, group, keys, data.frozen
         self._view = data.view()
         self._newest = data.series.newest[: len(self._view.slots)].copy()
@@ -130,16 +127,16 @@ class CheckpointWriter:
     def write(self, directory: Path, *, compact: bool = True) -> RegionCheckpoint:
         """Write the in-memory samples as a block, optionally compact the due blocks, and write the checkpoint."""
         view = self._view
-        due = due_blocks(view.blocks, view.tombstones, view.floor_ms, parquet=self._parquet) if compact else []
+        due = due_blocks(view.blocks, view.tombstones, view.floor_ms) if compact else []
         parts = [view._replace(chunks=(), blocks=tuple(due))] + [
             view._replace(blocks=(), chunks=tuple(each for each in view.chunks if each.replaces == replaces))
             for replaces in (False, True)
         ]
         blocks = [block for block in view.blocks if block not in due]
-        blocks += filter(None, (rewrite(directory, each, self._group.applied, parquet=self._parquet) for each in parts))
+        blocks += filter(None, (rewrite(directory, each, self._group.applied) for each in parts))
         self._blocks = sorted(blocks, key=lambda block: block.info.start)
         infos = [block.info for block in self._blocks]
-        if self._keys is None or (self._keys.is_parquet and not self._parquet):
+        if self._keys is None or self._keys.is_parquet:
             self._keys = self._write_keys(directory)
         checkpoint = RegionCheckpoint(
             group=self._group,
@@ -163,14 +160,10 @@ class CheckpointWriter:
 
     def _write_keys(self, directory: Path) -> StoredFile:
         keys = self._view.columns.keys[: len(self._view.slots)]
-        if self._parquet:
-            return parquet_blocks.write_keys(directory, keys)
         packer = cramjam.zstd.Compressor(1)
         for at in range(0, len(keys), 5000):  # in parts, so that the event loop can get the GIL
             packer.compress(_END_OF_KEY.join([*keys[at : at + 5000], b""]))
         return write_file(directory, "keys", bytes(packer.finish()))
 
     def _write_newest(self, directory: Path) -> StoredFile:
-        if self._parquet:
-            return parquet_blocks.write_newest(directory, self._newest)
         return write_file(directory, "newest", bytes(cramjam.zstd.compress(self._newest.tobytes(), 1)))

@@ -1,7 +1,6 @@
 """The commands in a region's Raft log, and its read requests, as MessagePack arrays.
 
-Every command is idempotent. Release 0.2.0 ignores the fields that have defaults, so commands set them only once
-`RegionMap.upgraded` is true. The fields of the split fence change only results, so any release may ignore them.
+Every command is idempotent. A new field needs a default, and an entry in `base.release_levels`.
 """
 
 from typing import Final
@@ -69,7 +68,7 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     """A read request for the series that match any selector and have samples from ``start`` to ``end`` inclusive.
 
     ``every`` and ``width`` are those of `TimeSpan`, unless ``keys_only`` is set.
-    ``keys`` narrows the selection to these series. Release 0.2.0 ignores these three fields and returns more.
+    ``keys`` narrows the selection to these series.
     """
 
     selectors: list[list[LabelMatcher]]

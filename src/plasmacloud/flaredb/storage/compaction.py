@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from plasmacloud.flaredb.storage import blocks, parquet_blocks
+from plasmacloud.flaredb.storage import blocks
 from plasmacloud.flaredb.storage.blocks import SampleBlock
 from plasmacloud.flaredb.storage.region_data import RegionView, Tombstone
 from plasmacloud.flaredb.storage.samples import FOREVER, SampleRun, TimeSpan, rows_of
@@ -22,12 +22,10 @@ _PIECE_SAMPLES: Final = 1_500_000
 _PIECE_BYTES: Final = 8 << 20
 
 
-def due_blocks(
-    stored: Sequence[SampleBlock], tombstones: Sequence[Tombstone], floor_ms: int, *, parquet: bool = False
-) -> list[SampleBlock]:
+def due_blocks(stored: Sequence[SampleBlock], tombstones: Sequence[Tombstone], floor_ms: int) -> list[SampleBlock]:
     """Return the blocks to compact next, or an empty list.
 
-    They are one block with deleted or expired samples or, unless ``parquet`` is set, in the old format; or four blocks
+    They are one block with deleted or expired samples or in the old format; or four blocks
     of similar size from one day; or the small blocks of a day that no longer receives samples.
     """
     alike, days = defaultdict(list), defaultdict(list)
@@ -35,7 +33,7 @@ def due_blocks(
     for block in in_order:
         info = block.info
         expired = info.end < floor_ms or info.start < floor_ms - _DAY_MS
-        if expired or (info.file.is_parquet and not parquet):
+        if expired or info.file.is_parquet:
             return [block]
         if any(each.hits(info.as_of, info.start, info.end) for each in tombstones):
             return [block]
@@ -71,14 +69,12 @@ def _with_overlapping(chosen: list[SampleBlock], in_order: list[SampleBlock]) ->
     return found
 
 
-def rewrite(directory: Path, part: RegionView, as_of: int, *, parquet: bool) -> SampleBlock | None:
+def rewrite(directory: Path, part: RegionView, as_of: int) -> SampleBlock | None:
     """Write the samples of a view as one block, or return None if it has none. Its sources must agree on `replaces`."""
     if not (part.blocks or part.chunks) or (first := next(pieces := _pieces(part), None)) is None:
         return None
     runs = itertools.chain([first], pieces)
     written = max([block.info.written for block in part.blocks] + [chunk.as_of for chunk in part.chunks])
-    if parquet:
-        return parquet_blocks.write_block(directory, runs, written=written, as_of=as_of)
     return blocks.write_block(
         directory, runs, written=written, as_of=as_of, replaces=(part.blocks or part.chunks)[0].replaces
     )
