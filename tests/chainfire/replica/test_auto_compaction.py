@@ -84,3 +84,16 @@ def test_members_bound_their_history_without_client_compactions(cluster: ChainFi
             client.get("key/1", revision=50)
         newest = client.get("key/1").header.revision
         assert client.get("key/1", revision=newest - 30).kvs, "the last MiB is there"
+
+
+def test_history_from_before_a_restart_counts_towards_the_limit(tmp_path) -> None:
+    with ChainFire(tmp_path, flags=["--history-limit", "1MiB"]) as store:
+        (node,) = store.nodes
+        for _ in range(2):
+            with store.client() as client:
+                revisions = [client.put("key", "v" * 100_000).header.revision for _ in range(8)]
+            store.terminate(node)
+            store.start(node)
+        wait_until(lambda: metrics(node.client)["etcd_debugging_mvcc_compact_revision"] >= 6, "a compaction")
+        with store.client() as client:
+            assert client.get("key", revision=revisions[-1] - 10).kvs, "the last MiB is kept"

@@ -17,6 +17,8 @@ from plasmacloud.base.errors import StorageError
 
 RECORD_ID = struct.Struct(">QI")
 RECORD_ID_BYTES = RECORD_ID.size
+RECORD_BYTES = 100
+"""The overhead of a record: its index entry, its ID and its share of a disk page."""
 _MAIN_BYTES = 8
 _FOLLOWING_BYTES = 256 * 1024
 _LAST_SUB = 0xFFFF_FFFD  # with room for the two ids that could follow it

@@ -30,7 +30,15 @@ from plasmacloud.chainfire.mvcc.key_index import KeyIndex, bound, take
 from plasmacloud.chainfire.mvcc.lease_table import Lease, LeaseTable, SavedLease
 from plasmacloud.chainfire.mvcc.plain_txn import PlainTxn, holds
 from plasmacloud.chainfire.mvcc.range_query import RangeQuery, is_plain_range, range_end
-from plasmacloud.chainfire.mvcc.records import RECORD_ID, RECORD_ID_BYTES, Records, RecordStore, end_of, record_id
+from plasmacloud.chainfire.mvcc.records import (
+    RECORD_BYTES,
+    RECORD_ID,
+    RECORD_ID_BYTES,
+    Records,
+    RecordStore,
+    end_of,
+    record_id,
+)
 from plasmacloud.chainfire.mvcc.slices import CHUNK_KEYS, CHUNK_RECORDS, Work, finish
 from plasmacloud.chainfire.mvcc.txn import execute, plan_txn
 from plasmacloud.chainfire.mvcc.watch_hub import WatchHub
@@ -38,6 +46,7 @@ from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
 
 FIRST_REVISION = 1
 NEVER_COMPACTED = -1
+_MARK_BYTES = 64 * 1024
 _PUT_RESPONSES = [bytes((0x1A, size + 2, 0x12, size)) for size in range(16)]
 """The prefix of a PutResponse in ``TxnResponse.responses``, by the size of its header."""
 
@@ -64,9 +73,17 @@ class MvccStore:
         """CRC-32 over all changes ever applied: equal on all members at the same applied index."""
         self.chunk_keys = CHUNK_KEYS
         """The number of keys after which sliced work can be interrupted."""
+        self.loaded_marks: list[tuple[int, int]] = []
+        """Samples of (`written_bytes`, revision) for the history that `load` found on disk, the oldest first."""
+        self._loaded_bytes = 0
         self._sub = 0
         self._pins: dict[int, int] = {}
         self.watches = WatchHub(self)
+
+    @property
+    def written_bytes(self) -> int:
+        """The size of the loaded records and of all changes since. Compaction does not reduce it."""
+        return self._loaded_bytes + self.records.added_bytes + RECORD_BYTES * self.records.added_count
 
     # -- reading ---------------------------------------------------------------------------------------------------
 
@@ -413,7 +430,13 @@ class MvccStore:
         load = self.index.load
         parse = kv_pb2.KeyValue.FromString
         last = b""
+        mark_at = 0
         for identity, record in self.records.stored():
+            if self._loaded_bytes >= mark_at:
+                mark_at = self._loaded_bytes + _MARK_BYTES
+                if (main := RECORD_ID.unpack(identity)[0]) >= compact_revision:
+                    self.loaded_marks.append((self._loaded_bytes, main))
+            self._loaded_bytes += len(record) + RECORD_BYTES
             kv = parse(record)
             load(kv.key, identity, kv.create_revision, kv.version)
             if kv.lease:

@@ -5,27 +5,26 @@ then refuses writes. Here the leader compacts everything older than the last ``l
 had asked. The limit is in bytes rather than revisions or hours because its purpose is to bound memory and disk. Clients
 that compact more often than that never notice.
 
-Every member counts what it applies, so a new leader knows as much as the old one. The count restarts with the member,
-so the history may reach twice the limit once after a restart. This module is pure.
+Every member counts what it has loaded from disk and what it has applied since, so neither an election nor a restart
+postpones a compaction. This module is pure.
 """
 
 from collections import deque
+from collections.abc import Iterable
 from typing import NamedTuple
 
 _MARKS = 16  # samples kept within the limit; sets the granularity of compaction
 _STEPS = 10  # compactions per retention period
 _LONGEST_STEP_S = 3600.0
 _REVISIONS_EVERY_S = 300.0  # as in etcd
-RECORD_BYTES = 100
-"""The overhead of a record: its index entry, its ID and its share of a disk page."""
 
 
 class HistoryLimit:
     """A member's tracker of the history size. A ``limit_bytes`` of 0 keeps everything."""
 
-    def __init__(self, limit_bytes: int) -> None:
+    def __init__(self, limit_bytes: int, marks: Iterable[tuple[int, int]] = ()) -> None:
         self._limit = limit_bytes
-        self._marks: deque[tuple[int, int]] = deque()  # (bytes written, revision then), the oldest first
+        self._marks = deque(marks)  # (bytes written, revision then), the oldest first
 
     def compaction_target(self, written: int, revision: int) -> int:
         """Return the revision to compact at, or 0 for none. Call this frequently.

@@ -22,7 +22,7 @@ from plasmacloud.chainfire.membership.policy import (
     ReportDead,
 )
 from plasmacloud.chainfire.membership.view import ACTIVE_S, MembershipView, build_view
-from plasmacloud.chainfire.replica.auto_compaction import RECORD_BYTES, HistoryLimit, HistoryRetention
+from plasmacloud.chainfire.replica.auto_compaction import HistoryLimit, HistoryRetention
 from plasmacloud.chainfire.replica.election_timeout import ElectionTiming
 from plasmacloud.chainfire.replica.version_tasks import releases
 from plasmacloud.chainfire.replica.waiters import Waiter
@@ -117,7 +117,7 @@ class LeaderTasks:
         self._policy = MembershipPolicy(config.policy)
         self._loop = asyncio.get_running_loop()
         self._timing = ElectionTiming(config.election_timeout_s, keepalive_s=transport.keepalive_s, beat_s=self.beat_s)
-        self._history = HistoryLimit(config.history_limit_bytes)
+        self._history = HistoryLimit(config.history_limit_bytes, machine.store.loaded_marks)
         self._retention = HistoryRetention(config.retention)
         self._compacting: _Compacting | None = None
         transport.on_round_trip = self._timing.round_trip
@@ -175,10 +175,7 @@ class LeaderTasks:
     def check_history(self) -> None:
         """Compact the history if it exceeds its limit. Call this every `beat_s` on every member."""
         host, store = self._host, self._machine.store
-        records = store.records
-        revision = self._history.compaction_target(
-            records.added_bytes + RECORD_BYTES * records.added_count, store.revision
-        )
+        revision = self._history.compaction_target(store.written_bytes, store.revision)
         revision = max(revision, self._retention.compaction_target(self._loop.time(), store.revision))
         if revision <= max(store.compact_revision, 0) or not host.is_leader or host.stopping:
             return
