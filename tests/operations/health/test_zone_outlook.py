@@ -15,7 +15,7 @@ from plasmacloud.flaredb import records as metrics
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.operations.api.status import cluster_report
 from plasmacloud.prismnet.membership import voter_to_replace
-from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer
+from plasmacloud.vmc.service.what_if import outlook
 
 RACKS = {"h1": "a", "h2": "b", "h3": "c", "h4": "a"}
 
@@ -66,12 +66,37 @@ def test_no_other_zone_may_die_while_one_is_down():
     assert "! Zone c is down; zones a and b must not die" in "".join(screen(story.look()))
 
 
-def test_the_third_zone_must_not_die_while_the_other_two_are_split():
-    story = racks()
-    story.cluster.put(f"{SERVERS}default/h1", DiskServer(name="h1", pool="default", address="h1:1"))
-    record = story.snapshot().inventory.hosts["h2"].record
-    story.cluster.put(HOSTS + "h2", replace(record, reaches={"h1:1": False}))
-    assert problems(story)["c"] == "zones a and b do not reach each other"
+def impair(story, **changes):
+    members = (replace(member, **changes.get(member.name, {})) for member in story.health.members)
+    story.health = replace(story.health, members=tuple(members))
+    return story
+
+
+@pytest.mark.parametrize(
+    ("changes", "needed", "reason"),
+    [
+        ({"h2": {"unreachable": ("h3",)}}, {"h1"}, "the store members h2 and h3 do not reach each other"),
+        ({"h2": {"alarm": "CORRUPT"}}, {"h1", "h3"}, "the store has corrupt data on h2"),
+        ({"h1": {"alarm": "NOSPACE"}, "h2": {"alarm": "NOSPACE"}}, set(RACKS), "the store is full on h1, h2"),
+    ],
+)
+def test_all_verdicts_require_a_connected_majority_that_can_write(changes, needed, reason):
+    story = impair(racks(), **changes)
+    overview, snapshot = story.look(), story.snapshot()
+    assert problems(story) == {RACKS[host]: reason for host in needed}
+    assert not overview.verdict.may_die
+    assert reason in overview.verdict.why
+    assert {line.status.name for line in overview.hosts if not line.may_die} == needed
+    what_if = outlook(snapshot.inventory, RACKS, snapshot.store, snapshot.disks)
+    assert {host.name for host in what_if.hosts if not host.may_die} == needed
+    assert any("store" in advice.runbook for advice in overview.advice)
+
+
+def test_a_broken_link_is_tolerated_while_one_survivor_reaches_a_majority():
+    health = impair(Story(health=store(5, 5)), h2={"unreachable": ("h3", "h4")}).health
+    assert health.is_redundant
+    assert not health.obstacle({"h1", "h4"})
+    assert health.obstacle({"h1", "h5"})
 
 
 def test_objects_count_by_the_last_healing_pass():

@@ -5,8 +5,9 @@ import asyncio
 import msgspec
 import pytest
 
-from plasmacloud.client import ClientError
+from plasmacloud.client import Alarm, AlarmKind, ClientError, RequestRefused
 from plasmacloud.client.types import ClusterView, MemberProgress
+from plasmacloud.rpc.status import StatusCode
 from plasmacloud.vmc.service.store_health import store_health_if_known
 
 
@@ -25,6 +26,9 @@ class Store:
 
     async def cluster_view(self) -> ClusterView:
         return self.view
+
+    async def alarms(self) -> tuple[Alarm, ...]:
+        return ()
 
 
 class Tunnelled(Store):
@@ -65,3 +69,28 @@ LOST = [member(number, active=False) for number in (1, 2, 3, 4, 5)]
 def test_members_are_missing_when_the_store_could_lose_no_other(store: Store | Etcd, missing: list[str]) -> None:
     health = asyncio.run(store_health_if_known(store))
     assert (health.missing if health else []) == missing
+
+
+class Impaired(Store):
+    """n1 leads and is full. n2 has no connection to n3, which the client cannot reach either."""
+
+    async def cluster_view(self, endpoint: str = "n1", timeout: float | None = None) -> ClusterView:
+        if endpoint == "n3":
+            raise ClientError("no answer")
+        replace, number = msgspec.structs.replace, int(endpoint[1])
+        members = [replace(it, client_urls=(it.name,), program="0.5.0" * ((number, it.id) != (2, 3))) for it in ALL[:3]]
+        return replace(self.view, member_id=number, from_leader=number == 1, members=members, cluster_version=2)
+
+    async def alarms(self) -> tuple[Alarm, ...]:
+        return (Alarm(1, AlarmKind.NOSPACE),)
+
+
+class FullEtcd(Impaired):
+    async def cluster_view(self) -> ClusterView:
+        raise RequestRefused("unknown service", code=StatusCode.UNIMPLEMENTED, reason="")
+
+
+def test_health_includes_alarms_and_the_links_between_followers() -> None:
+    health = asyncio.run(store_health_if_known(Impaired()))
+    assert (health.alarms, health.broken_links) == ({"NOSPACE": "is full on n1"}, [("n2", "n3")])
+    assert "is full" in asyncio.run(store_health_if_known(FullEtcd())).obstacle()

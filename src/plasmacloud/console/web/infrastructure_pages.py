@@ -76,8 +76,10 @@ def store_page(scene: PageContext) -> Page:
     level, said = Level.WARN, "The store does not report the health of its members"
     members = []
     if store is not None:
-        level = Level.PASS if store.spare > 0 else Level.WARN if store.spare == 0 else Level.FAIL
+        level = Level.PASS if store.is_redundant else Level.FAIL if store.obstacle() else Level.WARN
         said = f"{len(store.members) - len(store.silent)} of {len(store.members)} members are online"
+        said += "".join(f"; the store {problem}" for problem in store.alarms.values())
+        said += "".join(f"; {name} and {peer} do not reach each other" for name, peer in store.broken_links)
         for member in store.members:
             role = "leader" if member.name == store.leader else "follower"
             members.append([member.name, role if member.answers else "✕ unreachable"])

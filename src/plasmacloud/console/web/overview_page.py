@@ -95,6 +95,8 @@ def store_table(store: StoreHealth | None) -> Markup:
         return el("p", "The store is etcd, which does not report the health of its members here.", class_="soft")
     answering = len(store.members) - len(store.silent)
     spare = {0: "none may be lost", 1: "one may be lost"}.get(store.spare, f"{store.spare} may be lost")
+    if store.alarms or store.broken_links:
+        spare = "one may be lost" if store.is_redundant else store.obstacle() or "not every member may be lost"
     rows: list[list[Child]] = [
         ["members online", f"{answering} of {len(store.members)}; {spare if store.spare >= 0 else 'no quorum'}"],
         ["leader", f"{store.leader or 'none'}, term {store.term}"],

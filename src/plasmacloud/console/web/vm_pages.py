@@ -133,7 +133,7 @@ def _needs(scene: PageContext, vm: Vm, protection: Protection | None) -> Markup:
         return el("p", "This VM is not meant to be running, so it needs no protection.", class_="soft")
     store, copies, inventory = scene.snapshot.store, _copies(scene, vm), scene.snapshot.inventory
     pool = vm.spec.pool if vm.spec is not None else ""
-    spare = store is None or store.spare > 0
+    spare = store is None or store.is_redundant
     room = protection.protected or not spare
     rows: list[list[Child]] = [
         ["failover capacity", _holds(room, "available on another host" if room else protection.why)],

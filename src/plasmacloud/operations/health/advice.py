@@ -37,6 +37,10 @@ _WORK: Final = 5_000
 """The total number of VM placements to simulate in search of a remedy. It is bounded because a page waits for it."""
 _SERVICES: Final = {"s3": "LightningStor", "flaredb": "FlareDB", "network": "PrismNet"}
 _ADD_MACHINE: Final = "plasma cluster token"
+_ALARM_REMEDIES: Final = {
+    "NOSPACE": ("free disk space, delete keys, or raise --quota-backend-bytes", "plasmastorefull"),
+    "CORRUPT": ("rebuild the corrupt member", "store-member-missing"),
+}
 _SAID: Final = 5
 """The maximum number of advice items of each kind."""
 
@@ -308,7 +312,23 @@ def _of_store(snapshot: Snapshot) -> Iterator[Advice]:
             down=True,
             runbook="store-member-missing",
         )
-    if len(store.members) < 3:
+    for kind, problem in store.alarms.items():
+        remedy, runbook = _ALARM_REMEDIES[kind]
+        yield Advice(
+            subject="the store",
+            says=f"{problem}: {remedy}",
+            command="plasma chainfire members",
+            down=bool(store.obstacle()),
+            runbook=runbook,
+        )
+    for name, peer in store.broken_links:
+        yield Advice(
+            subject=name,
+            says=f"and {peer} are store members that do not reach each other: repair the network between them",
+            command="plasma cluster links",
+            runbook="store-member-missing",
+        )
+    if len(store.members) < 3 and not store.alarms:
         says = f"has {len(store.members)} of the 3 members needed to survive the loss of one"
         command = "plasma chainfire member add NAME HOST:2380"
         if snapshot.machines:

@@ -19,6 +19,7 @@ from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord
+from plasmacloud.vmc.service.store_health import store_health_if_known
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -31,11 +32,13 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
     listed = await list_machines(client)
     machines = tuple(machine.status for machine in listed if machine.status is not None)
     members = await _members(client)
+    store = await store_health_if_known(client)
+    can_report = store is None or not store.obstacle()  # Otherwise a machine's silence says nothing about it.
     clocks = await asyncio.gather(*(_ahead_s(machine, tls) for machine in machines))
     return DoctorInputs(
         now_s=time.time(),
         machines=machines,
-        silent=tuple(machine.name for machine in listed if machine.status is None),
+        silent=tuple(machine.name for machine in listed if machine.status is None and can_report),
         clocks_s={machine.name: ahead for machine, ahead in zip(machines, clocks, strict=True) if ahead is not None},
         programs=members,
         space=await _space(client),

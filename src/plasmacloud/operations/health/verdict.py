@@ -107,6 +107,8 @@ def _say(
     store, hosts = snapshot.store, snapshot.inventory.hosts.values()
     if store is not None and (store.spare < 0 or not store.leader):
         return Level.FAIL, *_without_majority(store), 0
+    if store is not None and (obstacle := store.obstacle()):
+        return Level.FAIL, "The store has no healthy majority", obstacle, 0
     if snapshot.failover_suspended:
         lost_hosts = [host.name for host in hosts if host.lease is None]
         if stuck := [vm.name for vm in wanted if vm.owner is not None and vm.owner.host in lost_hosts]:
@@ -145,6 +147,8 @@ def _say(
         return Level.WARN, backends[0].sentence, backends[0].why, 0
     if conditions:
         return Level.WARN, conditions[0].sentence, "", 0
+    if store is not None and store.alarms:
+        return Level.WARN, f"The store {' and '.join(store.alarms.values())}", "", 0
     return Level.PASS, "Any one host may die", "", 0
 
 

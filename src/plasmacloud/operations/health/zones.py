@@ -4,7 +4,6 @@
 the replicas are now, not from where placement wants them. What cannot be checked counts as a problem.
 """
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence, Set
 
 import msgspec
@@ -50,13 +49,12 @@ def judge_zones(snapshot: Snapshot) -> tuple[ZoneOutlook, ...]:
         unchecked.append(f"{join_names(unassigned)} {'has' if len(unassigned) == 1 else 'have'} no zone")
     if snapshot.store is None:
         unchecked.append("the store does not report its members, so its quorum cannot be checked")
-    outlooks, broken_links = [], _broken_links(losses)
+    outlooks = []
     for zone in sorted(set(zones.values())):
         lost = {machine for machine in zones if zones[machine] == zone}
         plan, vm_problems = losses.joint_loss(lost)
         problems = (
             *vm_problems,
-            *(f"{_named(pair)} do not reach each other" for pair in broken_links if zone not in pair),
             *_object_problems(snapshot.objects, zone, lost),
             *_metrics_problems(snapshot.metrics, lost),
             *_network_problems(snapshot.networks, lost),
@@ -111,21 +109,6 @@ def zone_advice(zones: Sequence[ZoneOutlook]) -> list[Advice]:
 
 def _named(zones: Sequence[str]) -> str:
     return f"{'zone' if len(zones) == 1 else 'zones'} {join_names(zones)}"
-
-
-def _broken_links(losses: MachineLosses) -> list[tuple[str, ...]]:
-    """Return the pairs of zones in which no host of one reaches a storage server of the other.
-
-    The store's leader may still reach both, but without it they would not form a quorum.
-    """
-    zones, probes = losses.inventory.zones, defaultdict(list)
-    for host in losses.inventory.hosts.values():
-        reaches = host.record.reaches if host.ready and host.record else {}
-        for server in losses.disks.servers.values():
-            source, target = zones.get(host.name), zones.get(losses.machine_of[server.name])
-            if source and target and source != target and server.address in reaches:
-                probes[source, target].append(reaches[server.address])
-    return sorted({tuple(sorted(pair)) for pair, answers in probes.items() if not any(answers)})
 
 
 def _object_problems(layout: DiskLayout, zone: str, lost: Set[str]) -> Iterator[str]:

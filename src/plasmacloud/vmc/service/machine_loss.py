@@ -6,7 +6,7 @@ address; otherwise it is a machine of its own.
 """
 
 import functools
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence, Set
 from enum import Enum
 from typing import Final
@@ -63,17 +63,19 @@ class MachineLosses:
         }
         """The machine of each live storage server."""
         by_ip = {ip_of(it.address): self.machine_of[name] for name, it in self.disks.servers.items()} | hosts
-        self._votes = Counter[str]()
+        self._voters: dict[str, list[str]] = {}  # the answering store members of each machine
         for member in store.members if store else ():
             named = member.name in inventory.hosts or member.name in self.machine_of.values()
             ip = "" if named else ip_of(member.address)
-            self._votes[by_ip.setdefault(ip, member.name) if ip else member.name] += member.answers
+            machine = by_ip.setdefault(ip, member.name) if ip else member.name
+            if member.answers:
+                self._voters.setdefault(machine, []).append(member.name)
 
     @property
     def machines(self) -> list[str]:
         """All machines that have a live role."""
         alive = (name for name, host in self.inventory.hosts.items() if host.lease is not None)
-        return sorted({*alive, *self.machine_of.values(), *+self._votes})
+        return sorted({*alive, *self.machine_of.values(), *self._voters})
 
     def risks(self, machine: str) -> list[Risk]:
         """Return why this machine must not die. Without a risk, no data is lost and all its VMs restart elsewhere."""
@@ -112,10 +114,8 @@ class MachineLosses:
     def joint_loss(self, lost: Set[str]) -> tuple[Mapping[str, Choice], list[str]]:
         """Return where the VMs of several machines would go if all died at once, and why they must not."""
         plan, problems = plan_joint_failover(self.inventory, lost), []
-        if self.store is not None:
-            left = sum(votes for machine, votes in self._votes.items() if machine not in lost)
-            if left <= len(self.store.members) // 2:
-                problems.append(f"the store would lose its quorum, with {left} of {len(self.store.members)} votes left")
+        if problem := self._store_obstacle(lost):
+            problems.append(problem)
         if vms := [vm for vm, machines in self._sources.items() if machines.keys() <= lost]:
             problems.append(f"no complete disk replica of {join_names(vms)} is online elsewhere")
         if images := [image for image, machines in self._image_holders if machines <= lost]:
@@ -149,30 +149,37 @@ class MachineLosses:
             return f"the only complete copy of its disk is also on {machine}"
         if self._cannot_reach(vm, {machine}, choice.host):
             return f"no complete copy of its disk is reachable from {choice.host}"
-        if not self.store_problem(machine) or self.store is None:
-            return ""
+        problem = self.store_problem(machine)
+        if not problem or self.store is None or self.store.alarms or self.store.broken_links:
+            return problem
         if self.store.missing:
             return f"the store cannot lose another member while {', '.join(self.store.missing)} is missing"
         return f"the store would lose its quorum with {machine}"
 
     def store_problem(self, machine: str) -> str:
         """Return why the store needs this machine. Without quorum no VM can fail over."""
-        store, votes = self.store, self._votes[machine]
+        store, votes = self.store, len(self._voters.get(machine, ()))
         if store is None:
             return ""
-        left = self._votes.total()
+        left = len(store.members) - len(store.silent)
         if store.spare < 0:
             return "no VM can move while the store has no quorum"
+        if problem := store.obstacle():
+            return problem
         if votes > store.spare > 0:
             return f"it has {votes} of the store's {left} votes"
         host = self.inventory.hosts.get(machine)
         # A member that matches no host may still share a machine with any of them.
         unknown = (
-            store.missing and host is not None and host.lease and (+self._votes).keys() - self.inventory.hosts.keys()
+            store.missing and host is not None and host.lease and self._voters.keys() - self.inventory.hosts.keys()
         )
         if store.spare == 0 and (votes or unknown):
             return f"the store has {left} of {len(store.members)} votes, and needs {'it' if left == 1 else 'them all'}"
-        return ""
+        return self._store_obstacle({machine})
+
+    def _store_obstacle(self, lost: Set[str]) -> str:
+        voters = [name for machine in lost for name in self._voters.get(machine, ())]
+        return "" if self.store is None else self.store.obstacle(voters)
 
     @functools.cached_property
     def unavailable(self) -> list[str]:
