@@ -80,3 +80,51 @@ def test_a_vm_whose_only_disk_is_on_its_host_is_not_protected():
         copies = records.Copies(vm="web", uuid="", pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync)
         places = ReplicaStatus(servers, {records.disk_name("web", vm.spec.uuid): copies})
         assert Protections(inventory, (), places).of(vm).protected == in_sync
+
+
+def register(cluster, host):
+    server = records.DiskServer(name=host, pool="default", address=f"{host}:1", host=host)
+    cluster.put(f"{records.SERVERS}default/{host}", server)
+
+
+def lost_with_primary(*, in_sync):
+    """Return a cluster in which h1 has just lost its lease. It has the VM and its primary; h2 has the secondary."""
+    cluster = running()
+    spec = cluster.vm("web").spec
+    copies = records.Copies(
+        vm="web", uuid=spec.uuid, pool="default", epoch=1, server="h1", replica="h2", in_sync=in_sync
+    )
+    cluster.put(records.COPIES + spec.disk, copies)
+    register(cluster, "h1")
+    register(cluster, "h2")
+    cluster.lose("h1")
+    cluster.settle()
+    return cluster
+
+
+def test_a_host_that_is_cut_off_with_the_only_complete_replica_keeps_its_vm():
+    cluster = lost_with_primary(in_sync=False)
+    cluster.settle(1)  # The storage server's lease ends a little later than the host's, and returns a little earlier.
+    cluster.store.delete(f"{records.SERVERS}default/h1")
+    cluster.settle(600)
+    assert cluster.reason("web") == "h1 is lost, and no other host reaches a complete replica of its disk"
+    register(cluster, "h1")
+    cluster.settle()
+    cluster.settle(2)
+    cluster.lease("h1")
+    cluster.settle(600)
+    assert (cluster.owner("web").generation, cluster.state("web"), cluster.reason("web")) == (1, "running", "")
+
+
+def test_a_vm_fails_over_if_the_storage_server_outlives_the_host_on_its_machine():
+    cluster = lost_with_primary(in_sync=False)
+    cluster.settle(1)
+    cluster.settle(6)
+    assert cluster.owner("web").generation == 2
+
+
+def test_a_vm_fails_over_at_once_to_a_host_that_reaches_a_complete_replica():
+    cluster = lost_with_primary(in_sync=True)
+    says(cluster, "h2", reaches={"h1:1": False, "h2:1": False})
+    cluster.settle(1)
+    assert cluster.owner("web").host == "h3"

@@ -18,6 +18,7 @@ from plasmacloud.vmc.controller.next_step import Change, NeedHost, Rules
 from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
 from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, place
+from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.model.host_health import AGENT, affecting
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
@@ -125,7 +126,8 @@ class Evacuations:
         return not vm.matches_spec and any(self._age_s(each) >= self._rules.restart_after_s for each in reasons)
 
     def _restart_target(self, vm: Vm, inventory: Inventory, targets: list[HostCapacity]) -> Choice | None:
-        choices = place(demands(inventory, {vm.name: ""}), targets)
+        among = hosts_with_disk(inventory, vm)
+        choices = place([replace(demand, among=among) for demand in demands(inventory, {vm.name: ""})], targets)
         choice = choices.get(vm.name)
         if choice is None or not choice.host or held_back(inventory, choices, self._rules.starts_at_once):
             return None

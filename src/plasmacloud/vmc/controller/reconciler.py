@@ -37,6 +37,7 @@ from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor, failed_hosts
 from plasmacloud.vmc.controller.placement import Choice, HostCapacity, format_cpus, place, provides_cpu_model
 from plasmacloud.vmc.controller.probation import HostHistories
+from plasmacloud.vmc.controller.replica_gate import ReplicaGate
 from plasmacloud.vmc.controller.start_order import held_back
 from plasmacloud.vmc.controller.storage_partition import cut_off_vms
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, failover_settings_in
@@ -95,6 +96,7 @@ class Controller:
         self._stops = HostStops()
         self._unmigratable: FirstSeen[str] = FirstSeen()
         self._histories = HostHistories()
+        self._gate = ReplicaGate()
         self._reader = InventoryReader()
         self._missing: FirstSeen[str] = FirstSeen()
         self._many_s: float | None = None  # when more hosts were missing than alive
@@ -148,6 +150,8 @@ class Controller:
             elif isinstance(step, Wait):
                 settled[vm.name] = now.s - since.s
                 again += [] if step.again_in_s is None else [step.again_in_s]
+        needs, due_s = self._with_replicas(inventory, needs, now)
+        again += due_s
         rescues, due_s = self._rescues(inventory, settled, settings, now)
         needs, again = needs | rescues, again + due_s
         disturbed = self._is_disturbed(settings)
@@ -197,6 +201,15 @@ class Controller:
             or self._since_quorum_loss_s() < self._many_margin_s
             or min(self._since_outage_s(), self._here_s()) < RECOVERY_S
         )
+
+    def _with_replicas(
+        self, inventory: Inventory, needs: Mapping[str, NeedHost], now: Moment
+    ) -> tuple[dict[str, NeedHost], list[float]]:
+        """Restrict failovers to the hosts that reach a replica. Omit those that must wait, and return their delays."""
+        clearances = self._gate.check(inventory, [name for name, need in needs.items() if need.keep_host], now)
+        due = {name: need for name, need in needs.items() if name not in clearances}
+        due |= {name: replace(needs[name], among=each.hosts) for name, each in clearances.items() if not each.wait_s}
+        return due, [each.wait_s for each in clearances.values() if each.wait_s]
 
     def _rescues(
         self, inventory: Inventory, settled: Collection[str], settings: FailoverSettings, now: Moment
@@ -332,6 +345,7 @@ def _place(
     if not needs:
         return
     kept = {name: choice for name in needs if (choice := reserved_host(inventory, name)) is not None}
+    kept = {name: it for name, it in kept.items() if (among := needs[name].among) is None or it.host in among}
     avoid = {name: need.avoid for name, need in needs.items() if name not in kept}
     free = host_capacities(inventory, without=avoid)
     failed_on = {name: failed_hosts(inventory.vms[name], need.failures) for name, need in needs.items()}
@@ -348,12 +362,16 @@ def _place(
         if choice is not None and choice.host and name not in held:
             yield editor.begin(vm, need, choice, since=lost.get(host, now), host_lost=host in lost)
             continue
-        reason = (f"{host} is lost, and " if host in lost else "") + (held.get(name) or _why_not(vm, free, choice))
+        reason = (f"{host} is lost, and " if host in lost else "") + (
+            held.get(name) or _why_not(vm, free, choice, need.among)
+        )
         if edit := editor.hold(vm, need, reason, host_lost=host in lost):
             yield edit
 
 
-def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> str:
+def _why_not(
+    vm: Vm, free: Collection[HostCapacity], choice: Choice | None, among: Collection[str] | None = None
+) -> str:
     """Explain why a VM cannot be placed.
 
     The text is rewritten to the store whenever it changes, so it omits fluctuating numbers. `placement` can give those
@@ -364,6 +382,8 @@ def _why_not(vm: Vm, free: Collection[HostCapacity], choice: Choice | None) -> s
         return f"the pool {vm.spec.pool!r} is offline"
     if not free:
         return "no host is alive"
+    if among is not None and not among:
+        return "no other host reaches a complete replica of its disk"
     if all(room.closed for room in free):
         return "all live hosts are drained"
     blocked = {it.host: each.summary for it in free if not it.closed for each in it.conditions if each.blocks_starts}

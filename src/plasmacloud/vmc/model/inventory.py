@@ -30,6 +30,7 @@ from plasmacloud.vmc.model.records import (
     RunState,
     VmSpec,
 )
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
 
 View = Mapping[str, KeyValue]
 
@@ -174,6 +175,7 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     """The conditions of each machine that has any, whether or not it is a host."""
     disk_hosts: dict[str, tuple[str, ...]] = {}
     """This maps each disk to the hosts of its live, in-sync replicas. The host of the primary comes first."""
+    replicas: ReplicaStatus = ReplicaStatus({}, {})
 
 
 _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
@@ -231,6 +233,8 @@ class InventoryReader:
             else:
                 fields[known.field] = known.record
         pools = sorted(found[PoolRecord].items())
+        disks = [fields["record"] for fields in found[Copies].values() if "record" in fields]
+        servers = [fields["record"] for fields in found[DiskServer].values() if "record" in fields]
         inventory = Inventory(
             hosts={
                 name: Host(name=name, history=_history(view, name), **fields)
@@ -239,10 +243,8 @@ class InventoryReader:
             pools={name: fields["record"] for name, fields in pools if "record" in fields},
             vms={name: Vm(name=name, **fields) for name, fields in sorted(found[Vm].items())},
             zones=decode_zones(zone_records),
-            disk_hosts=_disk_hosts(
-                (fields["record"] for fields in found[Copies].values() if "record" in fields),
-                (fields["record"] for fields in found[DiskServer].values() if "record" in fields),
-            ),
+            disk_hosts=_disk_hosts(disks, servers),
+            replicas=ReplicaStatus({it.name: it for it in servers}, {it.disk: it for it in disks if not it.deleted}),
         )
         return _with_conditions(inventory, decode_reports(condition_records))
 
