@@ -11,12 +11,13 @@ from contextlib import closing
 import pytest
 from host_rig import Pool, World
 
+from plasmacloud.base.hang_clock import is_stopped
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperRefused
 from plasmacloud.vmc.host.keeper.agent_process import SILENT_S, AgentProcess, Restarts
 from plasmacloud.vmc.host.protocol import Forget, GetView, Pause, Resume, Start
-from plasmacloud.vmc.model.records import REPORTS, Report, RunState, decode_record
+from plasmacloud.vmc.model.records import REPORTS, Phase, Report, RunState, decode_record
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -101,6 +102,24 @@ def test_a_fenced_guest_never_writes_again(world: World) -> None:
     for _ in range(30):  # it connects again every second
         time.sleep(0.1)
         assert world.pool.disk.read_bytes() == disk
+
+
+def test_a_superseded_guest_is_killed_although_the_agent_is_silent(world: World) -> None:
+    world.launch()
+    qemu, agent = world.wait_until(RunState.RUNNING).pid, world.agent_pid()
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        world.generation += 1
+        world.set_phase(Phase.FENCING, host="elsewhere")
+
+        def has_exited() -> bool:
+            talk(world, lambda keeper: keeper.request(GetView))  # Otherwise the keeper would replace its agent.
+            return not os.path.exists(f"/proc/{qemu}")
+
+        wait_until(has_exited, "QEMU has exited")
+        assert is_stopped(agent)
+    finally:
+        os.kill(agent, signal.SIGCONT)
 
 
 def test_qemu_that_is_killed_is_reported(world: World) -> None:

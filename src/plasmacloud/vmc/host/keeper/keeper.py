@@ -115,6 +115,7 @@ class Keeper:
                 key.data(now_s)
             except Exception:  # all guests would end with this process
                 log.error("internal error in the keeper", exc_info=True)
+        self._kill_superseded()
         self._logs.discard_overflow()
         for guest, until_s in tuple(self._exiting.items()):
             if now_s >= until_s or guest.log_files.isdisjoint(self._logs.pipes.values()):
@@ -167,6 +168,14 @@ class Keeper:
                 self._thaw(guest)
             elif guest.state is GuestState.PAUSED or now_s >= guest.changed_s + _DISK_RETRY_S:
                 self._let_run(guest)
+
+    def _kill_superseded(self) -> None:
+        watch, guests = self._lease.generations, self._alive()
+        watch.guests = tuple(guest.instance for guest in guests)
+        for guest in guests:
+            if guest.instance in watch.superseded and not guest.view().killed:
+                log.info("killing a guest that must not run on this host", vm=guest.vm, generation=guest.generation)
+                guest.kill(ordered=True)
 
     def _thaw(self, guest: Guest) -> None:
         if guest.frozen and guest.state is GuestState.RUNNING:

@@ -10,9 +10,11 @@ import threading
 import time
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision, put
 from plasmacloud.client.leases import Lease, boottime_s
 from plasmacloud.vmc.host.config import StoreConfig
+from plasmacloud.vmc.host.keeper.generation_watch import GenerationWatch
 from plasmacloud.vmc.host.keeper.lease_guard import HeldLease
 from plasmacloud.vmc.model.records import ALIVE, DEATHS, HostLease, decode_record, encode_record
 
@@ -52,6 +54,7 @@ class LeaseHolder:
         self._lease: Lease | None = None
         self._asked_s = boottime_s()
         self.given_back = False
+        self.generations = GenerationWatch()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._work: asyncio.Task[None] | None = None
         self._thread = threading.Thread(target=self._run, name="lease", daemon=True)
@@ -116,7 +119,8 @@ class LeaseHolder:
     async def _hold_leases(self) -> None:
         """Acquire a lease, and a new one whenever it is lost."""
         said = ""
-        async with self._store.connect() as client:
+        async with self._store.connect() as client, contextlib.AsyncExitStack() as watching:
+            watching.push_async_callback(cancel_all, asyncio.create_task(self.generations.run(client)))
             while True:
                 try:
                     async with contextlib.AsyncExitStack() as current:
