@@ -7,7 +7,7 @@ import pytest
 
 from plasmacloud.client import ClientError
 from plasmacloud.cluster import records
-from plasmacloud.cluster.join.server import endpoints_of
+from plasmacloud.cluster.store_discovery import endpoints_of
 from plasmacloud.cluster.witness import LeadershipReturn
 
 

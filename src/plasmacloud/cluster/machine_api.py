@@ -217,7 +217,7 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
             asyncio.create_task(replace_old_supervisor(machine.run_dir)),
             asyncio.create_task(keep_registered(client, machine)),
             asyncio.create_task(MachineChecks(client, machine).run()),
-            asyncio.create_task(keep_endpoints(client, machine.run_dir / "endpoints", machine)),
+            asyncio.create_task(keep_endpoints(client, machine)),
             asyncio.create_task(keep_leader_off_witness(client, machine)),
             asyncio.create_task(keep_link_peers(client, machine)),
             asyncio.create_task(keep_release_level(client)),

@@ -5,39 +5,33 @@ renew its certificate.
 """
 
 import asyncio
-import contextlib
 import sys
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 
 from plasmacloud import __version__
 from plasmacloud.base import pki
-from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL, encode_registration
-from plasmacloud.base.tls import ClientTls, TlsFiles
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import Lease
 from plasmacloud.cluster import records
 from plasmacloud.cluster.certificate_renewal import renew_if_due
 from plasmacloud.cluster.closing import SIGN_IN_ROLES, follow_roster
-from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
-from plasmacloud.cluster.join.admission import STORE
-from plasmacloud.cluster.join.server import endpoints_of
 from plasmacloud.cluster.links.service import LinkService
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.replica_hold import release_when_back
-from plasmacloud.cluster.roles import STORE_PORT
+from plasmacloud.cluster.store_discovery import StoreDiscovery
 from plasmacloud.cluster.supervisor.machine_state import read_state
 from plasmacloud.cluster.supervisor.releases import release_in_force
-from plasmacloud.cluster.witness import CHECK_S, LeadershipReturn, read_witnesses
+from plasmacloud.cluster.witness import CHECK_S, LeadershipReturn
 from plasmacloud.control.cluster_level import keep_level
 
 LEASE_S: Final = 10
@@ -138,37 +132,10 @@ async def _tell(client: Client, machine: Machine, lease: Lease) -> None:
             pass
 
 
-async def keep_endpoints(client: Client, file: Path, machine: Machine | None = None) -> None:
-    """Rewrite the endpoints file whenever the store's membership changes, until cancelled.
-
-    If the listed members fail, the member on ``machine`` is asked. Just after a join, the file lists only the earlier
-    members, and the store may survive the loss of all of them.
-    """
-
-    async def once() -> None:
-        try:
-            found = endpoints_of((await client.member_list()).members, await read_witnesses(client))
-        except ClientError:
-            if machine is None or not (found := await _ask_local_member(machine, read_endpoints(file))):
-                raise
-        if found and list(found) != sorted(read_endpoints(file)):
-            write_endpoints(file, found)
-            log.info("store endpoints updated", endpoints=",".join(found))
-
-    await _persist("cannot list the members of the store", once, _LOOK_S)
-
-
-async def _ask_local_member(machine: Machine, known: list[str]) -> tuple[str, ...]:
-    """Return the endpoints that the machine's own member lists, if it belongs to the same store as ``known``."""
-    local = str(Address(urlsplit(machine.url).hostname or "", STORE_PORT))
-    if local in known or not any(role.name == STORE for role in machine.status().roles):
-        return ()
-    with contextlib.suppress(ClientError):
-        async with Client(local, tls=None if machine.tls is None else ClientTls(machine.tls)) as client:
-            found = endpoints_of((await client.member_list()).members, await read_witnesses(client))
-            if not set(found).isdisjoint(known):
-                return found
-    return ()
+async def keep_endpoints(client: Client, machine: Machine) -> None:
+    """Rewrite the endpoints file whenever the store's membership changes, until cancelled."""
+    discovery = StoreDiscovery(machine.run_dir, machine.tls)
+    await _persist("cannot list the members of the store", lambda: discovery.follow(client), _AGAIN_S)
 
 
 async def keep_release_level(client: Client) -> None:

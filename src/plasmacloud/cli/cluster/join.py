@@ -1,6 +1,7 @@
 """`plasma cluster join`: add this machine to a cluster."""
 
 import asyncio
+import contextlib
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -74,12 +75,14 @@ def join(
     """
     from plasmacloud.base import pki
     from plasmacloud.cluster.closing import with_sign_in
+    from plasmacloud.cluster.endpoint_list import write_endpoints
     from plasmacloud.cluster.join.admission import STORE, STORES, check_witness_roles
     from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
     from plasmacloud.cluster.join.token import decode_token
     from plasmacloud.cluster.machine_config import MachineConfig, read_machine
     from plasmacloud.cluster.machine_file import render, write_machine
     from plasmacloud.cluster.roles import PORTS, WITNESS_PORTS
+    from plasmacloud.cluster.store_discovery import CONTACTS_FILE
 
     known, directory = decode_token(token), config.absolute().parent / "pki"
     began_ns, is_repeated = time.time_ns(), config.exists()
@@ -136,6 +139,9 @@ def join(
             write_files(config, files, authority=False)
         tables = {role: tables.get(role, {}) | joins.get(role, {}) for role in answer.roles}
         write_machine(config, render(machine, with_sign_in(tables) if machine.closed else tables))
+        with contextlib.suppress(OSError):  # `start` reports a run directory that cannot be written.
+            machine.run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_endpoints(machine.run_dir / CONTACTS_FILE, answer.contacts)
 
     async def when_ready(machine: "MachineConfig") -> None:
         click.echo(f"{machine.name} at {machine.address} has joined the cluster; see: plasma cluster members")

@@ -73,6 +73,7 @@ class JoinAnswer(msgspec.Struct, frozen=True, kw_only=True):
     roles: tuple[str, ...]
     insecure: bool
     roster: dict[str, str] | None = None  # the machines' names by key, if the cluster is closed
+    contacts: tuple[str, ...] = ()  # all present and admitted store members; see `store_discovery`
 
     def __repr__(self) -> str:
         return f"JoinAnswer({', '.join(self.roles)})"

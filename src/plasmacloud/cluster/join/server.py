@@ -4,7 +4,6 @@ Nothing changes before the one transaction that registers the machine, and every
 """
 
 import asyncio
-from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,12 +13,13 @@ from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.zones import check_zone_name
-from plasmacloud.client import Client, Member, RangeResult, Txn, get, put
+from plasmacloud.client import Client, RangeResult, Txn, get, put
 from plasmacloud.client.ops import mod_revision
 from plasmacloud.cluster import records
 from plasmacloud.cluster.join.admission import STORE, JoinAnswer, JoinRequest, Refused, decide
 from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
+from plasmacloud.cluster.store_discovery import contacts_of, endpoints_of
 from plasmacloud.control.cluster_level import read_level
 from plasmacloud.control.zone_records import ZONES, encode_zone, read_zones
 
@@ -88,7 +88,8 @@ class JoinService:
                 log.info("machine joined", machine=machine.name, address=machine.address, roles=",".join(machine.roles))
                 roster = {each.key: each.name for each in (*known.values(), machine)} if closed else None
                 witnesses = [each.name for each in known.values() if each.witness]
-                return self._answer(machine, certificate, endpoints_of(members, witnesses), roster)
+                accepted = self._answer(machine, certificate, endpoints_of(members, witnesses), roster)
+                return msgspec.structs.replace(accepted, contacts=contacts_of(members, (*known.values(), machine)))
         raise Refused("the join conflicted with concurrent joins", hint="try again")
 
     async def renew(self, request: bytes, name: str, replaces: bytes | None = None) -> bytes:
@@ -123,13 +124,6 @@ class JoinService:
 def hosts_of(machine: MachineRecord) -> list[str]:
     """Return the addresses and host names for a machine's certificate."""
     return [*machine.addresses.values(), *([machine.name] if "_" not in machine.name else [])]
-
-
-def endpoints_of(members: Sequence[Member], witnesses: Collection[str] = ()) -> tuple[str, ...]:
-    """Return the client endpoints of the store's voting members, without the witnesses if there are others."""
-    voters = [member for member in members if not member.is_learner]
-    serving = [member for member in voters if member.name not in witnesses] or voters
-    return tuple(sorted(url.partition("://")[2] for member in serving for url in member.client_urls))
 
 
 async def call_back(asked: JoinRequest) -> None:
