@@ -68,6 +68,7 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
     context = tls.context() if secure else None
     async with asyncio.timeout(ANSWER_S):
         reader, writer = await asyncio.open_connection(place.host, place.port)
+    tcp = writer.transport
     try:
         async with asyncio.timeout(ANSWER_S):
             _, _, flags = wire.GREETING.unpack(await reader.readexactly(wire.GREETING.size))
@@ -84,6 +85,8 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
         yield reader, writer, flags
     finally:
         writer.close()
+        if not tcp.is_closing():  # A TLS shutdown waits for the server, and leaks the socket if the event loop ends.
+            tcp.abort()
 
 
 async def option_reply(reader: asyncio.StreamReader) -> tuple[int, bytes]:
