@@ -6,11 +6,12 @@ from contextlib import closing
 from functools import partial
 
 import pytest
+from dict_store import DictStore, new_machine
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client.parser import text_string_to_metric_families
 
-from plasmacloud.chainfire.replica.auto_compaction import HistoryLimit
+from plasmacloud.chainfire.replica.auto_compaction import HistoryLimit, HistoryRetention, Retention
 from plasmacloud.client import ClientError
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
@@ -97,3 +98,13 @@ def test_history_from_before_a_restart_counts_towards_the_limit(tmp_path) -> Non
         wait_until(lambda: metrics(node.client)["etcd_debugging_mvcc_compact_revision"] >= 6, "a compaction")
         with store.client() as client:
             assert client.get("key", revision=revisions[-1] - 10).kvs, "the last MiB is kept"
+
+
+def test_a_retention_period_that_spans_restarts_still_ends() -> None:
+    disk, targets = DictStore(), []
+    for run in range(4):  # Each run lasts 40 s, with one revision per second.
+        machine = new_machine(disk)
+        retention = HistoryRetention(Retention(seconds=100), machine.store.revision_times)
+        targets.append(max(retention.compaction_target(now, 40 * run + now) for now in range(41)))
+        disk.commit(machine.take_checkpoint())
+    assert targets == [0, 0, 20, 60]

@@ -75,6 +75,8 @@ class MvccStore:
         """The number of keys after which sliced work can be interrupted."""
         self.loaded_marks: list[tuple[int, int]] = []
         """Samples of (`written_bytes`, revision) for the history that `load` found on disk, the oldest first."""
+        self.revision_times: list[tuple[float, int]] = []
+        """Samples of (running time, revision) for compaction by age. They are checkpointed, but not replicated."""
         self._loaded_bytes = 0
         self._sub = 0
         self._pins: dict[int, int] = {}

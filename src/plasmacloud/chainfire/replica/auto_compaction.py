@@ -51,23 +51,31 @@ class Retention(NamedTuple):
 
 
 class HistoryRetention:
-    """A member's tracker for a `Retention`. After a restart, it takes one period to compact by age again."""
+    """A member's tracker for a `Retention`.
 
-    def __init__(self, retention: Retention) -> None:
+    It keeps its samples of (running time, revision) in ``marks``, which the caller saves. After a restart, the running
+    time continues from the last sample, so no wall clock can cause an early compaction.
+    """
+
+    def __init__(self, retention: Retention, marks: list[tuple[float, int]] | None = None) -> None:
         self._retention = retention
         self._step_s = min(retention.seconds / _STEPS, _LONGEST_STEP_S) or _REVISIONS_EVERY_S
-        self._marks: deque[tuple[float, int]] = deque()  # (time, revision then), the oldest first
+        self._marks = marks if marks is not None and retention.seconds else []
+        self._origin_s: float | None = None
         self._target = 0
 
     def compaction_target(self, now: float, revision: int) -> int:
         """Return the revision to compact at, or 0 for none. Call this frequently, with monotonic seconds."""
         marks, (seconds, revisions) = self._marks, self._retention
+        if self._origin_s is None:
+            self._origin_s = now - (marks[-1][0] if marks else 0.0)
+        now -= self._origin_s
         if not marks or now - marks[-1][0] >= self._step_s:
             if revisions and marks:
                 self._target = max(0, revision - revisions)
             marks.append((now, revision))
         while len(marks) > 1 and now - marks[0][0] >= seconds:
-            _, then = marks.popleft()
+            _, then = marks.pop(0)
             if seconds:
                 self._target = then
         return self._target

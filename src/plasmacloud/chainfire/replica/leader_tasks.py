@@ -118,7 +118,7 @@ class LeaderTasks:
         self._loop = asyncio.get_running_loop()
         self._timing = ElectionTiming(config.election_timeout_s, keepalive_s=transport.keepalive_s, beat_s=self.beat_s)
         self._history = HistoryLimit(config.history_limit_bytes, machine.store.loaded_marks)
-        self._retention = HistoryRetention(config.retention)
+        self._retention = HistoryRetention(config.retention, machine.store.revision_times)
         self._compacting: _Compacting | None = None
         transport.on_round_trip = self._timing.round_trip
 

@@ -145,6 +145,7 @@ class StateMachine:
             return machine
         meta = decode_state_meta({META_NAME: encoded})
         machine.store.load(meta.revision, meta.compact_revision, meta.compaction_pending, meta.change_crc, meta.leases)
+        machine.store.revision_times.extend(meta.revision_times)
         if meta.users:
             machine.users.load(decode_users(meta.users))
         machine.sessions = dict(meta.sessions)
@@ -429,6 +430,7 @@ class StateMachine:
             cluster=self.cluster.encode(),
             leases=store.leases.saved(),
             users=self.users.encode(),
+            revision_times=tuple(store.revision_times),
         )
         return Checkpoint(puts, deletes, meta, self.cluster.conf)
 

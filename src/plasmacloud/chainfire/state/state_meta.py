@@ -52,6 +52,7 @@ class StateMeta(msgspec.Struct, frozen=True, omit_defaults=True):
     cluster: bytes
     leases: dict[int, SavedLease] = {}
     users: bytes = b""
+    revision_times: tuple[tuple[float, int], ...] = ()
 
 
 class _Format(msgspec.Struct, frozen=True):
