@@ -48,7 +48,10 @@ def deliver(folder: Path, *, offers_tls: bool, trusted: bool) -> tuple[list[tupl
     async def send() -> bool:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             ca = folder / "ca.crt" if trusted else None
-            mail = Mail(["ops@example.org"], "a@b", *server.sockets[0].getsockname(), login=("ann", "secret"), ca=ca)
+            password = "before its rotation"
+            login = "ann", lambda: password
+            mail = Mail(["ops@example.org"], "a@b", *server.sockets[0].getsockname(), login=login, ca=ca)
+            password = "secret"
             try:
                 await mail.send(NOTICE, datetime.now(UTC))
             except OSError:

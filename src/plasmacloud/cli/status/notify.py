@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -78,7 +79,7 @@ def notify(
     if (smtp_user is None) != (smtp_password_file is None):
         raise click.UsageError("--smtp-user and --smtp-password-file must be given together")
     if recipients:
-        login = (smtp_user, read_password(smtp_password_file)) if smtp_user and smtp_password_file else None
+        login = (smtp_user, _current_password(smtp_password_file)) if smtp_user and smtp_password_file else None
         sender, server = mail_from or f"plasma@{machine}", parse_address(smtp, what="--smtp")
         sinks.append(Mail(recipients, sender, *server, security=smtp_security, login=login, ca=smtp_ca))
     beat = None if heartbeat is None else parse_url(heartbeat, what="--heartbeat")
@@ -112,3 +113,9 @@ def notify(
                 task.result()
 
     asyncio.run(main())
+
+
+def _current_password(file: Path) -> str | Callable[[], str]:
+    """Check the password file now, and return a reader that follows a rotation. A pipe can be read only once."""
+    password = read_password(file)
+    return (lambda: read_password(file)) if file.is_file() else password

@@ -2,7 +2,7 @@
 
 import asyncio
 import smtplib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from email.message import EmailMessage
 from pathlib import Path
@@ -67,7 +67,7 @@ class Mail:
         port: int,
         *,
         security: str = "auto",
-        login: tuple[str, str] | None = None,
+        login: tuple[str, str | Callable[[], str]] | None = None,
         ca: Path | None = None,
     ) -> None:
         if security == "auto":
@@ -97,5 +97,6 @@ class Mail:
             if self._security == "starttls":
                 server.starttls(context=self._tls)
             if self._login is not None:
-                server.login(*self._login)
+                user, password = self._login
+                server.login(user, password if isinstance(password, str) else password())
             server.send_message(message)
