@@ -1,10 +1,11 @@
 """The VM plane: what its controller costs at rest, and how soon VMs run again when hosts or their processes die.
 
-Run: ``python -m bench vm [--trials 20] [--only records|idle|machines] [--hosts 50] [--vms 2000] [--profile FILE]``.
+Run: ``python -m bench vm [--trials 20] [--only PART] [--hosts 50] [--vms 2000] [--profile FILE]``.
 
 ``records``: the real controller on a real store, with hosts and a pool that exist in the store only. ``machines``: the
 lab's suites, with QEMU, power cuts and the guests' own ticks. ``idle``: the CPU time of a real host and storage server
-without guests, with and without the VMs of other hosts in the store.
+without guests, with and without the VMs of other hosts in the store. ``mass``: the failover of a host with 30 idle
+guests in an installed cluster, in at most three trials.
 """
 
 import argparse
@@ -20,6 +21,7 @@ from typing import Final
 import msgspec
 
 from bench._vm_idle import measure_idle_machine
+from bench._vm_mass_failover import measure_mass_failover
 from bench._vm_plane import Plane
 from bench.harness import HOST, SYSTEMS, BenchError, busy_machine, process_cpu_s, running, tail
 from plasmacloud.base.process import ManagedProcess
@@ -32,6 +34,8 @@ LARGE: Final = 100
 """VMs of a host that dies."""
 _MOST_LOSSES: Final = 5
 """Among the records no host comes back, and the others need room."""
+_MASS_GUESTS: Final = 30
+_MASS_TRIALS: Final = 3
 _SETTLED_S: Final = 5.0
 _LAB_S: Final = 3600.0
 _OTHERS: Final = "Proxmox 2 min; Harvester 5 to 8 min; CloudStack 15 to 20 min; Incus: off by default, no fence"
@@ -62,7 +66,7 @@ class Figure(msgspec.Struct, frozen=True):
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench vm", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--trials", type=int, default=20, help="how often each thing dies (default 20)")
-    parser.add_argument("--only", choices=["records", "idle", "machines"], help="one of the three parts")
+    parser.add_argument("--only", choices=["records", "idle", "mass", "machines"], help="run only this part")
     parser.add_argument("--hosts", type=int, default=50)
     parser.add_argument("--vms", type=int, default=2000)
     parser.add_argument("--rest", type=float, default=10.0, metavar="SECONDS", help="how long nothing happens")
@@ -83,6 +87,9 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             for figure in on_idle_machine(Path(directory), options):
                 print(figure, flush=True)
+    if options.only in (None, "mass"):
+        for figure in on_full_host(min(options.trials, _MASS_TRIALS)):
+            print(figure, flush=True)
     if options.only in (None, "machines"):
         for figure in on_machines(options.trials):
             print(figure, flush=True)
@@ -144,6 +151,23 @@ def on_idle_machine(directory: Path, options: argparse.Namespace) -> Iterator[Fi
         yield Figure("  of that: storage server", [cost.storage], "%")
         if cost is not costs[0]:
             yield Figure("  compared with no other VMs", [sum(cost) / sum(costs[0])], "x", 1.5)
+
+
+def on_full_host(trials: int) -> Iterator[Figure]:
+    """Measure the failover of many guests at once, and what it does to the survivors."""
+    results = []
+    for _ in range(trials):
+        with tempfile.TemporaryDirectory() as directory:
+            results.append(measure_mass_failover(Path(directory), _MASS_GUESTS))
+    lost = [line for result in results for line in result.lost_leases]
+    yield Figure(
+        f"host loses power: all {_MASS_GUESTS} idle guests write again", [it.took_s for it in results], "s", 10
+    )
+    yield Figure("  leases that the survivors lost, in all trials", [len(lost)], "", 0)
+    for kind in results[0].cpu_s:
+        yield Figure(f"  CPU time of {kind}", [result.cpu_s[kind] for result in results], "s")
+    for line in lost:
+        print(line, file=sys.stderr)
 
 
 class _Report(msgspec.Struct, frozen=True):
