@@ -128,3 +128,11 @@ def test_a_vm_fails_over_at_once_to_a_host_that_reaches_a_complete_replica():
     says(cluster, "h2", reaches={"h1:1": False, "h2:1": False})
     cluster.settle(1)
     assert cluster.owner("web").host == "h3"
+
+
+def test_a_host_that_is_confirmed_dead_gives_up_a_vm_without_a_replica():
+    cluster = lost_with_primary(in_sync=False)
+    cluster.store.delete(f"{records.SERVERS}default/h1")
+    cluster.put(records.DEATHS + "h1", records.ConfirmedDeath(operator="ann", reason="fire"))
+    cluster.settle()
+    assert cluster.owner("web").host != "h1"

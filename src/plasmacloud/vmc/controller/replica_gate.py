@@ -54,7 +54,12 @@ class ReplicaGate:
         self._reachable: FirstSeen[str] = FirstSeen()
 
     def check(self, inventory: Inventory, vms: Collection[str], now: Moment) -> dict[str, Clearance]:
-        """Judge the VMs of lost hosts. Call this in every round of the controller."""
+        """Judge the VMs of lost hosts. Call this in every round of the controller.
+
+        The VMs of a host that is confirmed dead are omitted, because there is no guest to preserve.
+        """
+        dead = {name for name, host in inventory.hosts.items() if host.confirmed_dead}
+        vms = [name for name in vms if (owner := inventory.vms[name].owner) and owner.host not in dead]
         hosts = {name: hosts_with_disk(inventory, inventory.vms[name]) for name in vms}
         missing = {name for name, host in inventory.hosts.items() if host.lease is None}
         self._doubted.intersection_update(vms)

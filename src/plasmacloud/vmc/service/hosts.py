@@ -61,7 +61,10 @@ async def remove(client: "Client", host: str) -> None:
         raise no_such_host(host, inventory.hosts)
     vms = [vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host]
     if vms:
-        raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=f"move them with `plasma host drain {host}`")
+        hint = f"move them with `plasma host drain {host}`"
+        if inventory.hosts[host].lease is None:
+            hint = f"stop them, or release them with `plasma host confirm-dead {host}`"
+        raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=hint)
     forget = [
         delete(prefix + host) for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS, HISTORIES)
     ]
