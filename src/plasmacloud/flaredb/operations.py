@@ -32,7 +32,7 @@ async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Te
             raise NoSuchTenant(name)
         after = update(now.tenants[name])
         _check_rollups(now.tenants | {name: after})
-        _check_settings(now, now.tenants[name], after)
+        _check_settings(now.tenants[name], after)
         await _check_intervals(client, now.tenants[name], after)
         rewinds = [put(*each) for each in await _rewound_cursors(client, now.tenants[name], after)]
         if (await client.txn(write_tenant(now, now.tenants[name], after).then(*rewinds))).succeeded:
@@ -87,7 +87,7 @@ async def _check_intervals(client: Client, before: Tenant, after: Tenant) -> Non
             )
 
 
-def _check_settings(now: RegionMap, before: Tenant, after: Tenant) -> None:
+def _check_settings(before: Tenant, after: Tenant) -> None:
     if before.last_wins and not after.last_wins:
         raise ConfigError(
             f"the last write wins in tenant {before.name}, and that cannot be undone",

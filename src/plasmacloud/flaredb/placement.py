@@ -8,12 +8,12 @@ from collections import Counter
 from itertools import pairwise, product
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.zones import shares_zone, spread_gain, spread_over_zones
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.control.reconciler import Decision, View, Write
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb.labels import SLOTS
 from plasmacloud.flaredb.records import (
     RETIRED,
@@ -39,7 +39,9 @@ def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
     merged = {member: str(each.id) for each in before.regions if each.id not in kept for member in each.members}
     retired = [put(f"{RETIRED}{member}", merged.get(member, "")) for member in sorted(old - new)]
     return (
-        Txn().when(mod_revision(key) == now.view[key].mod_revision).then(put(key, msgspec.json.encode(after)), *retired)
+        Txn()
+        .when(mod_revision(key) == now.view[key].mod_revision)
+        .then(put(key, rewrite(now.view[key], after)), *retired)
     )
 
 

@@ -21,6 +21,7 @@ from plasmacloud.common.audit.store import prepare
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.directory import Directory, read_directory
 from plasmacloud.common.authorization.records import Change
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.iam.plans import IamError, Plan
 
 _ATTEMPTS: Final = 20
@@ -64,7 +65,9 @@ async def change(
         note = Change(id=secrets.token_hex(8), number=number, by=by, what=what, at_s=time.time())
         noted = msgspec.json.encode(note)
         txn = (await also() if also else Txn()).when(mod_revision(records.CHANGES) == revisions.get(records.CHANGES, 0))
-        txn = txn.then(put(records.CHANGES, noted), put(f"{records.LOG}{number:012}", noted), *_ops(planned))
+        txn = txn.then(
+            put(records.CHANGES, noted), put(f"{records.LOG}{number:012}", noted), *await _ops(client, planned, found)
+        )
         event = Event(at_s=note.at_s, service="iam", who=by, what=what, outcome=AuditOutcome.DONE)
         entry = await prepare(client, [with_origin(event)])
         if await write_once(client, txn.when(entry.unchanged).then(*entry.ops), note):
@@ -107,8 +110,14 @@ async def _read(client: Client) -> dict[str, bytes]:
     return {kv.key.decode(): kv.value for kv in (await client.get(records.PUBLIC, prefix=True)).kvs}
 
 
-def _ops(plan: Plan) -> list[Op]:
-    return [delete(key) if record is None else put(key, msgspec.json.encode(record)) for key, record in plan.items()]
+async def _ops(client: Client, plan: Plan, public: Mapping[str, bytes]) -> list[Op]:
+    private = [key for key, record in plan.items() if record is not None and not key.startswith(records.PUBLIC)]
+    stored = {**public}
+    for key in private:
+        stored |= {kv.key.decode(): kv.value for kv in await client.get(key)}
+    return [
+        delete(key) if record is None else put(key, rewrite(stored.get(key), record)) for key, record in plan.items()
+    ]
 
 
 async def write_once(client: Client, txn: Txn, note: Change) -> bool:

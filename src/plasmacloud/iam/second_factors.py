@@ -17,6 +17,7 @@ from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.common.authorization import records
 from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.records import Password, SecondFactor, User
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.iam import totp
 from plasmacloud.iam.changes import change, read_now
 from plasmacloud.iam.plans import IamError, LoginRefused, NotFound, Plan
@@ -124,7 +125,8 @@ class SecondFactors:
 
     async def _swap(self, name: str, factor: SecondFactor, revision: int) -> bool:
         key = records.SECOND_FACTORS + name
-        txn = Txn().when(mod_revision(key) == revision).then(put(key, msgspec.json.encode(factor)))
+        stored = (await self._client.get(key)).first
+        txn = Txn().when(mod_revision(key) == revision).then(put(key, rewrite(stored, factor)))
         return (await self._client.txn(txn)).succeeded
 
     def _reveal(self, factor: SecondFactor, outcome: totp.Outcome) -> None:

@@ -12,6 +12,7 @@ from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.client import Client, Mirror, Txn, delete, exists, missing, mod_revision, put
 from plasmacloud.common.authorization.records import USERS, User, check_name
 from plasmacloud.common.s3_protocol.access_keys import SERVICES
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.stripes import SHARDS
 from plasmacloud.lightningstor.health import describe_healing
@@ -138,7 +139,8 @@ async def set_leaving(client: Client, name: str, *, leaving: bool) -> list[Objec
             f"objects need {needed} machines, but only {len(left)} would be left", hint="add a machine first"
         )
     for disk in meant:
-        key, record = records.DISKS + disk.id, msgspec.json.encode(msgspec.structs.replace(disk, leaving=leaving))
+        key = records.DISKS + disk.id
+        record = rewrite(layout.view[key], msgspec.structs.replace(disk, leaving=leaving))
         await client.txn(Txn().when(exists(key)).then(put(key, record)))
     return meant
 
@@ -196,7 +198,7 @@ async def set_policies(client: Client, name: str, policies: dict[str, str] | Non
         if policies is None:
             await write_settings(client, [], [delete(at)])
         else:
-            record = msgspec.json.encode(msgspec.structs.replace(key, policies=policies))
+            record = rewrite((await client.get(at)).first, msgspec.structs.replace(key, policies=policies))
             await write_settings(client, [exists(at)], [put(at, record)])
     return meant
 
@@ -208,7 +210,7 @@ async def set_services(client: Client, name: str, services: tuple[str, ...]) -> 
         _check_services(key, services)
     for key in keys:
         stored = (await client.get(ACCESS_KEYS + key.id.encode())).first
-        record = msgspec.json.encode(msgspec.structs.replace(key, services=services))
+        record = rewrite(stored, msgspec.structs.replace(key, services=services))
         if (
             stored is None
             or records.decode_access_key(stored.value) != key

@@ -1,12 +1,13 @@
 """LightningStor's keys and records in the store. The number in a prefix is the format version.
 
-Per-object records are MessagePack arrays, to which fields may only be appended. All others are JSON.
+Per-object records are MessagePack arrays, to which fields may only be appended, with empty defaults. All others are
+JSON.
 """
 
 import time
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -14,6 +15,7 @@ from plasmacloud.client import KeyValue
 from plasmacloud.common.s3_protocol import access_keys
 from plasmacloud.common.s3_protocol.access_keys import AccessKey as AccessKey
 from plasmacloud.common.s3_protocol.accounts import S3Account
+from plasmacloud.lightningstor.errors import S3Error
 
 CLUSTER: Final = "/plasmacloud/s3/v1/"
 """The prefix of the cluster state, which is small and has no secrets: servers and consoles mirror it."""
@@ -53,6 +55,8 @@ NULL: Final = "null"
 """The ID of a version that was written without versioning."""
 STORAGE_CLASS: Final = "x-amz-storage-class"
 """The entry of `Version.headers` that names a storage class other than STANDARD."""
+
+T = TypeVar("T")
 
 pack: Final = msgspec.msgpack.Encoder().encode
 
@@ -454,6 +458,27 @@ decode_access_key: Final = msgspec.json.Decoder(AccessKey).decode
 decode_epoch: Final = msgspec.json.Decoder(BlobEpoch).decode
 decode_roster: Final = msgspec.json.Decoder(list[ObjectDisk]).decode
 _decode_listed: Final = msgspec.msgpack.Decoder(list[ListedVersion]).decode
+
+
+def decode_for_change(stored: bytes, kind: type[T]) -> T:
+    """Decode a per-object record that will be stored again or replaced. Raises `S3Error`."""
+    record = msgspec.msgpack.decode(stored, type=kind)
+    check_understood(stored, record)
+    return record
+
+
+def check_understood(stored: bytes, decoded: object) -> None:
+    """Raise `S3Error` if a record uses a field that a later release has appended, which may describe the data."""
+    if (known := pack(decoded)) != stored and _has_more(msgspec.msgpack.decode(stored), msgspec.msgpack.decode(known)):
+        raise S3Error(
+            "ServiceUnavailable", "a newer release has written this object; this server is too old to change it"
+        )
+
+
+def _has_more(stored: object, known: object) -> bool:
+    if not (isinstance(stored, list) and isinstance(known, list)):
+        return False
+    return any(stored[len(known) :]) or any(map(_has_more, stored, known))
 
 
 def decode_state(record: KeyValue | None) -> CatalogState:

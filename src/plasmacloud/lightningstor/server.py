@@ -23,6 +23,7 @@ from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
 from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api.gateway import S3Gateway, refuse_head
@@ -208,7 +209,8 @@ class _RunningServer:
             )
         for disk in wanted.values():
             if disk != layout.disks.get(disk.id):
-                await self._client.put(records.DISKS + disk.id, msgspec.json.encode(disk))
+                key = records.DISKS + disk.id
+                await self._client.put(key, rewrite(layout.view.get(key), disk))
         return (await self._client.put(records.HEAL_WANTED)).header.revision  # for what its last run left undone
 
     async def run(self, main: Client) -> None:
@@ -266,7 +268,7 @@ class _RunningServer:
             if disk.server == self._config.name and disk.zone != self.zone:
                 key, record = records.DISKS + disk.id, msgspec.structs.replace(disk, zone=self.zone)
                 unchanged = mod_revision(key) == layout.changed_at(key)
-                await self._client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(record))))
+                await self._client.txn(Txn().when(unchanged).then(put(key, rewrite(layout.view[key], record))))
 
     async def _report_shortfall(self) -> None:
         count = (

@@ -20,7 +20,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.client import Client, ClientError, RangeResult, Txn, get, mod_revision, put
+from plasmacloud.client import Client, ClientError, KeyValue, RangeResult, Txn, get, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 
 CREDENTIALS: Final = "/plasmacloud/ovn-credentials/v1"
 """This key is outside the prefixes that the API shows to users."""
@@ -65,7 +66,7 @@ class _Stored(NamedTuple):
     closed: bool
     machines: frozenset[int]
     credentials: Credentials | None
-    revision: int
+    record: KeyValue | None
 
 
 async def read_credentials(client: Client) -> Credentials | None:
@@ -81,7 +82,7 @@ async def _read(client: Client) -> _Stored:
     except msgspec.MsgspecError:
         credentials = None
     joined = frozenset(machine.create_revision for machine in machines)
-    return _Stored(bool(closed), joined, credentials, found[0].mod_revision if found else 0)
+    return _Stored(bool(closed), joined, credentials, found[0] if found else None)
 
 
 def _new_credentials() -> Credentials:
@@ -115,8 +116,9 @@ class HostCredentials:
         try:
             stored = await _read(self._client)
             if stored.closed and (wanted := self._wanted(stored)) != stored.credentials:
-                write = put(CREDENTIALS, msgspec.json.encode(wanted))
-                await self._client.txn(Txn().when(mod_revision(CREDENTIALS) == stored.revision).then(write))
+                write = put(CREDENTIALS, rewrite(stored.record, wanted))
+                revision = stored.record.mod_revision if stored.record else 0
+                await self._client.txn(Txn().when(mod_revision(CREDENTIALS) == revision).then(write))
                 stored = await _read(self._client)
         except ClientError as error:
             log.debug("cannot read the credentials of OVN", problem=str(error))

@@ -20,6 +20,7 @@ from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.health import votes
 from plasmacloud.common.network_model.records import DATABASES, RAFT_PORTS, VOTERS, Central, Voter
 from plasmacloud.common.network_model.state import NetworkState, read_state
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool
 from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.jsonrpc import OvnError, select
@@ -130,6 +131,8 @@ class Membership:
         )
         same = mod_revision(records.CENTRAL) == state.written_at(records.CENTRAL)
         if (
-            await self._client.txn(Txn().when(same).then(put(records.CENTRAL, msgspec.json.encode(central))))
+            await self._client.txn(
+                Txn().when(same).then(put(records.CENTRAL, rewrite(state.view.get(records.CENTRAL), central)))
+            )
         ).succeeded:
             log.info("joined OVN's database clusters", others=",".join(others))

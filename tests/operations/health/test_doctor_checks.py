@@ -61,6 +61,7 @@ def test_who_is_well_hears_nothing() -> None:
         ({"machines": (changed(MACHINE, certificate_until_ns=at(5.5)),)}, "which expires in 5 days"),
         ({"machines": (changed(MACHINE, certificate_until_ns=at(-2)),)}, "which has expired"),
         ({"programs": {"n1": "0.10.0", "n2": "0.9.0"}}, "n1 and n2 run an older release than 0.10.0"),
+        ({"level_obstacle": "n2 lags"}, "The upgrade is unfinished, because n2 lags"),
         ({"programs": {"n2": "0.1.0"}}, "n2 runs an older release than 0.2.0"),
         (
             {"machines": (changed(MACHINE, roles=(RoleReport(name="host", state="ready", restarts=6),)),)},

@@ -14,13 +14,14 @@ import msgspec
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.files.durable_file import write_durably
-from plasmacloud.client import Client, Txn, put
+from plasmacloud.client import Client, KeyValue, Txn, put
 from plasmacloud.client.ops import mod_revision
 from plasmacloud.cluster import records
 from plasmacloud.cluster.links import routes
 from plasmacloud.cluster.links.model import LinkReport, Network, addresses_by_network
 from plasmacloud.cluster.links.prober import Prober
 from plasmacloud.cluster.records import MachineRecord
+from plasmacloud.control.record_rewrite import rewrite
 
 _FILE: Final = "link-addresses.json"
 _RESOLVE_EVERY_S: Final = 60.0
@@ -74,7 +75,7 @@ class LinkService:
                 for kv in list(mirror.view.values()):
                     record = records.decode(kv.value, MachineRecord)
                     if record.name == self._name:
-                        await self._publish_own(client, record, kv.mod_revision)
+                        await self._publish_own(client, record, kv)
                     last_known = self._prober.peers.get(record.name, {}).get(Network.CLUSTER)  # DNS may be down.
                     if address := await asyncio.to_thread(_resolve, record.address) or last_known:
                         machines[record.name] = record.addresses | {Network.CLUSTER: address}
@@ -82,12 +83,14 @@ class LinkService:
                 await asyncio.to_thread(_write_addresses, self._run_dir, machines)
                 await mirror.changed(revision, timeout=_RESOLVE_EVERY_S)
 
-    async def _publish_own(self, client: Client, record: MachineRecord, revision: int) -> None:
+    async def _publish_own(self, client: Client, record: MachineRecord, stored: KeyValue) -> None:
         """Record the further addresses that this machine really uses, also after a restore of the store."""
         wanted = msgspec.structs.replace(record, second_address=self._second, storage_address=self._storage)
         if wanted != record:
             key = records.MACHINES + self._name
-            await client.txn(Txn().when(mod_revision(key) == revision).then(put(key, records.encode(wanted))))
+            await client.txn(
+                Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, rewrite(stored, wanted)))
+            )
 
 
 def remove_detours(run_dir: Path) -> None:

@@ -20,6 +20,7 @@ from msgspec import Meta
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS, Project
+from plasmacloud.control.record_rewrite import rewrite
 
 PREFIX: Final = "/plasmacloud/projects/v1/"
 LIMITS: Final = PREFIX + "limits/"
@@ -130,6 +131,6 @@ def withdraw_networks(view: Mapping[str, KeyValue], is_deleted: Callable[[str], 
             continue  # Unreadable limits allow nothing.
         kept = tuple(network for network in limits.networks if "@" not in network or not is_deleted(network))
         if kept != limits.networks:
-            record = msgspec.json.encode(msgspec.structs.replace(limits, networks=kept))
+            record = rewrite(stored, msgspec.structs.replace(limits, networks=kept))
             txn = txn.when(mod_revision(key) == stored.mod_revision).then(put(key, record))
     return txn

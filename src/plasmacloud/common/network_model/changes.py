@@ -34,6 +34,7 @@ from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
+from plasmacloud.control.record_rewrite import rewrite
 
 TRIAL_S: Final = 60
 MAX_BYTES: Final = 1 << 20
@@ -159,7 +160,7 @@ async def _incarnations(
         stored = incarnations_in(view, project)
         updated[project] = stored.after_change(before.of_project(project), after.of_project(project), on_trial=on_trial)
         if updated[project] != stored:
-            txn = txn.then(put(INCARNATIONS + project, msgspec.json.encode(updated[project])))
+            txn = txn.then(put(INCARNATIONS + project, rewrite(view.get(INCARNATIONS + project), updated[project])))
     return updated, txn
 
 
@@ -257,7 +258,7 @@ async def remove_host(client: Client, name: str) -> None:
         raise UnknownName("OVN host", name, state.hosts)
     left = {each: voter for each, voter in state.central.voters.items() if each != name}
     same = mod_revision(records.CENTRAL) == state.written_at(records.CENTRAL)
-    central = msgspec.json.encode(records.Central(state.central.cluster, left))
+    central = rewrite(state.view.get(records.CENTRAL), records.Central(state.central.cluster, left))
     txn = Txn().when(same, mod_revision(records.STATUS + name) == 0)
     if not (await client.txn(txn.then(delete(records.HOSTS + name), put(records.CENTRAL, central)))).succeeded:
         raise NetworkError(f"{name} is still alive, or another host is joining", hint="stop its network role and retry")

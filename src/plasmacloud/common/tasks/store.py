@@ -12,6 +12,7 @@ from plasmacloud.client import ClientError, KeyValue, Txn, missing, ops
 from plasmacloud.client.types import RangeResult
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.records import ALIVE, DONE, LOGS, OPEN, OpenTask, TaskRecord, TaskState
+from plasmacloud.control.record_rewrite import rewrite
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -27,14 +28,15 @@ T = TypeVar("T")
 log = get_logger("tasks")
 
 
-def saving(entry: OpenTask) -> Txn:
+def saving(entry: OpenTask, stored: KeyValue | None = None) -> Txn:
     """Return the transaction that stores a task. A result is final, so a late or repeated write changes nothing."""
     task_id = entry.task.id
     txn = Txn().when(missing(DONE + task_id))
     if entry.task.state is TaskState.RUNNING:
-        return txn.then(ops.put(OPEN + task_id, msgspec.json.encode(entry)))
+        return txn.then(ops.put(OPEN + task_id, rewrite(stored, entry)))
+    stored_task = None if stored is None else msgspec.json.encode(msgspec.json.decode(stored.value)["task"])
     return txn.then(
-        ops.put(DONE + task_id, msgspec.json.encode(entry.task)),
+        ops.put(DONE + task_id, rewrite(stored_task, entry.task)),
         ops.put(LOGS + task_id, msgspec.json.encode(entry.log)),
         ops.delete(OPEN + task_id),
     )

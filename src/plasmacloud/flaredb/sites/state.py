@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable
 from plasmacloud.flaredb.records import CURSORS, FORWARDING, REMOTES, SITES, TENANTS, RemoteAccount, Tenant
 from plasmacloud.flaredb.sites.roles import Role, SiteRecord, Term
@@ -85,7 +86,10 @@ class Link:
     account: RemoteAccount | None
     site: SiteRecord
     state: ForwardState
-    revisions: dict[str, int]
+    stored: dict[str, KeyValue]
+
+    def _revision(self, key: str) -> int:
+        return self.stored[key].mod_revision if key in self.stored else 0
 
     @property
     def role(self) -> Role:
@@ -93,18 +97,22 @@ class Link:
 
     @property
     def account_revision(self) -> int:
-        return self.revisions[REMOTES + self.tenant.name]
+        return self._revision(REMOTES + self.tenant.name)
 
     @property
     def flush_revision(self) -> int:
-        return self.revisions[flush_key(self.tenant.name)]
+        return self._revision(flush_key(self.tenant.name))
 
     def update(self, *, site: SiteRecord | None = None, state: ForwardState | None = None) -> Txn:
         """Return a transaction that writes records, if neither they nor the term and destination have changed."""
         name = self.tenant.name
         writes = {key: value for key, value in ((SITES + name, site), (FORWARDING + name, state)) if value is not None}
-        unchanged = (mod_revision(key) == self.revisions[key] for key in {SITES + name, REMOTES + name, *writes})
-        return Txn().when(*unchanged).then(*(put(key, msgspec.json.encode(value)) for key, value in writes.items()))
+        unchanged = (mod_revision(key) == self._revision(key) for key in {SITES + name, REMOTES + name, *writes})
+        return (
+            Txn()
+            .when(*unchanged)
+            .then(*(put(key, rewrite(self.stored.get(key), value)) for key, value in writes.items()))
+        )
 
 
 async def read_link(client: Client, name: str) -> Link:
@@ -121,7 +129,7 @@ async def read_link(client: Client, name: str) -> Link:
         _decode(stored[1], RemoteAccount),
         _decode(stored[2], SiteRecord) or SiteRecord(),
         _decode(stored[3], ForwardState) or ForwardState(),
-        {key: 0 if each is None else each.mod_revision for key, each in zip(keys, stored, strict=True)},
+        {key: each for key, each in zip(keys, stored, strict=True) if each is not None},
     )
 
 

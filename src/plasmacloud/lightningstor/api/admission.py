@@ -99,6 +99,7 @@ async def load(request: S3Request, access_key: str) -> tuple[bytes | None, ModRe
     request.head_revision, request.read_at_s = mod_revisions.get(head, 0), time.monotonic()
     if bucket in found:
         request.found_bucket = _decode_bucket(found[bucket])
+        request.stored_head = found.get(head, b"")
         request.head = records.decode_version(found[head]) if head in found else None
     return found.get(key), ((key, mod_revisions.get(key, 0)), (bucket, mod_revisions.get(bucket, 0)))
 

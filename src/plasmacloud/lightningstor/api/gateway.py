@@ -10,6 +10,7 @@ from typing import Final
 from plasmacloud.base.files.machine_roster import roster_of
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
+from plasmacloud.base.release_levels import LevelError
 from plasmacloud.client import ClientError, OutcomeUnknown
 from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
@@ -192,6 +193,8 @@ def _preflight(request: S3Request) -> Response:
 def _as_s3_error(request: S3Request, failure: Exception) -> S3Error:
     if isinstance(failure, S3Error):
         return failure
+    if isinstance(failure, LevelError):
+        return S3Error("ServiceUnavailable", str(failure))
     if isinstance(failure, OutcomeUnknown):
         return S3Error("InternalError", "the request may or may not have been executed; retry it")
     if isinstance(failure, ClientError):

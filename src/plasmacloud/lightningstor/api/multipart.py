@@ -112,7 +112,8 @@ async def complete_upload(request: S3Request) -> Response:
         if sse.is_requested(request):  # the customer key is optional here, since no data is read
             sse.data_key(request, upload.draft)
         conditions.check_write(request.headers, change.head)
-        stored = {part.number: part for part in map(decode_part, await change.read_all(part_key(upload_id)))}
+        uploaded = [records.decode_for_change(each, Part) for each in await change.read_all(part_key(upload_id))]
+        stored = {part.number: part for part in uploaded}
         parts = _choose(listed, stored, upload.draft.algorithm)
         for number in stored.keys() - {part.number for part in parts}:
             change.discard(stored[number].blob)
@@ -233,4 +234,4 @@ async def _find(request: S3Request) -> Upload:
 def _existing(record: bytes | None) -> Upload:
     if record is None:
         raise S3Error("NoSuchUpload", "there is no such upload; it may have been completed or aborted")
-    return records.decode_upload(record)
+    return records.decode_for_change(record, Upload)

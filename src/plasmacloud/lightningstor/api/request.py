@@ -81,6 +81,7 @@ class S3Request:
         self.headers = http.headers
         self.bucket_name = self.host_bucket = self.key = self.action = ""
         self.revision = self.head_revision = 0
+        self.stored_head = b""
         self.caller: AccessKey | None = None
         self.session: Session | None = None
         self.by_root = False
@@ -120,7 +121,7 @@ class S3Request:
         """The object's head as admission read it, or None if that is too old to be worth trying."""
         if self.read_at_s is None or time.monotonic() - self.read_at_s > _RECENT_S:
             return None
-        return HeadState(self.revision, self.head, self.head_revision)
+        return HeadState(self.revision, self.head, self.head_revision, self.stored_head)
 
     @property
     def user(self) -> str:

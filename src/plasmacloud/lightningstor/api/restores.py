@@ -64,7 +64,7 @@ def _saved_version(request: S3Request) -> Version:
     if request.caller is None or not request.caller.for_backup:
         raise S3Error("AccessDenied", "only plasma backup may restore versions")
     try:
-        saved = records.decode_version(b64decode(request.headers.get(VERSION_HEADER, "")))
+        saved = records.decode_for_change(b64decode(request.headers.get(VERSION_HEADER, "")), Version)
     except ValueError:
         raise S3Error("InvalidArgument", f"{VERSION_HEADER} is missing or invalid") from None
     if saved.legal_hold == "ON" or is_retained(saved, bypass=False):
@@ -79,7 +79,8 @@ async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> Non
     upload_key, parts_key = records.upload_key(change.bucket.name, change.key, upload_id), records.part_key(upload_id)
     if (record := await change.read(upload_key)) is None:
         raise S3Error("NoSuchUpload", "the upload has been completed or aborted")
-    draft, parts = records.decode_upload(record).draft, list(map(records.decode_part, await change.read_all(parts_key)))
+    draft = records.decode_for_change(record, Upload).draft
+    parts = [records.decode_for_change(each, records.Part) for each in await change.read_all(parts_key)]
     if sum(part.blob.plain_size for part in parts) != saved.size or saved.etag not in ("", multipart_etag(parts)):
         raise S3Error("BadDigest", "the parts do not match the version's size and ETag")
     manifest = pack([Part(part.number, part.blob, part.checksum) for part in parts])

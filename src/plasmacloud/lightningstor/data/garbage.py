@@ -10,6 +10,7 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.records import (
@@ -53,7 +54,7 @@ async def advance_epoch(client: Client) -> None:
     for kv in await client.get(EPOCH):
         epoch = records.decode_epoch(kv.value)
         if abs(now_ms() - epoch.since_ms) > _EPOCH_MS:
-            following = msgspec.json.encode(BlobEpoch(epoch.number + 1, now_ms()))
+            following = rewrite(kv, BlobEpoch(epoch.number + 1, now_ms()))
             await client.txn(Txn().when(mod_revision(EPOCH) == kv.mod_revision).then(put(EPOCH, following)))
 
 

@@ -7,7 +7,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from plasmacloud.base.batcher import Batcher
-from plasmacloud.client import Client, delete, missing, mod_revision, put
+from plasmacloud.client import Client, KeyValue, delete, missing, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.metadata.committer import MOST_CHANGES, Committer, Intent
@@ -91,22 +92,21 @@ class Catalog:
         """Update a bucket's record with compare-and-swap. ``update`` may be called more than once."""
         key = BUCKETS + name.encode()
         for _ in range(_ATTEMPTS):
-            bucket, revision = await self._bucket(name)
+            bucket, stored = await self._bucket(name)
             if (updated := update(bucket)) == bucket:
                 return
-            record = msgspec.json.encode(updated)
-            if (
-                self._safeguards is not None
-                and (growth := len(record) - len(msgspec.json.encode(bucket))) > RECORD_BYTES
-            ):
+            record = rewrite(stored, updated)
+            if self._safeguards is not None and (growth := len(record) - len(stored.value)) > RECORD_BYTES:
                 self._safeguards.reserve(growth)
-            if await write_settings(self.client, [mod_revision(key) == revision], [put(key, record)], self._safeguards):
+            if await write_settings(
+                self.client, [mod_revision(key) == stored.mod_revision], [put(key, record)], self._safeguards
+            ):
                 return
         raise S3Error("OperationAborted", f"too many concurrent changes to bucket {name}")
 
     async def delete_bucket(self, name: str) -> None:
         """Delete a bucket that has no versions, aborting its incomplete uploads."""
-        (bucket, revision), heads, uploads = await self._bucket(name), records.head_key(name), records.upload_key(name)
+        (bucket, stored), heads, uploads = await self._bucket(name), records.head_key(name), records.upload_key(name)
         not_empty = S3Error("BucketNotEmpty", f"{name} still has objects or object versions")
         if (await self.client.get(heads, prefix=True, limit=1)).kvs:
             raise not_empty
@@ -115,7 +115,7 @@ class Catalog:
         key = BUCKETS + name.encode()
         empty = [mod_revision(prefix, prefix=True) == 0 for prefix in (heads, uploads)]
         rest = [delete(prefix, prefix=True) for prefix in (records.usage_key(name), records.outbox_key(name))]
-        unchanged = [mod_revision(key) == revision, *empty]
+        unchanged = [mod_revision(key) == stored.mod_revision, *empty]
         ops = [delete(key), *rest, *forget_destination(name)]
         if not await write_settings(self.client, unchanged, ops, self._safeguards):
             raise not_empty
@@ -137,11 +137,11 @@ class Catalog:
 
         return await self.change(bucket, key, decide)
 
-    async def _bucket(self, name: str) -> tuple[Bucket, int]:
+    async def _bucket(self, name: str) -> tuple[Bucket, KeyValue]:
         found = (await self.client.get(BUCKETS + name.encode())).first
         if found is None:
             raise no_such_bucket(name)
-        return decode_bucket(found.value), found.mod_revision
+        return decode_bucket(found.value), found
 
     async def _read_all(self, wanted: list[tuple[bytes, ...]]) -> list[Records]:
         revision, keys, values, mod_revisions, _ = await self.client.get_each({key for keys in wanted for key in keys})

@@ -173,8 +173,8 @@ class Committer:
         check_hold(basis.state)
         together, results, writes = _Transaction(), {}, []
         for (at, intent), head in zip(intents.items(), heads, strict=True):
-            change = ObjectChange(self._client, basis.bucket, intent.key, head, basis.state.base)
             try:
+                change = ObjectChange(self._client, basis.bucket, intent.key, head, basis.state.base)
                 if intent.bucket.created_ms != basis.bucket.created_ms:
                     raise no_such_bucket(self._bucket)
                 results[at] = await intent.decide(change)
@@ -281,7 +281,7 @@ class Committer:
             ),
         )
         return basis, [
-            HeadState(revision, records.decode_version(kv.value), kv.mod_revision)
+            HeadState(revision, records.decode_version(kv.value), kv.mod_revision, kv.value)
             if kv
             else HeadState(revision, None, 0)
             for kv in (head.first for head in heads)

@@ -38,6 +38,7 @@ class HeadState(NamedTuple):
     revision: int
     version: Version | None
     mod_revision: int
+    stored: bytes = b""
 
 
 class ObjectChange:
@@ -50,6 +51,8 @@ class ObjectChange:
     """
 
     def __init__(self, client: Client, bucket: Bucket, key: str, head: HeadState, base: int = 0) -> None:
+        if head.stored:
+            records.check_understood(head.stored, head.version)
         self.bucket, self.key, self.revision, self.head = bucket, key, head.revision, head.version
         self.size = self.versions = self.metadata = 0
         self.queued_bytes = 0  # Space in the store that is not charged to the bucket.
@@ -78,12 +81,14 @@ class ObjectChange:
 
     async def find(self, version_id: str | None) -> Version | None:
         """Return the version with this ID, or the newest if the ID is None."""
-        return await find_version(self._client, self.revision, self.bucket.name, self.key, self.head, version_id)
+        return await find_version(
+            self._client, self.revision, self.bucket.name, self.key, self.head, version_id, for_change=True
+        )
 
     async def newest_older(self) -> Version | None:
         """Return the newest noncurrent version, if any."""
         found = (await self._client.get(self._older(""), prefix=True, limit=1, revision=self.revision)).first
-        return None if found is None else decode_version(found.value)
+        return None if found is None else records.decode_for_change(found.value, Version)
 
     def adopt(self, blob: Blob) -> None:
         """Register a blob, so that it is healed and not collected as garbage."""
@@ -210,14 +215,23 @@ class ObjectChange:
 
 
 async def find_version(
-    client: Client, revision: int, bucket: str, key: str, head: Version | None, version_id: str | None
+    client: Client,
+    revision: int,
+    bucket: str,
+    key: str,
+    head: Version | None,
+    version_id: str | None,
+    *,
+    for_change: bool = False,
 ) -> Version | None:
     """Return the version with this ID, or the newest for None. ``head`` must be as of ``revision``."""
     if head is None or version_id in (None, head.id):
         return head
     place = head.null_place if version_id == NULL else version_id
     found = (await client.get(older_key(bucket, key, place), revision=revision)).first if place else None
-    return None if found is None else decode_version(found.value)
+    if found is None:
+        return None
+    return records.decode_for_change(found.value, Version) if for_change else decode_version(found.value)
 
 
 def as_compares(mod_revisions: Iterable[tuple[bytes, int]]) -> list[Compare]:

@@ -20,6 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Leadership, Txn, delete, put
 from plasmacloud.client.errors import LeadershipLost
 from plasmacloud.client.ops import Op, Put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.catalog_copies import CatalogCopies
 from plasmacloud.lightningstor.data.entry_table import Entry
@@ -151,7 +152,7 @@ class Rebuilder:
         wanted: dict[bytes, bytes] = {}
         self._highest = max([self._highest, *(stamp for _, stamp, _ in found)])
         for name, group in itertools.groupby(found, _object_of):
-            versions = [records.decode_version(value) for *_, value in group if isinstance(value, bytes)]
+            versions = [records.decode_for_change(value, Version) for *_, value in group if isinstance(value, bytes)]
             wanted |= arrange(name, [version for version in versions if self._count(name, version)])
         await self._write(self._unwritten)
         self._unwritten.clear()
@@ -219,10 +220,11 @@ class Rebuilder:
             await self._write([put(records.EPOCH, msgspec.json.encode(BlobEpoch(newest, now_ms())))])
         await self._write(put(records.DISKS + disk.id, msgspec.json.encode(disk)) for disk in absent)
         async for _, kvs in pages(self._client, records.BUCKETS):  # the replication queue may have been lost
-            for bucket in (records.decode_bucket(kv.value) for kv in kvs):
+            for kv in kvs:
+                bucket = records.decode_bucket(kv.value)
                 if bucket.remote is not None and self._report.changed:
                     again = replace(bucket, remote=replace(bucket.remote, seeded=False))
-                    await self._write([put(records.BUCKETS + bucket.name.encode(), msgspec.json.encode(again))])
+                    await self._write([put(kv.key, rewrite(kv, again))])
         base = max(self._highest, state.base) + _STAMP_GAP
         after = CatalogState(enabled=True, since_ms=state.since_ms or now_ms(), base=base)
         self._report.finished = True

@@ -19,6 +19,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, get, missing, mod_revision, put
 from plasmacloud.client.types import RangeResult
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.catalog_copies import CatalogCopies
 from plasmacloud.lightningstor.data.entry_table import Entry
@@ -66,7 +67,7 @@ async def suspend_writes(client: Client, hold: Hold) -> CatalogState:
         found = await client.get(records.CATALOG)
         if (state := records.decode_state(found.first)).hold:
             return state
-        held = msgspec.json.encode(replace(state, hold=hold, trusted=found.header.revision))
+        held = rewrite(found.first, replace(state, hold=hold, trusted=found.header.revision))
         unchanged = mod_revision(records.CATALOG) == (found.first.mod_revision if found.first else 0)
         await client.txn(Txn().when(unchanged).then(put(records.CATALOG, held)))
     raise PlasmaError("the catalog state keeps changing")

@@ -8,6 +8,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.health import ObjectHealth, object_health
 from plasmacloud.lightningstor.layout import DiskLayout
@@ -71,7 +72,7 @@ async def publish_state(main: Client, metadata: Client) -> None:
             await main.put(key, value)
     if (now := msgspec.structs.replace(link, **health._asdict())) != link:
         unchanged = mod_revision(records.STORE) == shown[records.STORE].mod_revision
-        await main.txn(Txn().when(unchanged).then(put(records.STORE, msgspec.json.encode(now))))
+        await main.txn(Txn().when(unchanged).then(put(records.STORE, rewrite(shown[records.STORE], now))))
 
 
 async def _members_down(metadata: Client) -> str:

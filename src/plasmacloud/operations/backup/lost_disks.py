@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from plasmacloud.base.keys import prefix_end
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, delete, missing, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb import records as metrics
 from plasmacloud.flaredb.operations import read_map, update_tenant
 from plasmacloud.lightningstor import records as objects
@@ -107,9 +108,11 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
         await client.put(bucket.key, without_seeding(bucket.value))
     lost = await read_names(client, LOST)
     await _delete_except(client, b"/plasmacloud/flaredb/", [(each, prefix_end(each)) for each in _KEPT_OF_METRICS])
-    for name, tenant in (await read_map(client)).tenants.items():
+    region_map = await read_map(client)
+    for name, tenant in region_map.tenants.items():
+        key = metrics.TENANTS + name
         limit = _ANY_SERIES if f"metrics/{name}" in lost else tenant.max_series
-        await client.put(metrics.TENANTS + name, msgspec.json.encode(replace(tenant, regions=(), max_series=limit)))
+        await client.put(key, rewrite(region_map.view[key], replace(tenant, regions=(), max_series=limit)))
     await client.delete(metrics.CURSORS, prefix=True)
     return lost
 

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.operations import read_map
 from plasmacloud.lightningstor.health import object_health
@@ -136,7 +136,7 @@ class Recovery:
             elif lost is None and current is not None and kind == "vms" and current.created_ns <= store.taken_ns:
                 lost = LostSource(identity=current.identity, blank_ns=current.created_ns)
             if lost is not None and lost != listed.get(source):
-                await client.put(LOST + source, msgspec.json.encode(lost))
+                await client.put(LOST + source, rewrite((await client.get(LOST + source)).first, lost))
                 listed[source] = lost
 
     async def _restore(self, source: str, lost: LostSource) -> None:

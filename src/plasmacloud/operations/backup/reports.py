@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.operations.backup.records import REPORTS, Backup, Defects, Report
 
 Listings = Mapping[str, Sequence[Backup]]
@@ -71,7 +72,7 @@ async def refresh_reports(
     for stored, report in reports:
         if (updated := _refreshed(report, listings, errors)) != report:
             unchanged = mod_revision(stored.key) == stored.mod_revision
-            await client.txn(Txn().when(unchanged).then(put(stored.key, msgspec.json.encode(updated))))
+            await client.txn(Txn().when(unchanged).then(put(stored.key, rewrite(stored, updated))))
 
 
 def _refreshed(report: Report, listings: Listings, errors: Mapping[str, str]) -> Report:

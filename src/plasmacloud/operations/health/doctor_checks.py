@@ -49,6 +49,7 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     silent: tuple[str, ...] = ()
     clocks_s: Mapping[str, float] = {}
     programs: Mapping[str, str] = {}
+    level_obstacle: str = ""
     space: Mapping[str, Space] = {}
     pools: tuple[DiskServer, ...] = ()
     backups: tuple[Report, ...] = ()
@@ -232,6 +233,9 @@ def _of_releases(facts: DoctorInputs) -> Iterator[Advice]:
         yield Advice(
             subject=join_names(behind), says=says, command="plasma chainfire members", runbook="upgrade-unfinished"
         )
+    elif facts.level_obstacle:
+        says = f"is unfinished, because {facts.level_obstacle}"
+        yield Advice(subject="The upgrade", says=says, command="plasma cluster level", runbook="upgrade-unfinished")
 
 
 def _order(program: str) -> tuple[int, ...]:

@@ -14,6 +14,7 @@ from plasmacloud.cluster import records as cluster_records
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.supervisor.readiness import ask
 from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
+from plasmacloud.control.cluster_level import read_status
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import REPORTS, Report
@@ -31,7 +32,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
     """Gather the inputs, omitting machines that do not answer. Raises `ClientError` if the store is unreachable."""
     listed = await list_machines(client)
     machines = tuple(machine.status for machine in listed if machine.status is not None)
-    members = await _members(client)
+    members, level = await _members(client), await read_status(client)
     store = await store_health_if_known(client)
     can_report = store is None or not store.obstacle()  # Otherwise a machine's silence says nothing about it.
     clocks = await asyncio.gather(*(_ahead_s(machine, tls) for machine in machines))
@@ -41,6 +42,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         silent=tuple(machine.name for machine in listed if machine.status is None and can_report),
         clocks_s={machine.name: ahead for machine, ahead in zip(machines, clocks, strict=True) if ahead is not None},
         programs=members,
+        level_obstacle=level.obstacle if can_report and (level.held or level.lagging) else "",
         space=await _space(client),
         pools=await _read(client, SERVERS, DiskServer),
         backups=await _read(client, REPORTS, Report),

@@ -30,6 +30,7 @@ from plasmacloud.cluster.machine_file import write_machine
 from plasmacloud.cluster.supervisor.machine_state import read_state, running_supervisor
 from plasmacloud.cluster.supervisor.supervisor import Role
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.operations.health.snapshot_watcher import follow
 from plasmacloud.operations.maintenance.address_checks import check_change, check_no_guests
 from plasmacloud.operations.maintenance.machine import NotNow, Site
@@ -166,7 +167,7 @@ class AddressChange:
         if (stored := (await client.get(key)).first) is None:
             return ""  # The machine was configured manually.
         record = msgspec.structs.replace(records.decode(stored.value, records.MachineRecord), address=new.address)
-        txn = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, records.encode(record)))
+        txn = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, rewrite(stored, record)))
         return "" if (await client.txn(txn)).succeeded else "the machine's record keeps changing"
 
     async def _restart_host(self) -> str:

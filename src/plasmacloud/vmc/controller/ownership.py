@@ -17,6 +17,7 @@ import msgspec
 from plasmacloud.client.ops import Compare, Op, delete, missing, put
 from plasmacloud.control.conditions import report_key
 from plasmacloud.control.reconciler import View
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.controller.next_step import Change, NeedHost, new_owner
 from plasmacloud.vmc.controller.observed_times import Moment
 from plasmacloud.vmc.controller.placement import Choice
@@ -258,9 +259,10 @@ class OwnerEditor:
         decided_on = [key]
         if vm.owner is None:  # a missing owner would also match if the VM had since been created and deleted
             decided_on.append(records.VMS + vm.name)
-        ops: tuple[Op, ...] = (put(key, records.encode_record(owner)),)
+        ops: tuple[Op, ...] = (put(key, rewrite(self._view.get(key), owner)),)
         if move is not None:
-            ops += (put(records.move_key(vm.name, move.generation), records.encode_record(move)),)
+            move_key = records.move_key(vm.name, move.generation)
+            ops += (put(move_key, rewrite(self._view.get(move_key), move)),)
             if move.generation > KEPT_MOVES and owner.phase is Phase.FENCING:
                 first_kept = records.move_key(vm.name, move.generation - KEPT_MOVES + 1)
                 ops += (delete(f"{records.MOVES}{vm.name}/", range_end=first_kept),)

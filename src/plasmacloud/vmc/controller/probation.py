@@ -7,12 +7,12 @@ controller would. It only orders the hosts that fit, so its writes need no compa
 from collections.abc import Collection
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client.ops import delete, put
 from plasmacloud.control.conditions import Effect
 from plasmacloud.control.reconciler import View
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory, Interruption
 from plasmacloud.vmc.model.inventory import Host, Inventory
@@ -47,7 +47,7 @@ class HostHistories:
             history = _next_history(host, name in lost, name in failed_starts, excused or host.closed)
             if history is not None and history != host.history:
                 history = replace(history, disk_addresses=_disk_addresses(inventory, host, history))
-                write = put(HISTORIES + name, msgspec.json.encode(history))
+                write = put(HISTORIES + name, rewrite(view.get(HISTORIES + name), history))
                 edits.append(Edit(compares=(), ops=(write,), why=f"host {name}: {history.current or 'in service'}"))
             elif history is not None and not history.current:
                 stable.append((name, view[HISTORIES + name].mod_revision))

@@ -10,6 +10,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.units import format_size
 from plasmacloud.control.cluster_level import read_level, require
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import PREFIX
 
 if TYPE_CHECKING:
@@ -80,4 +81,5 @@ async def write_bandwidth(client: "Client", bandwidth: int) -> None:
             f"the bandwidth must be between {format_size(MIN_BANDWIDTH)} and {format_size(MAX_BANDWIDTH)} per second",
             hint="slower migrations would time out; 0 removes the limit",
         )
-    await client.put(SETTINGS_KEY, msgspec.json.encode(MigrationSettings(bandwidth=bandwidth)))
+    stored = (await client.get(SETTINGS_KEY)).first
+    await client.put(SETTINGS_KEY, rewrite(stored, MigrationSettings(bandwidth=bandwidth)))

@@ -11,6 +11,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.ceph_pools import CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, PoolRecord, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
@@ -59,7 +60,7 @@ async def add_pool(
         progress(f"{name}: not checked, because it is down")
     await _check_from(client, hosts, pool, progress)
     unchanged = mod_revision(key) == (stored.mod_revision if stored else 0)
-    result = await client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(pool))))
+    result = await client.txn(Txn().when(unchanged).then(put(key, rewrite(stored, pool))))
     if not result.succeeded:
         raise VmError(f"another command has changed the pool {pool.name!r} meanwhile", hint="try again")
     async for _ in Polling(CHECK_S, _POLL_S):

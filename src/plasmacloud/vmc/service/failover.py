@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.failover_settings import (
     FAILOVER,
     LEASE_KEY,
@@ -37,7 +38,7 @@ async def set_lease(client: "Client", lease_s: float | None) -> None:
         return
     if not MIN_LEASE_S <= lease_s <= MAX_LEASE_S or lease_s != int(lease_s):
         raise ConfigError("the lease must be a whole number of seconds between 2s and 1h")
-    await client.put(LEASE_KEY, msgspec.json.encode(LeaseSetting(lease_s=int(lease_s))))
+    await client.put(LEASE_KEY, rewrite((await client.get(LEASE_KEY)).first, LeaseSetting(lease_s=int(lease_s))))
 
 
 async def suspend(client: "Client", *, for_s: float, reason: str = "") -> None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from plasmacloud.client import Txn, missing
 from plasmacloud.client.ops import delete
 from plasmacloud.common.tasks.records import new_task
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HISTORIES
 from plasmacloud.vmc.model.records import Drain
@@ -35,8 +36,9 @@ async def drain(client: "Client", host: str, *, reason: str = "", disks: bool = 
         since_ns = time.time_ns() if before is None else before.since_ns
         await client.put(
             records.DRAINS + host,
-            records.encode_record(
-                Drain(reason=reason or (before.reason if before else ""), disks=disks, since_ns=since_ns)
+            rewrite(
+                (await client.get(records.DRAINS + host)).first,
+                Drain(reason=reason or (before.reason if before else ""), disks=disks, since_ns=since_ns),
             ),
         )
         vms = tuple(vm.name for vm in inventory.vms.values() if vm.owner is not None and vm.owner.host == host)

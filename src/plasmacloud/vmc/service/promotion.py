@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.client import Txn, put
 from plasmacloud.client.ops import mod_revision
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.disk_history import merged
 from plasmacloud.vmc.model.records import (
     COPIES,
@@ -19,7 +20,6 @@ from plasmacloud.vmc.model.records import (
     Export,
     VmSpec,
     decode_record,
-    encode_record,
 )
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.snapshots import next_rollback, rollback_number
@@ -45,7 +45,7 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     export = None if exported is None else decode_record(exported.value, Export)
     is_unusable, rollback_fails = (export.data_missing, export.rollback_fails) if export else (False, False)
     server, promoted = plan_promotion(copies, set(live), server, is_unusable=is_unusable, rollback_fails=rollback_fails)
-    commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, encode_record(promoted)))
+    commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, rewrite(stored, promoted)))
     if not dry_run and not (await client.txn(commit)).succeeded:
         raise VmError(
             f"the replicas of {vm!r} have just changed, so nothing was changed", hint="check `plasma vm show`"

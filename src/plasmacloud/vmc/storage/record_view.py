@@ -12,6 +12,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare, Txn, delete, mod_revision, put
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -23,7 +24,6 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
     decode_record,
     disk_name,
-    encode_record,
 )
 from plasmacloud.vmc.storage.grant_server import GrantServer
 from plasmacloud.vmc.storage.steps import Vm
@@ -90,9 +90,11 @@ class RecordView:
 
     async def put(self, key: str, record: Export | Copies | VmSpec | None, *seen: Compare) -> bool:
         """Write or delete a record conditionally. False means that it failed or has an unknown outcome."""
+        # This server's own writes keep the unknown fields, so the mirror has them even if it lacks such a write.
+        stored = None if self.mirror is None or isinstance(record, Export) else self.mirror.current.get(key)
+        write = delete(key) if record is None else put(key, rewrite(stored, record))
         if self._grants is not None:
             await self._grants.before_write(key, record, seen)
-        write = delete(key) if record is None else put(key, encode_record(record))
         try:
             answer = await self._client.txn(Txn().when(*seen).then(write))
             if not answer.succeeded and self.mirror is not None:

@@ -161,7 +161,8 @@ async def _track(client: "Client", leadership: Leadership) -> None:
             entries = list(tracker.unsaved.values())
             for first in range(0, len(entries), _TASKS_PER_TXN):
                 batch = entries[first : first + _TASKS_PER_TXN]
-                if await commit(client, Txn().when(leadership.fence).then(*map(saving, batch))):
+                writes = (saving(entry, mirror.current.get(OPEN + entry.task.id)) for entry in batch)
+                if await commit(client, Txn().when(leadership.fence).then(*writes)):
                     tracker.mark_saved(mirror.current, batch)
             if not tracker.unsaved:
                 has_changes.clear()

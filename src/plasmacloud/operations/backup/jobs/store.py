@@ -14,6 +14,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
 from plasmacloud.client.ops import Op
 from plasmacloud.common.tasks.origin import SCHEDULE, Origin, current_origin
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.operations.backup.jobs.model import JOBS, REPORTER, BackupJob, JobSettings, jobs_in
 from plasmacloud.operations.backup.records import REPORTS
 
@@ -83,10 +84,14 @@ async def update_job(
     """Change a job atomically with the operations ``also``, and return it. If it does not exist, ``new`` is stored."""
     for _ in range(_ATTEMPTS):
         stored = (await client.get(key := JOBS + name)).first
-        job = new if stored is None else update(msgspec.json.decode(stored.value, type=BackupJob))
+        try:
+            job = new if stored is None else update(msgspec.json.decode(stored.value, type=BackupJob))
+        except msgspec.ValidationError as error:
+            hint = "a newer release may have written it"
+            raise ConfigError(f"the backup job {name} cannot be changed: {error}", hint=hint) from error
         if job is None:
             raise NoSuchJob(name)
         unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
-        if (await client.txn(Txn().when(unchanged).then(put(key, msgspec.json.encode(job)), *also))).succeeded:
+        if (await client.txn(Txn().when(unchanged).then(put(key, rewrite(stored, job)), *also))).succeeded:
             return job
     raise ConfigError(f"the backup job {name} was not changed, because of concurrent changes", hint="try again")

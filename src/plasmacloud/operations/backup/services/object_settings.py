@@ -6,6 +6,7 @@ import msgspec
 
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, missing, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.entries import SETTINGS
 from plasmacloud.lightningstor.metadata.limits import check_hold
@@ -50,4 +51,4 @@ def without_seeding(record: bytes) -> bytes:
     """Return a bucket's record with its first replication marked as done, since that would overwrite the replica."""
     bucket = records.decode_bucket(record)
     remote = bucket.remote and msgspec.structs.replace(bucket.remote, seeded=True)
-    return msgspec.json.encode(msgspec.structs.replace(bucket, remote=remote))
+    return rewrite(record, msgspec.structs.replace(bucket, remote=remote))

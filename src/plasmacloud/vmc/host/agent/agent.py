@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.release_levels import LevelError
 from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import ClientError
 from plasmacloud.client.leases import boottime_s
@@ -111,13 +112,15 @@ async def run_agent(config: AgentConfig) -> None:
             ),
             "Ceph pools": lambda: registration.then(lambda: supervise_pools(config, client, listener.getsockname()[0])),
             "networks": networks.run,
-            "controller": lambda: run_controller(
-                client,
-                config.host.name,
-                lambda: boottime_s() - keeper.view.since_s,
-                lambda: keeper.view.since_outage_s(boottime_s()),
-                outages.since_s,
-                track_tasks,
+            "controller": lambda: registration.if_release_fits(
+                lambda: run_controller(
+                    client,
+                    config.host.name,
+                    lambda: boottime_s() - keeper.view.since_s,
+                    lambda: keeper.view.since_outage_s(boottime_s()),
+                    outages.since_s,
+                    track_tasks,
+                )
             ),
         }
         running = [asyncio.create_task(_persist(name, part)) for name, part in parts.items()]
@@ -142,6 +145,11 @@ async def _persist(name: str, part: Callable[[], Awaitable[None]]) -> None:
                 problem = str(error)
                 log.warning(f"{name}: waiting for the store", problem=problem)
             await asyncio.sleep(_STORE_AGAIN_S)
+        except LevelError as error:
+            if str(error) != problem:
+                problem = str(error)
+                log.error(f"{name}: {problem}", hint=error.hint)
+            await asyncio.sleep(_FAILED_AGAIN_S)
         except Exception:
             log.error(f"{name}: task failed; restarting it", exc_info=True)
             await asyncio.sleep(_FAILED_AGAIN_S)

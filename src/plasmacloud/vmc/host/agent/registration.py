@@ -51,13 +51,15 @@ class Registration:
         self._started_ns = time.time_ns()
         self.heartbeat = Heartbeat(client, config.host.name)
         self.done = asyncio.Event()
+        self._release_fits = asyncio.Event()
         self._is_stopping = is_stopping
         self._stop_announced = asyncio.Event()
 
     async def run(self) -> None:
         """Publish the record until cancelled. Raises `ClientError` or `LevelError`."""
-        if not self.done.is_set():
+        if not self._release_fits.is_set():
             await check_release(self._client)
+            self._release_fits.set()
         said: HostRecord | None = None
         while True:
             self._reach.changed.clear()
@@ -79,6 +81,11 @@ class Registration:
     async def then(self, task: Callable[[], Awaitable[None]]) -> None:
         """Run a task once the host is registered, and so owns its name."""
         await self.done.wait()
+        await task()
+
+    async def if_release_fits(self, task: Callable[[], Awaitable[None]]) -> None:
+        """Run a task once this release is known to be neither too old nor too new for the cluster."""
+        await self._release_fits.wait()
         await task()
 
     def _record(self) -> HostRecord:

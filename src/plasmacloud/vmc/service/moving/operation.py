@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.client import OutcomeUnknown, Txn, put, still_unknown
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import InventoryReader, View, Vm
-from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec, disk_name, encode_record
+from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, VmSpec, disk_name
 from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.model.vm_definitions import ORPHANS
@@ -140,7 +141,9 @@ class _Move:
         moved = replace(spec, pool=self._pool, local_disk=False)
         await vms.create(self._client, plan.disks_only(moved, secrets.token_hex(3)), dry_run=True, exempt=True)
         compares = unchanged(view, VMS + spec.name, OWNERS + spec.name, EXPORTS + spec.name)
-        return await self._commit(Txn().when(*compares).then(put(VMS + spec.name, encode_record(moved))))
+        return await self._commit(
+            Txn().when(*compares).then(put(VMS + spec.name, rewrite(view[VMS + spec.name], moved)))
+        )
 
     async def _check_no_forgotten_disk(self, placement: Placement, spec: VmSpec) -> None:
         """Raise `VmError` if the VM may have a disk from a first start that a restored store has forgotten."""

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from plasmacloud.client import Txn, create_revision, put
 from plasmacloud.common.authorization.projects import qualify, short_name
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.inventory import Inventory, View, Vm
 from plasmacloud.vmc.model.records import (
@@ -29,7 +30,6 @@ from plasmacloud.vmc.model.records import (
     Owner,
     Phase,
     VmSpec,
-    encode_record,
 )
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, is_rollback_pending
 from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, ROOT
@@ -193,5 +193,5 @@ def exchange(view: View, source: IdleDisk, copy: IdleDisk) -> Txn:
         writes[COPIES + spec.disk] = replace(disk.copies, vm=name, original_name=original)
     newest = max(kv.mod_revision for kv in view.values())
     no_new_snapshot = create_revision(snapshot_prefix(source.spec), prefix=True) < newest + 1
-    puts = (put(key, encode_record(record)) for key, record in writes.items())
+    puts = (put(key, rewrite(view.get(key), record)) for key, record in writes.items())
     return Txn().when(*unchanged(view, *writes), no_new_snapshot).then(*puts)

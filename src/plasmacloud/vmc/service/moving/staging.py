@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from plasmacloud.client import Txn, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View, Vm
-from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service import vms
@@ -51,7 +52,7 @@ async def discard(
                 hint=f"repeat the request once all servers of the pool {staging.pool!r} are online; "
                 f"if this message remains, run `plasma vm delete {staging.name}`",
             )
-        txn = txn.when(*unchanged(view, key)).then(put(key, encode_record(replace(staging, deleted=True))))
+        txn = txn.when(*unchanged(view, key)).then(put(key, rewrite(view[key], replace(staging, deleted=True))))
     return not txn.success or (await client.txn(txn)).succeeded
 
 

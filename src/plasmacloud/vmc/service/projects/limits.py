@@ -25,6 +25,7 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.validation import check_name
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import quotas
 from plasmacloud.vmc.model.devices import MAX_VLAN
 from plasmacloud.vmc.model.inventory import InventoryReader, View
@@ -120,7 +121,9 @@ async def change_limits(
         limits = _normalized(edit(limits_in(view, project)))
         if project == DEFAULT_PROJECT and limits.bucket_bytes is not None:
             raise ConfigError("the project default cannot have a bucket quota", hint="set a quota on each bucket")
-        txn = claim(view, project, exclusive=False).then(put(LIMITS + project, msgspec.json.encode(limits)))
+        txn = claim(view, project, exclusive=False).then(
+            put(LIMITS + project, rewrite(view.get(LIMITS + project), limits))
+        )
         try:
             succeeded = (await client.txn(txn)).succeeded
         except OutcomeUnknown as unknown:

@@ -19,6 +19,7 @@ from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, uncha
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import KINDS, Topology
 from plasmacloud.common.network_model.validation import members_named
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import Phase, VmSpec
@@ -70,7 +71,7 @@ def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str,
     spec = _check(inventory, disks, networks, name, new_name)
     original = spec.original_name or name
     renamed = replace(spec, name=new_name, staging="", original_name="" if original == new_name else original)
-    writes = {records.VMS + new_name: records.encode_record(renamed)}
+    writes = {records.VMS + new_name: rewrite(view[records.VMS + name], renamed)}
     writes |= {kind + new_name: view[kind + name].value for kind in _MOVED if kind + name in view}
     moves = f"{records.MOVES}{name}/"
     writes |= {
@@ -80,10 +81,10 @@ def plan_rename(view: Mapping[str, KeyValue], networks: NetworkState, name: str,
     }
     if (copies := disks.copies.get(spec.disk)) is not None:
         moved = replace(copies, vm=new_name, original_name=renamed.original_name)
-        writes[records.COPIES + spec.disk] = records.encode_record(moved)
+        writes[records.COPIES + spec.disk] = rewrite(view[records.COPIES + spec.disk], moved)
     for other in (vm.spec for vm in inventory.vms.values() if vm.spec is not None and name in vm.spec.after):
         follower = replace(other, after=_with_name(other.after, name, new_name))
-        writes[records.VMS + other.name] = records.encode_record(follower)
+        writes[records.VMS + other.name] = rewrite(view[records.VMS + other.name], follower)
 
     removed = [kind + name for kind in (*_MOVED, *_DROPPED)]
     read = {*writes, *removed, records.OWNERS + new_name, records.COPIES + spec.disk}

@@ -13,6 +13,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id, parse_snapshot_image
@@ -244,7 +245,7 @@ async def _delete(client: "Client", key: str, *, unless_finished: bool = False) 
             return None
         if unless_finished and found[0].sizes:
             return found[0]
-        deleted = msgspec.json.encode(msgspec.structs.replace(found[0], deleted=True))
+        deleted = rewrite(stored.first, msgspec.structs.replace(found[0], deleted=True))
         if (
             await client.txn(Txn().when(mod_revision(key) == stored.first.mod_revision).then(put(key, deleted)))
         ).succeeded:

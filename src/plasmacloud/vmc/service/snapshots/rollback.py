@@ -14,6 +14,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, TPM_VOLUME, VARIABLES_VOLUMES
 from plasmacloud.vmc.model.records import (
     COPIES,
@@ -26,7 +27,6 @@ from plasmacloud.vmc.model.records import (
     Phase,
     VmSpec,
     decode_record,
-    encode_record,
 )
 from plasmacloud.vmc.model.snapshots import Snapshot, next_rollback, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -92,7 +92,8 @@ async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapsh
                         wanted, running=True, force=False, paused=False, starts=now.starts + 1
                     )
                 await find_snapshot(client, spec, name)
-                txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, encode_record(wanted)))
+                stored = (await client.get(VMS + vm)).first
+                txn = Txn().when(mod_revision(VMS + vm) == revision).then(put(VMS + vm, rewrite(stored, wanted)))
                 if (await client.txn(txn)).succeeded:
                     return await record_vm_request(client, "rollback", wanted, f"rollback to {name} requested")
             await changed()

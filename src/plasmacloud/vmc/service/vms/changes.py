@@ -7,6 +7,7 @@ import msgspec
 
 from plasmacloud.client import Txn, put
 from plasmacloud.common.authorization.projects import project_of
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, seed_warnings, stored_seed
@@ -112,7 +113,7 @@ async def change(
             is_new = not is_same_text(seed, await stored_seed(client, before))
             instance_id = f"{spec.uuid}-{digest(seed)}" if is_new else spec.instance_id
             spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)
-            txn = txn.then(put(records.SEEDS + name, records.encode_record(seed)))
+            txn = txn.then(put(records.SEEDS + name, rewrite((await client.get(records.SEEDS + name)).first, seed)))
         await admit(client, now, before, spec, warn)
         if seed is not None or spec.managed_network:
             check_cloud_init(now, before, spec, seed or await stored_seed(client, before))

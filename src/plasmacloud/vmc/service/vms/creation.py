@@ -12,6 +12,7 @@ from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
 from plasmacloud.vmc.model.cloud_init import check_size, digest, seed_warnings
@@ -224,7 +225,7 @@ async def create(
             txn = join_transactions(txn, now.transaction(wanted), also(wanted) if also else Txn())
             if groups:
                 txn = join_transactions(txn, join_groups(await read_state(client), wanted, groups))
-            txn = txn.when(missing(key), missing(owner)).then(put(key, records.encode_record(wanted)))
+            txn = txn.when(missing(key), missing(owner)).then(put(key, rewrite(None, wanted)))
             if cloud_init is not None:
                 txn = txn.then(put(records.SEEDS + name, records.encode_record(cloud_init)))
             if dry_run or await _commit_new(client, txn, wanted):

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from plasmacloud.client import OutcomeUnknown, Txn, mod_revision, put, still_unknown
 from plasmacloud.common.network_model.addresses import back_off
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.service.vms.checks import check_name
@@ -67,7 +68,7 @@ async def write_spec(
             raise staging_only(name)
         if dry_run:
             return sent
-        txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, records.encode_record(sent)))
+        txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, rewrite(view[key], sent)))
         try:
             with still_unknown(unknown):
                 if (await client.txn(txn)).succeeded:

@@ -15,6 +15,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.images.allowance import ImageAllowance, read_allowance
@@ -233,7 +234,7 @@ class ImageCatalog:
         if entry == _decode(stored):
             return True
         unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
-        return (await self._client.txn(txn.when(unchanged).then(put(key, msgspec.json.encode(entry))))).succeeded
+        return (await self._client.txn(txn.when(unchanged).then(put(key, rewrite(stored, entry))))).succeeded
 
     async def _install(self, name: str, draft: Path, file: str, version: str) -> None:
         before, path = files_of(self.directory, name), self.directory / file

@@ -14,7 +14,8 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError, Txn, mod_revision, put
 from plasmacloud.client.mirror import Mirror
-from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record, encode_record
+from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.images.listener import serving_requests
@@ -93,7 +94,7 @@ class PoolContents:
                         await disk.update(functools.partial(replace, store_id=store_id))
                     case AmendSpec(amended):
                         unchanged = mod_revision(key) == answer.first.mod_revision
-                        await client.txn(Txn().when(unchanged).then(put(key, encode_record(amended))))
+                        await client.txn(Txn().when(unchanged).then(put(key, rewrite(answer.first, amended))))
                     case step:
                         await volumes.execute(step)
 

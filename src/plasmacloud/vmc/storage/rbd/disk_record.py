@@ -6,6 +6,7 @@ from typing import Final, Literal
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.storage.rbd.librados import Ceph
 
 _PADDING_BYTES: Final = 8192
@@ -95,7 +96,7 @@ def update_record(ceph: Ceph, disk: str, change: Change) -> DiskRecord:
         if (after := change(before)) == before:
             return before
         after = msgspec.structs.replace(after, revision=before.revision + 1)
-        content = msgspec.json.encode(after)
+        content = rewrite(stored, after)
         if ceph.compare_and_swap(_object_name(disk), stored, content + b" " * (-len(content) % _PADDING_BYTES)):
             return after
     raise PlasmaError(f"cannot update the record of the disk {disk} in Ceph: other clients keep changing it")

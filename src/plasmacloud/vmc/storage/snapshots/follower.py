@@ -14,6 +14,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, delete, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
 from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
@@ -168,7 +169,7 @@ class SnapshotFollower:
         for spec in _records(view, VMS, VmSpec):
             is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.disk, ""))
             if is_done and (stored := view.get(key := VMS + spec.name)):
-                cleared = msgspec.json.encode(msgspec.json.decode(stored.value) | {"rollback": ""})
+                cleared = rewrite(stored, msgspec.structs.replace(spec, rollback=""))
                 await self._client.txn(Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, cleared)))
 
     def _start(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, revision: int) -> None:
@@ -185,7 +186,8 @@ class SnapshotFollower:
         try:
             if isinstance(step, Commit) and snapshot is not None:
                 key = snapshot.key
-                write = delete(key) if step.snapshot is None else put(key, msgspec.json.encode(step.snapshot))
+                stored = (await self._client.get(key)).first
+                write = delete(key) if step.snapshot is None else put(key, rewrite(stored, step.snapshot))
                 await self._client.txn(Txn().when(mod_revision(key) == revision).then(write))
             elif isinstance(step, Fetch) and snapshot is not None:
                 await self._fetch(snapshot)

@@ -20,6 +20,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -173,7 +174,9 @@ class SnapshotManager:
                 found[0], sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
             )
             unchanged = mod_revision(done.key) == stored.first.mod_revision
-            if (await self._client.txn(Txn().when(unchanged).then(put(done.key, msgspec.json.encode(done))))).succeeded:
+            if (
+                await self._client.txn(Txn().when(unchanged).then(put(done.key, rewrite(stored.first, done))))
+            ).succeeded:
                 log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
                 return
         raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")

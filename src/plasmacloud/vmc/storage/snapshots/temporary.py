@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from plasmacloud.client import LeaseNotFound, Txn, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.snapshots import Snapshot, decode_snapshots
 
 if TYPE_CHECKING:
@@ -44,5 +45,5 @@ async def _mark_deleted(client: "Client", key: str) -> None:
     """Make one attempt, because a conflicting write causes another pass."""
     stored = await client.get(key)
     if stored.first is not None and (found := decode_snapshots(stored)):
-        deleted = msgspec.json.encode(msgspec.structs.replace(found[0], deleted=True))
+        deleted = rewrite(stored.first, msgspec.structs.replace(found[0], deleted=True))
         await client.txn(Txn().when(mod_revision(key) == stored.first.mod_revision).then(put(key, deleted)))

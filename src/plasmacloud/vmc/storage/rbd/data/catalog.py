@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.client import KeyValue, Txn, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.guests import linux
 from plasmacloud.guests.linux import recipes
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
@@ -80,4 +81,4 @@ async def _swap_entry(pool: RbdPool, key: str, stored: KeyValue | None, image: S
     if (entry := next_entry(before, *content, time.time())) == before:
         return True
     unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
-    return (await pool.client.txn(txn.when(unchanged).then(put(key, msgspec.json.encode(entry))))).succeeded
+    return (await pool.client.txn(txn.when(unchanged).then(put(key, rewrite(stored, entry))))).succeeded

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.owned_images import planned_image
@@ -105,7 +106,7 @@ class Library:
             stored = await in_thread(self._pool.ceph.read, _OBJECT)
             before = _decode(stored)
             after = replace(change(before), revision=before.revision + 1)
-            content = msgspec.json.encode(after)
+            content = rewrite(stored, after)
             content += b" " * (-len(content) % _PADDING_BYTES)  # A full pool refuses to enlarge an object.
             if await call(self._pool.ceph.compare_and_swap, _OBJECT, stored, content):
                 self._changed()

@@ -8,6 +8,7 @@ from typing import TypeVar
 import msgspec
 
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, snapshot_image, was_imported_to
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
@@ -56,7 +57,7 @@ async def swap_snapshot(client: Client, before: Snapshot, after: Snapshot | None
     stored = await client.get(before.key)
     if stored.first is None or decode_snapshots(stored) != [before]:
         return False
-    write = delete(before.key) if after is None else put(before.key, msgspec.json.encode(after))
+    write = delete(before.key) if after is None else put(before.key, rewrite(stored.first, after))
     return (await client.txn(Txn().when(mod_revision(before.key) == stored.first.mod_revision).then(write))).succeeded
 
 
