@@ -59,3 +59,5 @@ def test_the_command_returns_when_the_machine_is_ready(systemctl: Systemctl, tmp
     tokens = re.findall(r"plasma cluster join (\S+) --systemd\n", done.output)
     assert [decode_token(token).ask for token in tokens] == [(f"{address}:7350",)] * 2
     assert running_supervisor(data / "server") != os.getpid()
+    shown = invoke("cluster", "migration", "show", env={"PLASMA_SERVER_CONFIG": str(tmp_path / "server.toml")})
+    assert "host stop  migrate" in shown.output

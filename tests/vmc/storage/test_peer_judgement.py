@@ -10,7 +10,7 @@ from plasmacloud.vmc.host.agent.storage_reachability import ProbeTargets, condit
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FailoverSettings, Suspension
 from plasmacloud.vmc.model.inventory import Host, Inventory
-from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Drain, Owner, Phase
+from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Drain, HostRecord, Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.storage.replication import membership
 from plasmacloud.vmc.storage.replication.disk_peers import DiskPeers
@@ -158,6 +158,11 @@ def test_a_full_copy_waits_for_the_lease_and_for_announced_maintenance():
     peers.hosts = {"n3": Host(name="n3", drain=Drain()), "n2": Host(name="n2", drain=Drain(disks=True))}
     assert waits_s(peers) == 8
     peers.hosts = {"n2": Host(name="n2", drain=Drain())}
+    assert waits_s(peers) // 60 == 30
+    stopped = HostRecord(
+        name="n2", incarnation="", boot_id="", accelerator="", qemu="", cpus=1, memory_mib=1, stopping=True
+    )
+    peers.hosts = {"n2": Host(name="n2", record=stopped)}
     assert waits_s(peers) // 60 == 30
     peers.settings = FailoverSettings(suspension=Suspension())
     assert waits_s(peers) == 7200

@@ -174,6 +174,13 @@ def test_a_local_disk_follows_its_vm_after_repairs_have_finished():
     assert pool.copies["v-v"].complete == ("c", "b")
 
 
+def test_a_local_disk_stays_while_its_vm_waits_to_return_to_a_rebooted_host():
+    pool = Pool()
+    pool.vm("v", on="ab", host="hc", local_disk=True)
+    pool.vms["v"] = replace(pool.vms["v"], owner=replace(pool.vms["v"].owner, returns_to="ha"))
+    assert pool.settle() == 0
+
+
 def test_no_replica_is_dropped_while_the_pool_record_is_missing():
     pool = Pool(replicas=3)
     pool.vm("v", on="abc")
