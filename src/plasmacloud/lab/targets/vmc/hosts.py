@@ -34,7 +34,7 @@ _WAIT_S: Final = 120.0
 _POLL_S: Final = 0.05
 _SMALL_DISK: Final = "2g"
 _FILLED_DISK: Final = "256m"
-"""A snapshot needs 1 GiB of free space. A small disk shrinks to this size before it is filled, to save memory."""
+"""A small disk shrinks to this size before it is filled, to save memory."""
 _FILLER: Final = "filler"
 _AGENT: Final = " host agent"
 _GUEST: Final = re.compile(r"guest=([^, ]+)")

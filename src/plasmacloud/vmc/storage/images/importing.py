@@ -6,12 +6,12 @@ import leaves no file behind.
 
 import asyncio
 import hashlib
-import shutil
 from pathlib import Path
 
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.catalog import ImageCatalog
@@ -19,7 +19,7 @@ from plasmacloud.vmc.storage.images.formats import ENDINGS, VOLUME_ENDING, Image
 from plasmacloud.vmc.storage.images.protocol import Answer, ImageRefused, ImportImage, check_image_name
 from plasmacloud.vmc.storage.images.provisioning import disk_size
 from plasmacloud.vmc.storage.images.session import Session
-from plasmacloud.vmc.storage.images.volume_io import KEPT_FREE_BYTES, SYNC_BYTES, sync_path, write_sparse
+from plasmacloud.vmc.storage.images.volume_io import SYNC_BYTES, sync_path, write_sparse
 
 
 def check_new_name(catalog: ImageCatalog, name: str, *, replace: bool) -> None:
@@ -81,11 +81,12 @@ async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
 
 
 def _check_space(directory: Path, needed_bytes: int) -> None:
-    free = max(0, shutil.disk_usage(directory).free - KEPT_FREE_BYTES)
+    free_bytes, reserve_bytes = reserve.space(directory)
+    free = max(0, free_bytes - reserve_bytes)
     if needed_bytes > free:
         raise ImageRefused(
             f"the pool has {format_size(free)} free for images, but this one needs {format_size(needed_bytes)}",
-            hint=f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests",
+            hint=f"{format_size(reserve_bytes)} is reserved for the writes of guests",
         )
 
 

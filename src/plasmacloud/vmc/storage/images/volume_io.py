@@ -8,16 +8,14 @@ import asyncio
 import errno
 import fcntl
 import os
-import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
 
-KEPT_FREE_BYTES: Final = 1 << 30
-"""The space that images and snapshots leave free for the writes of guests."""
 SYNC_BYTES: Final = 64 << 20
 """A copy syncs this often, because syncing gigabytes at once would stall the guests."""
 _BLOCK_BYTES: Final = 64 << 10
@@ -131,9 +129,10 @@ def reflink(source: Path, target: Path) -> bool:
 
 def check_space(directory: Path, size_bytes: int) -> None:
     """Raise `ImageRefused` unless ``size_bytes`` fit beside the reserve."""
-    free = max(0, shutil.disk_usage(directory).free - KEPT_FREE_BYTES)
+    free_bytes, reserve_bytes = reserve.space(directory)
+    free = max(0, free_bytes - reserve_bytes)
     if size_bytes > free:
-        hint = f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests"
+        hint = f"{format_size(reserve_bytes)} is reserved for the writes of guests"
         raise ImageRefused(f"the copy needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
 
 

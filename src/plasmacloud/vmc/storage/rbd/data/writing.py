@@ -3,8 +3,9 @@
 import asyncio
 
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.engine.reserve import MAX_RESERVE_BYTES
 from plasmacloud.vmc.storage.images.protocol import Extent, ImageRefused
-from plasmacloud.vmc.storage.images.volume_io import KEPT_FREE_BYTES, CopyProgress, VolumeSource
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, VolumeSource
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
 from plasmacloud.vmc.storage.rbd.data.extents import differences
 from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
@@ -18,11 +19,11 @@ from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
 async def check_space(ceph: Ceph, size_bytes: int) -> None:
     """Refuse a copy that is known not to fit, because a full Ceph pool stalls all its guests."""
     health = await call(read_health, ceph)
-    free_bytes = max(0, health.free_bytes - KEPT_FREE_BYTES)
+    free_bytes = max(0, health.free_bytes - MAX_RESERVE_BYTES)
     if health.total_bytes and size_bytes > free_bytes:
         raise ImageRefused(
             f"the copy needs {format_size(size_bytes)}, but Ceph has {format_size(free_bytes)} free",
-            hint=f"{format_size(KEPT_FREE_BYTES)} is reserved for the writes of guests",
+            hint=f"{format_size(MAX_RESERVE_BYTES)} is reserved for the writes of guests",
         )
 
 
