@@ -16,6 +16,8 @@ LOG_BYTES: Final = 4096 * SECTOR_BYTES
 COLD_BYTES: Final = 1 << 20
 """The size of the data behind the root disk's log. It never changes, so only a full copy of the disk sends it."""
 BOOT_SECTOR: Final = Path(__file__).with_name("scribe.bin").read_bytes()
+SLOW_BOOT_SECTOR: Final = BOOT_SECTOR.replace(b"\xb9\x09\x00", b"\xb9\x24\x00")
+"""A scribe that writes every two seconds, for long runs. The changed instruction is ``mov cx, TICKS_PER_WRITE``."""
 _RECORD: Final = struct.Struct("<IHH")
 _REPORT: Final = struct.Struct("<IHHIHI")
 _LINE: Final = re.compile(rb"=([0-9A-F]{%d})\n" % (2 * _REPORT.size))
@@ -61,19 +63,19 @@ def implied_reports(content: bytes) -> list[Report]:
     return list(reports.values())
 
 
-def disk_content(drive: int = 0, log: Log = ()) -> bytes:
+def disk_content(drive: int = 0, log: Log = (), boot_sector: bytes = BOOT_SECTOR) -> bytes:
     """Return the smallest disk with this log. With the defaults, that is the guest's image."""
     records = b"".join(_RECORD.pack(boot, at, drive).ljust(SECTOR_BYTES, b"\0") for at, boot in enumerate(log, 1))
     if drive:
         return (bytes(SECTOR_BYTES) + records).ljust(LOG_BYTES, b"\0")
-    return (BOOT_SECTOR + records).ljust(LOG_BYTES, b"\0") + hashlib.shake_128(b"scribe").digest(COLD_BYTES)
+    return (boot_sector + records).ljust(LOG_BYTES, b"\0") + hashlib.shake_128(b"scribe").digest(COLD_BYTES)
 
 
-def read_log(drive: int, content: bytes) -> Log:
+def read_log(drive: int, content: bytes, boot_sector: bytes = BOOT_SECTOR) -> Log:
     """Return the log of a disk. Raises `ValueError` if any byte of the disk differs from what that log implies."""
     writers = [int.from_bytes(content[at : at + 4], "little") for at in range(SECTOR_BYTES, LOG_BYTES, SECTOR_BYTES)]
     log = tuple(writers[: [*writers, 0].index(0)])
-    expected = disk_content(drive, log).ljust(len(content), b"\0")
+    expected = disk_content(drive, log, boot_sector).ljust(len(content), b"\0")
     if len(content) < len(expected):
         raise ValueError(f"it has only {len(content)} bytes")
     if content != expected:

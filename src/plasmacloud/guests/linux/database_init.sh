@@ -17,6 +17,7 @@ obey() { # Run a command from the console: `fill` writes a file of 16 MiB, and `
   case "$1" in
     fill) dd if=/dev/random of=/data/filler bs=1M count=16 iflag=fullblock conv=fsync 2>/dev/null ;;
     trim) rm -f /data/filler && sync && fstrim /data ;;
+    slow) : >/slow ;; # Commit only twice a second.
     measure) $reference && measure ;;
     *) return ;;
   esac && echo "DONE $1."
@@ -69,6 +70,7 @@ while [ ! -e /stop ]; do
   echo "COMMIT $number in boot $boot."
   if $reference; then publish_commit; fi
   read -r -t 0.05 _ <&5
+  [ ! -e /slow ] || read -r -t 0.45 _ <&5
 done
 
 exec 3>&-

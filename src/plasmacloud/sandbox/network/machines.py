@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -137,6 +138,11 @@ class Machines(NamespaceNetwork):
         }
         self._boots = dict.fromkeys(hosts, 0)
         self._pids: dict[str, int] = {}
+        self.drives: Mapping[Path, int] = {}
+        """The absolute mount point and the size of each in-memory drive. Set this before `open`.
+
+        The drives are mounted in the switch's mount namespace, which each boot copies, so they survive power cuts.
+        """
 
     def open(self) -> None:
         problem = machines_problem()
@@ -147,6 +153,10 @@ class Machines(NamespaceNetwork):
     def pid(self, host: str) -> int:
         """Return the outside PID of the host's first process. Sending it SIGKILL powers off the host."""
         return self._pids[host]
+
+    def visible(self, path: Path) -> Path:
+        """Return where this process finds a path that may lie on one of the `drives`."""
+        return Path(f"/proc/{self._pid(SWITCH)}/root{path.resolve()}") if self.drives else path
 
     def running(self, host: str) -> bool:
         return host in self._first and self._first[host].running
@@ -292,11 +302,24 @@ class Machines(NamespaceNetwork):
 
     # -- parts of the network ----------------------------------------------------------------------------------
 
+    def _switch_namespaces(self) -> tuple[str, ...]:
+        return ("--net", "--mount") if self.drives else ("--net",)
+
+    def _prepare_switch(self) -> None:
+        super()._prepare_switch()
+        for path, size_bytes in self.drives.items():
+            path.mkdir(parents=True, exist_ok=True)
+            mount = ("mount", "-n", "-t", "tmpfs", "-o", f"size={size_bytes},mode=0755", "tmpfs", str(path))
+            self._run(SWITCH, shlex.join([*self._with_drives(), *mount]))
+
+    def _with_drives(self) -> tuple[str, ...]:
+        return ("nsenter", "--target", str(self._pid(SWITCH)), "--mount", "--") if self.drives else ()
+
     def _start(self, host: str) -> None:
         self._boots[host] += 1
         boot = f"{host}-{self._boots[host]}"
         boot_id = str((self._logs / f"boot-id-{boot}").absolute())
-        before = [*self._enter(SWITCH, net=False), *_OWN, "sh", "-e", "-c", _NEW_BOOT, boot_id]
+        before = [*self._enter(SWITCH, net=False), *self._with_drives(), *_OWN, "sh", "-e", "-c", _NEW_BOOT, boot_id]
         process = FirstProcess(
             host, self.address(host), before, self._ports[host], self._log(boot), pid_inside=1, mirrors=self._mirrors
         )

@@ -106,11 +106,11 @@ class NamespaceNetwork(Network):
         try:
             new = ["--user", "--map-root-user"] if self._with_user else []
             self._first[SWITCH] = FirstProcess(
-                SWITCH, LOOPBACK, ["unshare", *new, "--net", "--"], {}, self._log(SWITCH)
+                SWITCH, LOOPBACK, ["unshare", *new, *self._switch_namespaces(), "--"], {}, self._log(SWITCH)
             )
             self._first[SWITCH].start()
             self._wait_for(SWITCH)
-            self._run(SWITCH, "ip link set lo up; ip link add br0 type bridge; ip link set br0 up")
+            self._prepare_switch()
             for host in self.hosts:
                 self._start(host)
             for host in self.hosts:
@@ -119,6 +119,12 @@ class NamespaceNetwork(Network):
         except (ProcessError, ConfigError, OSError) as error:
             self.close()
             raise ConfigError(f"cannot create network namespaces: {error}") from error
+
+    def _switch_namespaces(self) -> tuple[str, ...]:
+        return ("--net",)
+
+    def _prepare_switch(self) -> None:
+        self._run(SWITCH, "ip link set lo up; ip link add br0 type bridge; ip link set br0 up")
 
     def _start(self, host: str) -> None:
         """Start the first process of a host without waiting for it to be ready."""

@@ -8,8 +8,17 @@ from plasmacloud.guests.scribe import Report
 from plasmacloud.lab.targets.cluster.storm.cleanup import refers_to
 from plasmacloud.lab.targets.cluster.storm.inventory import Replicas, with_replaced_disks
 from plasmacloud.lab.targets.cluster.storm.model.causes import Causes, Harm
-from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Disk, History, Volume, between, mismatch
-from plasmacloud.lab.targets.cluster.storm.model.facts import Facts
+from plasmacloud.lab.targets.cluster.storm.model.disks import (
+    DATA,
+    ROOT,
+    Disk,
+    History,
+    Volume,
+    between,
+    mismatch,
+    wrong_sizes,
+)
+from plasmacloud.lab.targets.cluster.storm.model.facts import Facts, unexplained_by_restore
 
 FIRST, SECOND, THIRD = 11, 33, 55
 
@@ -144,3 +153,19 @@ def test_a_disk_is_replaced_by_a_move_or_by_a_restore_under_its_name():
 )
 def test_a_server_may_name_a_deleted_disk_only_in_the_result_of_a_scrub(server, is_leftover):
     assert refers_to("v1/servers/default/h2", json.dumps(server).encode(), ["4df9167c"]) == is_leftover
+
+
+def test_a_snapshot_must_have_a_size_that_was_requested_for_each_volume():
+    sizes = Disk("uuid", {ROOT: Volume(sizes={3, 4}), DATA: Volume(sizes={0, 2})}).sizes()
+    assert wrong_sizes(sizes, {ROOT: 3}) == wrong_sizes(sizes, {ROOT: 4, DATA: 2}) == ""
+    assert wrong_sizes(sizes, {ROOT: 5, DATA: 2}) == "the root volume has 5 bytes, not 3 or 4"
+    assert wrong_sizes(sizes, {DATA: 2}) == "the root volume has 0 bytes, not 3 or 4"
+
+
+def test_a_restored_store_must_have_the_settings_of_its_backup_or_the_latest_ones():
+    def problems(observed):
+        backed_up, latest = {"image/a": True, "vm/1/memory": 32}, {"image/a": True, "vm/1/memory": 48}
+        return [problem.split()[0] for problem in unexplained_by_restore(observed, backed_up, latest)]
+
+    assert problems({"image/a": True, "vm/1/memory": 32}) == problems({"image/a": True, "vm/1/memory": 48}) == []
+    assert problems({"image/b": True, "vm/1/memory": 40}) == ["image/a", "image/b", "vm/1/memory"]

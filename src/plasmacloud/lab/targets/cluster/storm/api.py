@@ -122,6 +122,30 @@ class Api:
             revision = int(pairs[0]["mod_revision"]) - 1
         return versions[::-1]
 
+    async def put(self, values: Mapping[str, bytes]) -> None:
+        """Write keys to the store in one transaction. Raises `Unavailable`."""
+        puts = [{"request_put": {"key": key.encode(), "value": value}} for key, value in values.items()]
+        response = await self.send("POST", "/v3/kv/txn", msgspec.to_builtins({"success": puts}), role="store")
+        if not response.is_complete:
+            raise Unavailable(f"cannot write to the store: {response}")
+
+    async def store_status(self) -> Any:
+        """Return the status of a store member. Raises `Unavailable`."""
+        response = await self.send("POST", "/v3/maintenance/status", {}, role="store")
+        if not response.is_complete:
+            raise Unavailable(f"cannot read the store's status: {response}")
+        return response.json
+
+    async def is_compacted(self, revision: int) -> bool:
+        """Return whether the store has discarded a revision. Raises `Unavailable`."""
+        try:
+            await self._range("/", revision=revision)
+        except Unavailable as error:
+            if "compacted" not in str(error):
+                raise
+            return True
+        return False
+
     async def _range(self, key: str, end: str = "", revision: int = 0) -> list[Any]:
         limits = {name: base64.b64encode(text.encode()).decode() for name, text in (("key", key), ("range_end", end))}
         response = await self.send("POST", "/v3/kv/range", {**limits, "revision": revision}, role="store")

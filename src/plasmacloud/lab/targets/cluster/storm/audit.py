@@ -14,6 +14,7 @@ from plasmacloud.lab.targets.cluster.storm.model.disks import (
     is_one_moment,
     mismatch,
     missing_writes,
+    wrong_sizes,
 )
 from plasmacloud.lab.targets.cluster.storm.state import RoundFailed, Storm
 
@@ -61,8 +62,9 @@ async def _audit_volume(storm: Storm, vm: str, name: str) -> str:
         problem = mismatch(log, volume.promised)
         storm.journal.check("truth/rollback", problem and f"after a successful rollback, {title} {problem}")
     if not is_stopped:
-        size = storm.facts.get(f"vm/{vm}/disk/{name}")
+        size = int(storm.facts.get(f"vm/{vm}/disk/{name}", 0))
         storm.journal.check("truth/size", f"{title} has {len(content)} bytes, not {size}" * (len(content) != size))
+        volume.sizes = {size}
     for machine, file in files.items():
         replica = f"the in-sync replica of {title} on {machine}"
         if _judge(storm, "data/replica", replica, name, file, spans) is not None and len(file) != len(content):
@@ -78,6 +80,8 @@ async def _audit_snapshot(storm: Storm, vm: str, snapshot: str) -> str:
     for name, spans in capture.items():
         title = f"the {name} volume in the snapshot {snapshot} of {vm}"
         content = await _download(storm, vm, name, snapshot)
+        problem = wrong_sizes({name: storm.disks[vm].snapshot_sizes[snapshot][name]}, {name: len(content)})
+        storm.journal.check("data/snapshot-size", problem and f"in the snapshot {snapshot} of {vm}, {problem}")
         if (log := _judge(storm, "data/snapshot", title, name, content, spans)) is not None:
             logs[name], capture[name] = log, {Span(log, log)}  # From now on it must never change.
     mixed = f"the volumes in the snapshot {snapshot} of {vm} are from different moments"
@@ -88,7 +92,7 @@ async def _audit_snapshot(storm: Storm, vm: str, snapshot: str) -> str:
 def _judge(storm: Storm, rule: str, title: str, volume: str, content: bytes, spans: set[Span]) -> Log | None:
     """Return the log in a volume's content if the model allows it. Otherwise record a finding."""
     try:
-        log = read_log(VOLUMES.index(volume), content)
+        log = read_log(VOLUMES.index(volume), content, storm.boot_sector)
     except ValueError as error:
         storm.journal.check(f"{rule}-damaged", f"{title} is damaged: {error}")
         return None
@@ -109,7 +113,7 @@ async def _download(storm: Storm, vm: str, volume: str, snapshot: str = "") -> b
 
 def _read_replica(storm: Storm, machine: str, replicas: Replicas, volume: str) -> bytes:
     """Return the content of a replica's file between two of the guest's writes. A missing file is empty."""
-    file = storm.deployment.pool(machine) / replicas.file(volume)
+    file = storm.deployment.visible_pool(machine) / replicas.file(volume)
     try:
         content = file.read_bytes()
         is_stable = content == file.read_bytes()

@@ -25,7 +25,8 @@ async def delete_everything(storm: Storm) -> None:
         for vm in vms:
             if vm["status"]["state"] != "deleting":
                 await send(storm, f"DELETE /v1/vms/{vm['name']}?force=true")
-                storm.facts.apply(storm.facts.removal(f"vm/{vm['name']}"))
+                removal = storm.facts.removal(f"vm/{vm['name']}")
+                storm.facts.apply({key: None for key in removal if "/group/" not in key})  # Declared members stay.
         return "; ".join(f"{vm['name']} is {vm['status']['state']} ({vm['status']['reason']})" for vm in vms)
 
     async def refused() -> str:

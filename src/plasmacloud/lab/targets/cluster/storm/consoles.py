@@ -23,6 +23,11 @@ class Guest:
     """The monotonic time of its latest report on each host."""
     progress_s: float = 0.0
 
+    @property
+    def host(self) -> str:
+        """The host of the latest report, or an empty string."""
+        return max(self.hosts, key=self.hosts.__getitem__, default="")
+
 
 class Consoles:
     """Reads the logs from the machines' directories, which also works for a machine that is off or cut off."""
@@ -35,6 +40,7 @@ class Consoles:
         self._guests: defaultdict[str, Guest] = defaultdict(Guest)
         self._deleted_boots: set[int] = set()
         self._stamps: dict[Path, tuple[int, int]] = {}
+        self._lines: dict[Path, bytes] = {}
         self._hosts_without_logs = 0
 
     def guest(self, uuid: str) -> Guest:
@@ -55,7 +61,7 @@ class Consoles:
                 status = file.stat()
                 if (stamp := (status.st_mtime_ns, status.st_size)) != self._stamps.get(file):
                     self._stamps[file] = stamp
-                    changed.append((stamp, file, file.read_bytes()))
+                    changed.append((stamp, file, self._new_lines(file)))
         for _, file, content in sorted(changed):
             guest = self.guest(uuid := file.stem.rpartition("-")[2])
             for report in read_reports(content):
@@ -63,6 +69,12 @@ class Consoles:
                     self.read_ceph(uuid)  # The previous guest's last writes come first.
                 if self._take(guest, report):
                     guest.hosts[file.parents[2].name] = guest.progress_s
+
+    def _new_lines(self, file: Path) -> bytes:
+        """Return the complete lines that were appended to a log, or all of them if it was replaced or trimmed."""
+        lines = b"".join(file.read_bytes().rpartition(b"\n")[:2])
+        known, self._lines[file] = self._lines.get(file, b""), lines
+        return lines.removeprefix(known)
 
     @contextlib.contextmanager
     def following_replicas(self) -> Iterator[None]:

@@ -109,12 +109,12 @@ class Deployment:
         """The machine and the effect of each power cut."""
         # Settings in the environment also apply after `plasma cluster join` has written a new configuration.
         environment = {
-            **timers,
             "PLASMA_HOST_RUN_CPUS": "8",
             "PLASMA_HOST_RUN_MEMORY": "2GiB",
             "PLASMA_HOST_RUN_STOP_TIMEOUT": "10s",
             "PLASMA_VM_SERVE_BACKUP_TO": str(self.backups),
             "PLASMA_BACKUP_SERVE_STORE_ONLY": "true",
+            **timers,
         }
         if Equipment.CEPH in equipment:
             environment["PLASMA_POOL_SERVE_NAME"] = BUILT_IN_POOL
@@ -139,16 +139,17 @@ class Deployment:
             has_system_disk = name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment
             for role in (None,) if has_system_disk else self.tracked_roles:
                 self.cloud.track_writes(name, role, self.pool(name))
-            await self._configure_network(name)
+            await self._prepare_boot(name)
         if Equipment.CEPH in self.equipment:
-            await self._configure_network(CEPH)
+            await self._prepare_boot(CEPH)
             self.ceph = LocalCeph.on(self.machines, CEPH, self.directory / CEPH)
             self.ceph.start()
         await self.cloud.start()
         if self.ceph is not None:
             await self.set_up(*self.ceph.pool_add_command(DEFAULT_POOL))
 
-    async def _configure_network(self, name: str) -> None:
+    async def _prepare_boot(self, name: str) -> None:
+        """Set up what a machine loses when it is switched off."""
         if Equipment.JUMBO_FRAMES in self.equipment:
             await self.machines.set_mtu(name, JUMBO_MTU)
         if Equipment.BRIDGES in self.equipment:
@@ -199,6 +200,20 @@ class Deployment:
     def pool(self, name: str) -> Path:
         return self.directory / name / "pool"
 
+    def visible_pool(self, name: str) -> Path:
+        """Return where the lab finds a machine's `pool`, which may be a drive that only the machines have mounted."""
+        return self.machines.visible(self.pool(name))
+
+    def erase(self, directory: Path) -> None:
+        """Delete the contents of a directory of a machine that is off. The mount point of a drive remains."""
+        for entry in self.machines.visible(directory).iterdir():
+            if directory / entry.name in self.machines.drives:
+                self.erase(directory / entry.name)
+            elif entry.is_dir() and not entry.is_symlink():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+
     def rbd_volumes(self, uuid_prefix: str) -> list[bytes]:
         """Return the content of each RBD image of a VM. Blocks."""
         if self.ceph is None:
@@ -241,7 +256,7 @@ class Deployment:
         """Boot a machine into `plasma server`, or into a ``cluster init`` or ``cluster join`` command."""
         async with self.wiring:
             await self.machines.power_on(name)
-            await self._configure_network(name)
+            await self._prepare_boot(name)
         self._insert_hdd(name)
         own = ("--name", name, "--data-dir", self.directory / name, "--roles", ",".join(self._roles[name]))
         self.servers[name].start(*command, *(own if command else ()))

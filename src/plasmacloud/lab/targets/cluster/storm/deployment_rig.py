@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from plasmacloud.guests.scribe import disk_content
+from plasmacloud.guests.scribe import BOOT_SECTOR, disk_content
 from plasmacloud.lab.engine.base_rig import Progress
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import LOGS, Recorder
@@ -25,6 +25,8 @@ from plasmacloud.verify.events import AnyEvent, UnsyncedDropped
 
 class DeploymentRig:
     """Owns the deployment and the evidence."""
+
+    boot_sector = BOOT_SECTOR
 
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder) -> None:
         self.plan, self.progress = plan, Progress()
@@ -48,7 +50,7 @@ class DeploymentRig:
         """Start a deployment and import the guests' image. Raises `WaitTimeout`."""
         self.progress.doing = "forming the cluster"
         self._cluster = deployment, Api(deployment)
-        (image := deployment.directory / "scribe.raw").write_bytes(disk_content())
+        (image := deployment.directory / "scribe.raw").write_bytes(disk_content(boot_sector=self.boot_sector))
         try:
             await deployment.start()
             await self._configure(*self._cluster)
@@ -65,7 +67,7 @@ class DeploymentRig:
         deployment, api = self._cluster
         equipment = equipment_for(steps) & deployment.equipment
         consoles = Consoles(deployment.directory, deployment.rbd_volumes)
-        return Storm(self.plan, deployment, api, consoles, self._journal, equipment)
+        return Storm(self.plan, deployment, api, consoles, self._journal, equipment, boot_sector=self.boot_sector)
 
     def _record_power_cuts(self) -> None:
         """Add to the evidence what the power cuts since the last call have dropped."""

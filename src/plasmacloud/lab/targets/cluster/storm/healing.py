@@ -102,6 +102,7 @@ class _Healing:
         for command, since_s in self._recommended_s.items():
             if command not in self.applied and now_s - since_s > _REMEDY_AFTER_S:
                 self.applied.add(command)
+                self._storm.journal.intervene(f"the cluster asked for `{command}`")
                 self._storm.causes.started |= self._storm.uuids
                 self._storm.causes.moved |= self._storm.uuids
                 await self._storm.plasma(*shlex.split(command)[1:])

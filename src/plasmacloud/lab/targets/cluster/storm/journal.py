@@ -30,8 +30,15 @@ class Execution(msgspec.Struct, frozen=True):
     faults: tuple[str, ...]
 
 
+class Intervention(msgspec.Struct, frozen=True):
+    """A command that failed, or that the cluster asked for. Faults excuse this, and routine operation does not."""
+
+    round: int
+    text: str
+
+
 class Observations(msgspec.Struct):
-    """The results of a storm. ``comparisons`` counts how often each property was tested."""
+    """The results of a storm. ``comparisons`` counts how often each property was tested, and ``tests`` each rule."""
 
     findings: list[Finding] = []
     executions: list[Execution] = []
@@ -40,6 +47,9 @@ class Observations(msgspec.Struct):
     acknowledged: int = 0
     lost: int = 0
     healing_ms: list[float] = []
+    tests: dict[str, int] = {}
+    commands: int = 0
+    interventions: list[Intervention] = []
 
 
 class Journal:
@@ -64,9 +74,14 @@ class Journal:
     def check(self, rule: str, problem: str) -> None:
         """Count one test of a rule, and record a finding unless ``problem`` is empty."""
         self.count(rule.partition("/")[0])
+        self.observations.tests[rule] = self.observations.tests.get(rule, 0) + 1
         if problem:
             self.write(f"FINDING {rule}: {problem}")
             self.observations.findings.append(Finding(rule, problem, self.round, self.steps))
+
+    def intervene(self, text: str) -> None:
+        """Record that the operator has to do more than they had planned."""
+        self.observations.interventions.append(Intervention(self.round, text))
 
     def save_records(self, records: dict[str, bytes]) -> None:
         """Keep the store's records as they were when a round failed, except for those with a Ceph key."""

@@ -16,8 +16,9 @@ _RESYNC: Final = re.compile(r"finished a replica resync (.*)\n")
 class Restraint:
     """Judges the interval between two audits, for the VMs that were whole at its beginning."""
 
-    def __init__(self, storm: Storm) -> None:
+    def __init__(self, storm: Storm, *, excuses_starvation: bool = True) -> None:
         self._storm = storm
+        self._is_starved = excuses_starvation and storm.plan.untimed
         self._boots: dict[str, int] = {}
         self._generations: dict[str, int] = {}
         self._hosts: dict[str, str] = {}
@@ -30,34 +31,35 @@ class Restraint:
         vms, resyncs = await storm.get("/v1/vms"), self._read_resyncs()
         for vm in vms:
             if vm["uuid"] in self._boots:
-                await self._judge_restarts(vm["name"], vm["uuid"])
+                storm.journal.check("restraint/restart", await self._needless_restart(vm["name"], vm["uuid"]))
         for line in sorted(resyncs - self._resyncs):
             self._judge_resync(dict(word.split("=", 1) for word in shlex.split(line)))
         self._resyncs = resyncs
         running = {vm["uuid"]: vm["status"] for vm in vms if vm["status"]["state"] == RUNNING}
         self._boots = {uuid: len(storm.consoles.guest(uuid).boots) for uuid in running}
         self._generations = {uuid: status["generation"] for uuid, status in running.items()}
-        self._hosts = {uuid: status["host"] for uuid, status in running.items()}
+        self._hosts = {uuid: storm.consoles.guest(uuid).host for uuid in running}
         self._disks = {it.disk: uuid for uuid, it in (await storm.read(lambda: read_replicas(storm.api))).items()}
-        storm.causes = Causes(starved=storm.plan.untimed)
+        storm.causes = Causes(starved=self._is_starved)
 
-    async def _judge_restarts(self, name: str, uuid: str) -> None:
+    async def _needless_restart(self, name: str, uuid: str) -> str:
         storm, guest = self._storm, self._storm.consoles.guest(uuid)
-        storm.journal.count("restraint")
         if len(guest.boots) == self._boots[uuid]:
-            return
+            return ""
         records = await storm.read(lambda: storm.api.records(f"moves/{name}"))
         moves = [move for move in records.values() if move["generation"] > self._generations[uuid]]
+        # The consoles do not show all hosts, because a guest can die on its new host before it prints anything.
         hosts = {self._hosts[uuid], *(move["to_host"] for move in moves)}
-        causes = [move["cause"] for move in moves if move["cause"] != "migrated"]
+        causes = [move["cause"] for move in moves if move["cause"] not in ("migrated", "host returned")]
         # An evacuation is usually a live migration, so any other cause explains the restart better.
         cause = min(causes, key=lambda it: it == "host unhealthy", default="no cause")
-        if not storm.causes.justify_restart(uuid, hosts, cause):
-            storm.journal.check("restraint/restart", f"{name} was restarted needlessly; the cluster states: {cause}")
+        is_justified = storm.causes.justify_restart(uuid, hosts, cause)
+        return "" if is_justified else f"{name} was restarted needlessly; the cluster states: {cause}"
 
     def _judge_resync(self, fields: dict[str, str]) -> None:
         if (uuid := self._disks.get(fields["disk"])) and uuid not in self._storm.following:
-            is_needless = parse_size(fields["sent"]) >= COLD_BYTES and not self._storm.causes.justify_copy(uuid)
+            cold_bytes = next((it.cold_bytes for it in self._storm.disks.values() if it.uuid == uuid), COLD_BYTES)
+            is_needless = parse_size(fields["sent"]) >= cold_bytes and not self._storm.causes.justify_copy(uuid)
             problem = f"the disk {fields['disk']} was needlessly copied in full to {machine_of(fields['server'])}"
             self._storm.journal.check("restraint/full-copy", problem if is_needless else "")
 

@@ -3,11 +3,12 @@
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from plasmacloud.guests.scribe import BOOT_SECTOR
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.targets.cluster.storm.api import Api, Unavailable
 from plasmacloud.lab.targets.cluster.storm.consoles import Consoles
@@ -15,7 +16,7 @@ from plasmacloud.lab.targets.cluster.storm.deployment import Deployment, Equipme
 from plasmacloud.lab.targets.cluster.storm.inventory import read_replicas
 from plasmacloud.lab.targets.cluster.storm.journal import Journal
 from plasmacloud.lab.targets.cluster.storm.model.causes import Causes
-from plasmacloud.lab.targets.cluster.storm.model.disks import Capture, Disk
+from plasmacloud.lab.targets.cluster.storm.model.disks import Capture, Disk, Sizes
 from plasmacloud.lab.targets.cluster.storm.model.facts import Facts, Value
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.sandbox.cloud.local_cloud import CommandResult
@@ -48,6 +49,7 @@ class Backup:
     name: str
     capture: Capture
     facts: dict[str, Value]
+    sizes: Sizes
     was_restored: bool = False
 
 
@@ -72,8 +74,10 @@ class Storm:
     backups: list[Backup] = field(default_factory=list)
     causes: Causes = field(default_factory=Causes)
     faults: list[asyncio.Task[None]] = field(default_factory=list)
-    store_is_backed_up: bool = False
+    store_backup: dict[str, Value] | None = None
+    """The `facts_by_uuid` at the time of the store's latest backup."""
     store_was_restored: bool = False
+    boot_sector: bytes = BOOT_SECTOR
 
     @property
     def deadline_s(self) -> float:
@@ -92,6 +96,15 @@ class Storm:
             self.journal.observations.lost += volume.lost
             volume.lost = 0
         return disk.capture()
+
+    def facts_by_uuid(self, facts: Mapping[str, Value]) -> dict[str, Value]:
+        """Return facts with each VM's UUID in place of its name, which may change."""
+        renamed = {}
+        for key, value in facts.items():
+            kind, name, *rest = key.split("/")
+            is_known_vm = kind == "vm" and name in self.disks
+            renamed["/".join([kind, self.disks[name].uuid if is_known_vm else name, *rest])] = value
+        return renamed
 
     def has_written(self, uuid: str, since_s: float) -> bool:
         return self.consoles.guest(uuid).progress_s > since_s
@@ -150,6 +163,7 @@ class Storm:
         on = on or self.deployment.with_role("host")[0]
         if not self.deployment.machines.running(on):
             await self.faults_end()
+        self.journal.observations.commands += 1
         result = await self.deployment.cloud.run(*words, on=on)
         output = f": {' '.join(result.output.split())[-400:]}" if result.status else ""
         self.journal.write(f"    plasma {' '.join(map(str, words))} -> exit {result.status}{output}")
@@ -161,8 +175,8 @@ class Storm:
         if step.machine in names:
             return step.machine
         if disk := self.disks.get(step.vm):
-            if step.machine == "host" and (hosts := self.consoles.guest(disk.uuid).hosts):
-                return max(hosts, key=hosts.__getitem__)
+            if step.machine == "host" and (host := self.consoles.guest(disk.uuid).host):
+                return host
             if replicas := (await self.read(lambda: read_replicas(self.api))).get(disk.uuid):
                 return replicas.machines[-1 if step.machine == "secondary" else 0]
         return step.pick(*names, digit=2)

@@ -29,7 +29,8 @@ async def _replaced(storm: Storm, machine: str, files: Sequence[Path], replaceme
     await storm.deployment.machines.shell(machine, f"umount -n --lazy {' '.join(targets)}")
 
 
-def _qemu_program(storm: Storm) -> Path:
+def qemu_program(storm: Storm) -> Path:
+    """Return the executable of a running guest. Raises `NotApplicable`."""
     for machine in filter(storm.deployment.machines.running, storm.deployment.names):
         with contextlib.suppress(OSError):
             for pid in storm.deployment.processes(machine, GUEST):
@@ -40,7 +41,7 @@ def _qemu_program(storm: Storm) -> Path:
 
 @asynccontextmanager
 async def break_qemu(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
-    program = _qemu_program(storm)
+    program = qemu_program(storm)
     async with _replaced(storm, machine, [program], Path("/bin/false")):
         yield f"{program} exits with status 1, and {kill_all(storm, machine, GUEST)} guests were killed"
 

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from plasmacloud.base import pki
+from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.base.process import ProcessError
 from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
@@ -127,12 +128,12 @@ def has_valid_certificate(storm: Storm, machine: str) -> bool:
     return certificate.not_before <= datetime.now(UTC) <= certificate.not_after
 
 
-def expire_certificate(file: Path, authority: Path) -> None:
-    """Replace a certificate with one that differs only in having expired yesterday."""
+def expire_certificate(file: Path, authority: Path, remaining: timedelta = timedelta(days=-1)) -> None:
+    """Replace a certificate with one that differs only in its dates. By default, it expired yesterday."""
     current = x509.load_pem_x509_certificate(file.read_bytes())
     key = serialization.load_pem_private_key((authority / "ca.key").read_bytes(), password=None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
-    expiry = datetime.now(UTC) - timedelta(days=1)
+    expiry = datetime.now(UTC) + remaining
     builder = (
         x509.CertificateBuilder(current.issuer, current.subject, current.public_key(), current.serial_number)
         .not_valid_before(expiry - timedelta(days=pki.DEFAULT_DAYS))
@@ -140,7 +141,7 @@ def expire_certificate(file: Path, authority: Path) -> None:
     )
     for extension in current.extensions:
         builder = builder.add_extension(extension.value, extension.critical)
-    file.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    write_durably(file, builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
 @asynccontextmanager

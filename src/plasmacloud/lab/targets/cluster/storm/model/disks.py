@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from operator import eq
 from typing import Final, NamedTuple
 
-from plasmacloud.guests.scribe import Log, Report
+from plasmacloud.guests.scribe import COLD_BYTES, Log, Report
 
 ROOT, DATA = "root", "data"
 VOLUMES: Final = (ROOT, DATA)
@@ -26,6 +26,17 @@ class Span(NamedTuple):
 
 Capture = dict[str, set[Span]]
 """The states that each volume may have had at some moment, such as that of a snapshot."""
+Sizes = dict[str, set[int]]
+"""The sizes that each volume may have had at some moment."""
+
+
+def wrong_sizes(allowed: Sizes, actual: Mapping[str, int]) -> str:
+    """Describe the volumes that are missing or have none of their allowed sizes, or return an empty string."""
+    return "; ".join(
+        f"the {name} volume has {actual.get(name, 0)} bytes, not {' or '.join(map(str, sorted(sizes)))}"
+        for name, sizes in allowed.items()
+        if actual.get(name, 0) not in sizes
+    )
 
 
 def missing_writes(log: Log, spans: set[Span]) -> int:
@@ -90,6 +101,8 @@ class Volume:
     """The targets of the rollbacks that were requested since the last audit, whatever their outcome."""
     promised: set[Span] = field(default_factory=set)
     """The target of an acknowledged rollback from which no guest has booted yet."""
+    sizes: set[int] = field(default_factory=set, kw_only=True)
+    """The sizes that it may have. A request to create or grow it takes effect later, and 0 stands for no volume."""
     lost: int = 0
     """The acknowledged writes that were missing at a boot."""
     boots: list[int] = field(default_factory=list)
@@ -129,8 +142,9 @@ class Disk:
     uuid: str
     volumes: dict[str, Volume]
     snapshots: dict[str, Capture] = field(default_factory=dict)
-    snapshot_root_bytes: dict[str, int] = field(default_factory=dict, kw_only=True)
-    """The size of the root volume in each snapshot."""
+    snapshot_sizes: dict[str, Sizes] = field(default_factory=dict, kw_only=True)
+    cold_bytes: int = field(default=COLD_BYTES, kw_only=True)
+    """The amount of data that the guest never changes, and that only a full copy sends."""
     _first_logs: dict[int, dict[str, Log]] = field(default_factory=dict)
     _former_writers: set[tuple[str, int]] = field(default_factory=set, init=False)
 
@@ -142,6 +156,15 @@ class Disk:
     def capture(self) -> Capture:
         """Return the states that the volumes may have now."""
         return {name: volume.allowed for name, volume in self.volumes.items()}
+
+    def sizes(self) -> Sizes:
+        """Return the sizes that the volumes may have now."""
+        return {name: set(volume.sizes) for name, volume in self.volumes.items()}
+
+    def allow_sizes(self, sizes: Sizes) -> None:
+        """Let the volumes have the sizes of the copy that they come from, until they have grown again."""
+        for name in sizes.keys() & self.volumes.keys():
+            self.volumes[name].sizes |= sizes[name]
 
     def follow(self, reports: Iterable[Report], history: History) -> Iterator[tuple[str, str]]:
         """Advance to the guest's new reports, and yield the rule and the description of each violation."""

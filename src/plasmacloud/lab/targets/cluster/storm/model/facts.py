@@ -43,3 +43,18 @@ class Facts(dict[str, Value]):
             elif expected != actual:
                 yield f"truth/{kind}", f"{key} is {actual}, but the acknowledged requests have made it {expected}"
             self.apply({key: actual})
+
+
+def unexplained_by_restore(
+    observed: Mapping[str, Value], backed_up: Mapping[str, Value], latest: Mapping[str, Value]
+) -> Iterator[str]:
+    """Describe each fact of a restored store that is neither as in its backup nor as it was before the restore.
+
+    The restore procedure deletes snapshots, and the members of a group outlive their VMs, so neither is compared.
+    A disk that is newer than the backup returns detached, and a newer CD is ejected.
+    """
+    for key in sorted({*observed, *backed_up, *latest}):
+        actual, old, new = observed.get(key), backed_up.get(key), latest.get(key)
+        is_unplugged = key.endswith("/detached" if actual else "/cdrom")
+        if actual not in (old, new) and not is_unplugged and "/snapshot/" not in key and "/group/" not in key:
+            yield f"{key} is {actual}, but was {old} at the backup and {new} before the restore"

@@ -2,6 +2,8 @@
 
 import asyncio
 import time
+from collections.abc import Sequence
+from typing import Any, Final
 
 import msgspec
 import zstandard
@@ -24,6 +26,8 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import Backup, NotApplicable, Storm
 
+_JOB: Final = "/v1/backup-jobs/nightly"
+
 
 @operation("POST /v1/vms/{name}/backups")
 async def back_up(storm: Storm, step: Step) -> None:
@@ -36,7 +40,8 @@ async def back_up(storm: Storm, step: Step) -> None:
 
 
 def _remember(storm: Storm, vm: str, name: str, before: Capture) -> None:
-    storm.backups.append(Backup(vm, name, between(before, storm.capture(vm)), storm.facts.below(f"vm/{vm}")))
+    capture = between(before, storm.capture(vm))
+    storm.backups.append(Backup(vm, name, capture, storm.facts.below(f"vm/{vm}"), storm.disks[vm].sizes()))
 
 
 async def _choose(storm: Storm, step: Step) -> Backup:
@@ -52,6 +57,7 @@ async def restore_backup(storm: Storm, backup: Backup, vm: str) -> None:
     await change(storm, request, {"name": vm, "start": True}, copy_effects(backup.facts, vm, RUNNING))
     backup.was_restored = True
     await adopt_vm(storm, vm, backup.capture)
+    storm.disks[vm].allow_sizes(backup.sizes)
 
 
 @operation("POST /v1/vms/{name}/backups/{backup}/restore")
@@ -95,20 +101,36 @@ async def repair_backup(storm: Storm, step: Step) -> None:
 @operation("PUT /v1/backup-jobs/{job}", "POST /v1/backup-jobs/{job}/run", "DELETE /v1/backup-jobs/{job}", slow=True)
 async def run_backup_job(storm: Storm, step: Step) -> None:
     await leave_ovn(storm, step.vm)
-    job, listing = "/v1/backup-jobs/nightly", f"/v1/vms/{step.vm}/backups"
-    earlier, before = {it["name"] for it in await storm.get(listing)}, storm.capture(step.vm)
+    await define_job(storm, keep=100)
+    await run_job(storm, [step.vm])
+    await insist(storm, f"DELETE {_JOB}")
+
+
+async def define_job(storm: Storm, **settings: object) -> None:
+    """Create the backup job, at a time of day that the run does not reach."""
     in_twelve_hours = time.strftime("%H:%M", time.gmtime(time.time() + 12 * 3600))
-    if (await insist(storm, f"PUT {job}", {"at": in_twelve_hours, "keep": 100})).is_refusal:
-        raise NotApplicable("the job was refused")
-    await insist(storm, f"POST {job}/run")
+    if (response := await insist(storm, f"PUT {_JOB}", {"at": in_twelve_hours, **settings})).is_refusal:
+        raise NotApplicable(f"the job was refused with {response}")
+
+
+async def run_job(storm: Storm, vms: Sequence[str]) -> str:
+    """Run the backup job, add its verified backups of these VMs to the model, and return its problem, if any."""
+
+    async def read_job() -> Any:
+        return (await storm.get("/v1/backup-jobs"))[0]
+
+    async def verified() -> set[tuple[str, str]]:
+        return {(vm, it["name"]) for vm in vms for it in await storm.get(f"/v1/vms/{vm}/backups") if it["verified"]}
 
     async def unfinished() -> str:
-        jobs = await storm.api.get("/v1/backup-jobs")
-        return "" if any(each["finished_ns"] for each in jobs) else "a requested run of a backup job does not end"
+        has_ended = (await read_job())["finished_ns"] != previous_ns
+        return "" if has_ended else "a requested run of a backup job does not end"
 
+    earlier, previous_ns = await verified(), (await read_job())["finished_ns"]
+    before = {vm: storm.capture(vm) for vm in vms}
+    await insist(storm, f"POST {_JOB}/run")
     await machines_return(storm)
     storm.journal.check("healing/backup-job", await storm.persisting(unfinished, 3 * storm.deadline_s))
-    await insist(storm, f"DELETE {job}")
-    for backup in await storm.get(listing):
-        if backup["verified"] and backup["name"] not in earlier:
-            _remember(storm, step.vm, backup["name"], before)
+    for vm, name in sorted(await verified() - earlier):
+        _remember(storm, vm, name, before[vm])
+    return str((await read_job())["problem"])

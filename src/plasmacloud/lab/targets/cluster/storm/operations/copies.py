@@ -12,7 +12,7 @@ from plasmacloud.lab.targets.cluster.storm.inventory import (
     RUNNING,
     STOPPED,
 )
-from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Span, between
+from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Span, between, wrong_sizes
 from plasmacloud.lab.targets.cluster.storm.model.facts import Value
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
 from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change
@@ -46,7 +46,9 @@ async def snapshot(storm: Storm, step: Step) -> None:
     capture, listed = between(before, storm.capture(step.vm)), (await storm.get(f"{path}/{name}"))["disks"]
     # A volume that was only just added may not exist yet.
     disk.snapshots[name] = {volume: it for volume, it in capture.items() if volume in listed or it != {Span()}}
-    disk.snapshot_root_bytes[name] = listed[ROOT]
+    disk.snapshot_sizes[name] = disk.sizes()
+    problem = wrong_sizes(disk.snapshot_sizes[name], listed)
+    storm.journal.check("truth/snapshot-size", problem and f"in the new snapshot {name} of {step.vm}, {problem}")
 
 
 @operation("POST /v1/vms/{name}/snapshots/{snapshot}/rollback")
@@ -63,6 +65,7 @@ async def rollback(storm: Storm, step: Step) -> None:
     response = await change(storm, f"POST /v1/vms/{step.vm}/snapshots/{name}/rollback?force=true&{WAIT}")
     is_acknowledged = response.status in (200, 202)
     disk.roll_back(disk.snapshots[name], acknowledged=is_acknowledged)
+    disk.allow_sizes(disk.snapshot_sizes[name])
     if not is_acknowledged and not (await storm.get(f"/v1/vms/{step.vm}"))["spec"]["running"]:
         storm.facts.apply({f"vm/{step.vm}": STOPPED})  # The power-off is a step of its own, which comes first.
 
@@ -75,13 +78,17 @@ async def clone(storm: Storm, step: Step) -> None:
     has_only_root = disk.volumes.keys() == {ROOT} and f"vm/{step.vm}/cdrom" not in storm.facts
     if name not in disk.snapshots or not has_only_root or DATA in disk.snapshots[name]:
         name = ""  # The model does not predict the settings of a data disk or CD that was replaced since the snapshot.
+    elif len(disk.snapshot_sizes[name][ROOT] - {0}) > 1:
+        name = ""  # The snapshot was taken while the disk was growing, so the clone could have either size.
     body = {"name": step.other_vm, "snapshot": name, "running": state == RUNNING}
     effects = copy_effects(storm.facts.below(f"vm/{step.vm}"), step.other_vm, state)
     if name:  # The VM's disk may have grown since the snapshot.
-        effects[f"vm/{step.other_vm}/disk/{ROOT}"] = disk.snapshot_root_bytes[name]
+        effects[f"vm/{step.other_vm}/disk/{ROOT}"] = max(disk.snapshot_sizes[name][ROOT])
     before = storm.capture(step.vm)
     await change(storm, f"POST /v1/vms/{step.vm}/clone?{WAIT}", body, effects)
     await adopt_vm(storm, step.other_vm, disk.snapshots[name] if name else between(before, storm.capture(step.vm)))
+    if not name:
+        storm.disks[step.other_vm].allow_sizes(disk.sizes())
 
 
 @operation("POST /v1/vms/{name}/image", "DELETE /v1/images/{name}")
@@ -105,7 +112,7 @@ async def import_vm(storm: Storm, step: Step) -> None:
         encoded = json.dumps(message).encode()
         return len(encoded).to_bytes(4) + encoded
 
-    name, key, content = step.other_vm, f"vm/{step.other_vm}", disk_content()
+    name, key, content = step.other_vm, f"vm/{step.other_vm}", disk_content(boot_sector=storm.boot_sector)
     await delete_vm(storm, name)
     settings: dict[str, Value] = {"memory_mib": 32, "network": "none"}
     settings |= storm.deployment.replica_setting(step.pick(2, 3))

@@ -41,6 +41,7 @@ async def grow_disk(storm: Storm, step: Step) -> None:
     key = f"vm/{step.vm}/disk/{name}"
     size = int(storm.facts[key]) + MIB
     await change(storm, f"PATCH /v1/vms/{step.vm}/disks/{name}", {"size_bytes": size}, {key: size})
+    storm.disks[step.vm].volumes[name].sizes.add(size)
 
 
 @operation()
@@ -66,7 +67,7 @@ async def _add_disk(storm: Storm, step: Step) -> None:
         await change(storm, f"POST /v1/vms/{step.vm}/disks", {"name": DATA, "size_bytes": size}, effects)
     else:
         await change(storm, f"PUT /v1/vms/{step.vm}/disks/{DATA}?{WAIT}", {"size_bytes": size}, effects)
-    storm.disks[step.vm].volumes[DATA] = Volume()
+    storm.disks[step.vm].volumes[DATA] = Volume(sizes={0, size})
 
 
 async def _pending_deletion(storm: Storm, vm: str) -> str:

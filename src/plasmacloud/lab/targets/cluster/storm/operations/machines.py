@@ -2,9 +2,13 @@
 
 import asyncio
 import contextlib
+import signal
+import sys
+import time
 from collections.abc import AsyncIterator
+from typing import NamedTuple
 
-from plasmacloud.lab.targets.cluster.storm.healing import heal, machines_return
+from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     PAUSED,
     RUNNING,
@@ -49,13 +53,56 @@ async def drain(storm: Storm, step: Step) -> None:
 
 @operation(slow=True)
 async def reboot_machine(storm: Storm, step: Step) -> None:
-    """Reboot a machine as the manual describes, which must neither restart a guest nor copy a disk."""
-    machine, deployment = await storm.machine(step), storm.deployment
-    async with drained(storm, machine, keep_disks=True), deployment.in_use[machine]:
-        await deployment.servers[machine].process.stop_async(storm.deadline_s)
-        await deployment.power_off([machine])
-        await deployment.power_on(machine)
-        await machines_return(storm)
+    """Reboot a machine after a drain, which must neither restart a guest nor copy a disk."""
+    machine = await storm.machine(step)
+    async with drained(storm, machine, keep_disks=True):
+        await reboot(storm, machine)
+
+
+@operation(slow=True)
+async def reboot_without_drain(storm: Storm, step: Step) -> None:
+    """Reboot a machine that runs guests. Unless a fault interferes, they must migrate and no disk may be copied."""
+    machine = await storm.machine(step)
+    can_migrate = storm.deployment.servers[machine].plan.python == sys.executable  # Earlier releases cannot.
+    if can_migrate:
+        await follow_manual(storm, "cluster", "migration", "set", "--on-host-stop", "migrate")
+    await _resume_guests(storm)
+    if step.pick(True, False):
+        await heal(storm)
+    if storm.faults or not can_migrate:  # A guest that cannot migrate is shut down.
+        storm.causes.faults.append((Harm.POWER_CUT, [machine], storm.deadline_s))
+    await reboot(storm, machine)
+    await heal(storm)
+
+
+async def reboot(storm: Storm, machine: str) -> None:
+    """Do what `reboot` does on a machine, and wait until its roles are ready again."""
+    async with storm.deployment.in_use[machine]:
+        await switch_off(storm, machine)
+        await storm.deployment.power_on(machine)
+    await machines_return(storm)
+    storm.journal.write(f"    {machine} has booted")
+
+
+async def switch_off(storm: Storm, *machines: str) -> None:
+    """Send SIGTERM to `plasma server` as systemd does, and cut each machine's power once it has exited."""
+
+    async def stop(machine: str) -> None:
+        process = storm.deployment.servers[machine].process
+        await process.stop_async(BOOT_S)
+        problem = f"{process.name} did not stop within {BOOT_S:g} s" if process.returncode == -signal.SIGKILL else ""
+        storm.journal.check("healing/stop", problem)
+        storm.journal.write(f"    {machine} has stopped with status {process.returncode}")
+        await storm.deployment.power_off([machine])
+
+    storm.journal.write(f"    stopping {', '.join(machines)}")
+    await asyncio.gather(*map(stop, machines))
+
+
+async def _resume_guests(storm: Storm) -> None:
+    for vm in storm.disks:
+        if storm.facts[f"vm/{vm}"] == PAUSED:
+            await ensure_running(storm, vm)
 
 
 @operation("POST /v1/pools/{name}/rebalance")
@@ -67,16 +114,22 @@ async def rebalance(storm: Storm, step: Step) -> None:
 @operation(slow=True)
 async def shut_down_cluster(storm: Storm, step: Step) -> None:
     await heal(storm)
-    for vm in storm.disks:
-        if storm.facts[f"vm/{vm}"] == PAUSED:
-            await ensure_running(storm, vm)
+    await _resume_guests(storm)
     storm.causes.started |= storm.uuids
     await follow_manual(storm, "cluster", "shutdown", "--yes")
     await follow_manual(storm, "cluster", "start")
 
 
+class Outage(NamedTuple):
+    """A power cut at the monotonic time ``began_s``, and the ``seconds`` within which each guest wrote again."""
+
+    began_s: float
+    proof: str
+    seconds: dict[str, float]
+
+
 @contextlib.asynccontextmanager
-async def dead(storm: Storm, machine: str) -> AsyncIterator[None]:
+async def dead(storm: Storm, machine: str) -> AsyncIterator[Outage]:
     """Cut a machine's power as soon as the cluster says that it may die, and require that all guests continue.
 
     The caller switches the machine on again.
@@ -87,8 +140,10 @@ async def dead(storm: Storm, machine: str) -> AsyncIterator[None]:
         return "" if outlook["may_die"] else f"{machine} must not die"
 
     async def stalled() -> str:
-        running = (vm for vm in storm.disks if storm.facts[f"vm/{vm}"] == RUNNING)
-        silent = [vm for vm in running if not storm.has_written(storm.disks[vm].uuid, since_s)]
+        for vm, disk in storm.disks.items():
+            if storm.has_written(disk.uuid, since_s):
+                outage.seconds.setdefault(vm, storm.consoles.guest(disk.uuid).progress_s - outage.began_s)
+        silent = [vm for vm in storm.disks if storm.facts[f"vm/{vm}"] == RUNNING and vm not in outage.seconds]
         return f"{machine} was allowed to die, but without it these VMs are down: {', '.join(silent)}" if silent else ""
 
     await machines_return(storm)
@@ -96,10 +151,11 @@ async def dead(storm: Storm, machine: str) -> AsyncIterator[None]:
         raise NotApplicable(problem)
     async with storm.deployment.in_use[machine]:
         storm.causes.faults.append((Harm.POWER_CUT, [machine], storm.deadline_s))
-        storm.journal.write(f"    {await storm.deployment.power_off([machine])}")
+        outage = Outage(time.monotonic(), await storm.deployment.power_off([machine]), {})
+        storm.journal.write(f"    {outage.proof}")
         since_s = storm.now_s() + 1
         await storm.require("truth/may-die", stalled)
-        yield
+        yield outage
 
 
 @operation("POST /v1/hosts/{name}/confirm-dead", slow=True)

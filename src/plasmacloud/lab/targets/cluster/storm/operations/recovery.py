@@ -9,6 +9,7 @@ from plasmacloud.guests.scribe import LOG_BYTES
 from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
+    STOPPED,
     Replicas,
     read_facts,
     read_replicas,
@@ -16,7 +17,7 @@ from plasmacloud.lab.targets.cluster.storm.inventory import (
 )
 from plasmacloud.lab.targets.cluster.storm.model.causes import Harm
 from plasmacloud.lab.targets.cluster.storm.model.disks import ROOT, Disk
-from plasmacloud.lab.targets.cluster.storm.model.facts import Facts
+from plasmacloud.lab.targets.cluster.storm.model.facts import Facts, unexplained_by_restore
 from plasmacloud.lab.targets.cluster.storm.operations.machines import dead
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
 from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change, follow_manual, insist, send
@@ -60,34 +61,51 @@ async def repair_bit_rot(storm: Storm, step: Step) -> None:
 
 @operation(slow=True)
 async def replace_drive(storm: Storm, step: Step) -> None:
-    machine, deployment = await storm.machine(step), storm.deployment
+    machine = await storm.machine(step)
     await heal(storm)
     async with dead(storm, machine):
-        shutil.rmtree(deployment.pool(machine))
-        shutil.rmtree(deployment.pool(machine).with_name("saved-pool"), ignore_errors=True)
-        deployment.pool(machine).mkdir()
-        await deployment.power_on(machine)
-        await follow_manual(storm, "disk", "replaced", deployment.pool(machine), on=machine)
-        await follow_manual(storm, "server", "--reload", on=machine)
+        await boot_with_new_drive(storm, machine)
     await heal(storm)
+
+
+async def boot_with_new_drive(storm: Storm, machine: str) -> None:
+    """Replace the pool's drive in a machine that is off."""
+    deployment = storm.deployment
+    deployment.erase(deployment.pool(machine))
+    shutil.rmtree(deployment.pool(machine).with_name("saved-pool"), ignore_errors=True)
+    await deployment.power_on(machine)
+    await _confirm_new_disk(storm, machine, "pool")
 
 
 @operation("DELETE /v1/hosts/{name}", slow=True)
 async def replace_machine(storm: Storm, step: Step) -> None:
-    machine, deployment = await storm.machine(step), storm.deployment
+    machine = await storm.machine(step)
     await heal(storm)
     async with dead(storm, machine):
         await send(storm, f"DELETE /v1/hosts/{machine}")
-        await follow_manual(storm, "cluster", "leave", machine)
-        shutil.rmtree(deployment.directory / machine)
-        await _join(storm, machine)
-        await follow_manual(storm, "server", "--reload", on=machine)  # This succeeds once the join has finished.
-        for role in ("objects", "metrics"):
-            if machine in deployment.with_role(role):
-                await follow_manual(storm, "disk", "replaced", deployment.directory / machine / role, on=machine)
-                await follow_manual(storm, "server", "--reload", on=machine)
-        await machines_return(storm)
+        await boot_new_machine(storm, machine)
     await heal(storm)
+
+
+async def boot_new_machine(storm: Storm, machine: str) -> None:
+    """Remove a machine that is off from the cluster, and let an empty one join under its name."""
+    deployment = storm.deployment
+    await follow_manual(storm, "cluster", "leave", machine)
+    deployment.erase(deployment.directory / machine)
+    await _join(storm, machine)
+    for role in ("objects", "metrics"):
+        if machine in deployment.with_role(role):
+            await _confirm_new_disk(storm, machine, role)
+    await machines_return(storm)
+
+
+async def _confirm_new_disk(storm: Storm, machine: str, role: str) -> None:
+    async def booting() -> str:
+        return "" if storm.deployment.servers[machine].roles() else f"`plasma server` does not start on {machine}"
+
+    await storm.require("healing/role-down", booting, BOOT_S)
+    await follow_manual(storm, "disk", "replaced", storm.deployment.directory / machine / role, on=machine)
+    await follow_manual(storm, "server", "--reload", on=machine)
 
 
 async def _join(storm: Storm, machine: str, inviter: str | None = None) -> None:
@@ -99,13 +117,13 @@ async def _join(storm: Storm, machine: str, inviter: str | None = None) -> None:
 async def back_up_store(storm: Storm, step: Step) -> None:
     await heal(storm)
     await follow_manual(storm, "backup", "run", storm.deployment.directory / "store-backups", "--store-only")
-    storm.store_is_backed_up = True
+    storm.store_backup = storm.facts_by_uuid(storm.facts)
 
 
 @operation("POST /v1/orphaned-disks/adopt", slow=True)
 async def restore_store(storm: Storm, step: Step) -> None:
     """Put the store back to its backup. The settings may go back in time with it, but the data of no VM may."""
-    if not storm.store_is_backed_up:
+    if storm.store_backup is None:
         await back_up_store(storm, step)
     await heal(storm)
     deployment, first = storm.deployment, step.pick("h1", "h2", "h3")
@@ -154,6 +172,7 @@ async def _accept_restored_settings(storm: Storm, latest: dict[str, Replicas], n
     moved = with_replaced_disks(restored, latest)
     for vm in storm.disks:
         storm.capture(vm)
+    latest_facts = storm.facts_by_uuid(storm.facts)
     disks = {disk.uuid: disk for disk in storm.disks.values()}
     storm.disks, storm.backups = {}, []
     for vm in await storm.get("/v1/vms"):
@@ -168,8 +187,13 @@ async def _accept_restored_settings(storm: Storm, latest: dict[str, Replicas], n
     for name in sorted(networks.keys() - await _read_networks(storm)):
         await insist(storm, f"PUT /v1/networks/{name}?trial=0", networks[name])
     await _adopt_orphans(storm, list(disks.values()))
+    observed = await storm.read(lambda: read_facts(storm.api))
+    assert storm.store_backup is not None
+    latest_facts |= {f"vm/{uuid}": STOPPED for uuid in disks}  # An adopted VM is stopped.
+    problems = unexplained_by_restore(storm.facts_by_uuid(observed), storm.store_backup, latest_facts)
+    storm.journal.check("truth/restored-settings", "; ".join(problems))
     storm.facts = Facts()
-    storm.facts.apply(await storm.read(lambda: read_facts(storm.api)))
+    storm.facts.apply(observed)
 
 
 async def _adopt_orphans(storm: Storm, disks: list[Disk]) -> None:

@@ -20,6 +20,9 @@ async def send(storm: Storm, request: str, body: object = None, *, role: str = "
     """Send a request such as ``POST /v1/vms``, and add it to the transcript."""
     method, path = request.split()
     response = await storm.api.send(method, path, body, role=role, timeout_s=_TIMEOUT_S)
+    storm.journal.observations.commands += 1
+    if not (200 <= response.status < 300 or response.is_refusal):
+        storm.journal.intervene(f"{request} was answered with {response}")
     shown = (
         "" if body is None or isinstance(body, bytes) or "password" in str(body) else msgspec.json.encode(body).decode()
     )
@@ -70,7 +73,11 @@ async def follow_manual(storm: Storm, *words: str | Path, on: str | None = None)
     async def problem() -> str:
         nonlocal output
         status, output = await storm.plasma(*words, on=on)
-        return f"`plasma {words[0]} {words[1]}` fails: {' '.join(output.split())[-300:]}" if status else ""
+        if not status:
+            return ""
+        failure = f"`plasma {words[0]} {words[1]}` fails: {' '.join(output.split())[-300:]}"
+        storm.journal.intervene(failure)
+        return failure
 
     await storm.require("healing/procedure", problem)
     return output

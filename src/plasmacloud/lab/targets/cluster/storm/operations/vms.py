@@ -26,16 +26,22 @@ _FIRST_WRITE_S: Final = 5.0
 
 
 async def launch_vm(
-    storm: Storm, step: Step, image: str = IMAGE, root: set[Span] | None = None, root_bytes: int = 3 * MIB
+    storm: Storm,
+    step: Step,
+    image: str = IMAGE,
+    root: set[Span] | None = None,
+    root_bytes: int = 3 * MIB,
+    *,
+    labels: Mapping[str, object] | None = None,
 ) -> None:
-    """Create the step's VM from an image whose content is ``root``."""
+    """Create the step's VM from an image whose content is ``root``. The model ignores the settings in ``labels``."""
     key, equipment = f"vm/{step.vm}", storm.equipment
     network = f"bridge:{BRIDGE}" if Equipment.BRIDGES in equipment and "@" not in step.vm else "none"
     settings: dict[str, Value] = {"memory_mib": 32, "network": network}
     settings |= storm.deployment.replica_setting(step.pick(2, 3, digit=1))
     sizes = {ROOT: root_bytes} | step.pick({DATA: 4 * MIB}, {DATA: 3 * MIB}, {}, digit=2)
     disks = {name: {"size_bytes": size} for name, size in sizes.items() if name != ROOT}
-    body = {"image": image, "disk_bytes": sizes[ROOT], "disks": disks, **settings}
+    body = {"image": image, "disk_bytes": sizes[ROOT], "disks": disks, **settings, **(labels or {})}
     if Equipment.TPM in equipment:
         body["tpm"] = True
     effects = {key: RUNNING, **{f"{key}/{name}": value for name, value in settings.items()}}
@@ -51,6 +57,8 @@ async def adopt_vm(storm: Storm, vm: str, content: Capture) -> None:
     """Add the disk of a VM that was just created to the model. Volumes without ``content`` must be blank."""
     uuid = (await storm.get(f"/v1/vms/{vm}"))["uuid"]
     volumes = {name: Volume(set(content.get(name, {Span()}))) for name in storm.facts.names(f"vm/{vm}/disk")}
+    for name, volume in volumes.items():
+        volume.sizes = {0, int(storm.facts[f"vm/{vm}/disk/{name}"])}
     storm.disks[vm] = Disk(uuid, volumes)
     for uuids in (storm.uuids, storm.causes.started, storm.causes.moved):
         uuids.add(uuid)
@@ -64,8 +72,9 @@ def copy_effects(facts: Mapping[str, Value], vm: str, state: str) -> dict[str, V
 
 
 async def delete_vm(storm: Storm, vm: str) -> None:
-    """Delete a VM if it exists."""
+    """Delete a VM if it exists, after its security groups, which would keep its name."""
     if vm in storm.disks:
+        await _delete_groups(storm, vm)
         storm.capture(vm)
         await change(storm, f"DELETE /v1/vms/{vm}?force=true&{WAIT}", None, storm.facts.removal(f"vm/{vm}"))
         storm.consoles.forget(storm.disks.pop(vm).uuid)
@@ -78,10 +87,14 @@ def is_on_ovn(storm: Storm, vm: str) -> bool:
 
 async def leave_ovn(storm: Storm, vm: str) -> None:
     if is_on_ovn(storm, vm):
-        for group in storm.facts.names(f"vm/{vm}/group"):
-            effects = dict.fromkeys(key for key in storm.facts if key.endswith(f"group/{group}"))
-            await change(storm, f"DELETE /v1/security-groups/{group}?trial=0", None, effects)
+        await _delete_groups(storm, vm)
         await change(storm, f"PATCH /v1/vms/{vm}", {"network": "none"}, {f"vm/{vm}/network": "none"})
+
+
+async def _delete_groups(storm: Storm, vm: str) -> None:
+    for group in storm.facts.names(f"vm/{vm}/group"):
+        effects = dict.fromkeys(key for key in storm.facts if key.endswith(f"group/{group}"))
+        await change(storm, f"DELETE /v1/security-groups/{group}?trial=0", None, effects)
 
 
 async def ensure_running(storm: Storm, vm: str) -> None:
