@@ -45,6 +45,7 @@ _WHOLE_CLOUD_MODULES = (
     "tests/console/test_daily_work.py",
     "tests/docs/test_tutorial.py",
     "tests/lab/targets/cluster_storm/test_cluster_storm_run.py",
+    "tests/lab/targets/cluster_storm/test_cluster_year_run.py",
     "tests/lab/targets/test_cluster_runs.py",
     "tests/lab/targets/test_prismnet_runs.py",
     "tests/lab/targets/vmc/test_linux_runs.py",

@@ -29,7 +29,10 @@ def judge_record(record: Record, directory: Path) -> ScenarioResult:
         times = suite.distributions(case, directory)
         judged = _judgement(case, suite.must_hold, checks, suite.verdict(checks), times, suite.counts(case, directory))
         return msgspec.structs.replace(
-            judged, degraded=suite.degraded(case, directory), **suite.totals(case, directory)
+            judged,
+            degraded=suite.degraded(case, directory),
+            trends=suite.trends(case, directory),
+            **suite.totals(case, directory),
         )
     scenario = find_scenario(case.plan.scenario)
     checks = scenario.judge(case)

@@ -135,7 +135,8 @@ def lab() -> None:
     "--only",
     multiple=True,
     metavar="NAME",
-    help="val13x, partial-failures: run only this case; cluster-storm: draw only this operation or fault. Repeatable.",
+    help="val13x, partial-failures: run only this case; cluster-storm: draw only this operation or fault; "
+    "cluster-year: run only this part. Repeatable.",
 )
 @click.option(
     "--store",

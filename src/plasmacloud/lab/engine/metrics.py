@@ -32,6 +32,7 @@ _WORDS = {
     "own_host_ms": "VMs of that host",
     "return_ms": "gateway's return",
     "storm_gap_ms": "longest gap",
+    "reboot_ms": "reboot of a host",
     "back_ms": "full recovery",
     "gap_ms": "longest time without a tick",
     "client_ms": "client served again",

@@ -39,6 +39,19 @@ class PowerCutTotals(msgspec.Struct, frozen=True):
     problems: list[str]
 
 
+class Trend(msgspec.Struct, frozen=True):
+    """The usage of a resource in each month. ``limit`` applies to the median of the last ``judged`` months."""
+
+    title: str
+    unit: str
+    values: list[float]
+    limit: float | None = None
+    judged: int = 0
+
+    def amount(self, value: float) -> str:
+        return f"{value:,.{0 if value >= 100 else 1}f} {self.unit}".strip()
+
+
 class ScenarioResult(msgspec.Struct, frozen=True):
     """The result of one scenario on one target. Each distribution is in the unit that its name ends with."""
 
@@ -64,6 +77,7 @@ class ScenarioResult(msgspec.Struct, frozen=True):
     """The number of faults injected, also in trials that did not complete. Older reports lack this field."""
     degraded: list[DegradedState] = []
     power_cuts: PowerCutTotals | None = None
+    trends: list[Trend] = []
 
     @property
     def injected(self) -> int:

@@ -19,7 +19,7 @@ from plasmacloud.verify.checks import Check, Verdict, combine
 from plasmacloud.verify.events import AnyEvent
 
 if TYPE_CHECKING:
-    from plasmacloud.lab.engine.result import DegradedState, ScenarioResult
+    from plasmacloud.lab.engine.result import DegradedState, ScenarioResult, Trend
     from plasmacloud.lab.engine.run_request import RunRequest
 
 
@@ -131,6 +131,10 @@ class Suite(ABC):
 
     def degraded(self, case: Case, directory: Path) -> list["DegradedState"]:
         """Return what kept working while a component was unavailable, for suites that measure this."""
+        return []
+
+    def trends(self, case: Case, directory: Path) -> list["Trend"]:
+        """Return the resource usage that the report plots, for suites that measure it."""
         return []
 
     def headline(self, judgement: "ScenarioResult") -> str:

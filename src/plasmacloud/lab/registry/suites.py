@@ -13,6 +13,7 @@ from plasmacloud.lab.targets.cluster.acceptance.suites import Acceptance, Cluste
 from plasmacloud.lab.targets.cluster.partial_failures.suite import PartialFailures
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
 from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm, RbdClusterStorm
+from plasmacloud.lab.targets.cluster.year.suite import ClusterYear
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
@@ -89,6 +90,7 @@ _ALL: tuple[Suite, ...] = (
     *CLUSTER_SUITES,
     ClusterAcceptance(),
     PartialFailures(),
+    ClusterYear(),
     ClusterStorm(),
     RbdClusterStorm(),
     SiteLoss(),

@@ -16,6 +16,7 @@ from plasmacloud.lab.report.html.limits import limit_ms
 from plasmacloud.lab.report.html.scales import duration
 from plasmacloud.lab.report.html.source import View
 from plasmacloud.lab.report.html.timeline import TrialSpan, leader_spans, notable_events, process_spans, rounds, windows
+from plasmacloud.lab.report.html.trends import trend_charts
 from plasmacloud.lab.report.html.trial_events import event_list, expandable, moment_anchor
 from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.statistics import summarize
@@ -101,6 +102,7 @@ def section(result: ScenarioResult, scene: Scene | None, trials: Sequence[TrialD
         el("p", _counts(result), class_="note"),
         el("p", f"Unsynced data: {power_cut_summary(result.power_cuts)}.") if result.power_cuts else None,
         _checks(result, detailed),
+        trend_charts(result.trends),
         _times(result, scene),
         _overview(scene, detailed) if scene else None,
         _trials(scene, trials) if scene else None,
