@@ -7,8 +7,9 @@ import random
 import pytest
 from cryptography.hazmat.primitives.keywrap import aes_key_wrap
 
-from plasmacloud.lightningstor.encryption import SEGMENT_BYTES, Encryptor, Keyring, cipher, read_data
+from plasmacloud.lightningstor.encryption import SEGMENT_BYTES, Encryptor, Keyring, read_data
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.old_formats import cipher
 from plasmacloud.lightningstor.records import Blob
 
 KEYS = Keyring([bytes(32)])

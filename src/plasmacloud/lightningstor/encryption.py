@@ -18,13 +18,13 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.old_formats import cipher, read_counter_mode
 from plasmacloud.lightningstor.records import Blob
 from plasmacloud.rpc.bulk import Bytes
 
@@ -82,14 +82,6 @@ def unseal(sealed: bytes, key: bytes) -> bytes | None:
         return None
 
 
-def cipher(data_key: bytes, blob_id: bytes, offset: int = 0) -> CipherContext:
-    """Return the context that encrypts or decrypts a blob in counter mode, from ``offset`` on."""
-    counter = blob_id[4:12] + (offset // 16).to_bytes(8)  # the first four bytes of an ID are assigned later
-    context = Cipher(algorithms.AES(data_key), modes.CTR(counter)).encryptor()
-    context.update(bytes(offset % 16))
-    return context
-
-
 class Encryptor:
     """Encrypts one blob in the format of its data key."""
 
@@ -136,7 +128,7 @@ def read_data(
 async def _decrypted(
     store: Blobs, blobs: Iterable[Blob], start: int, end: int, data_key: bytes
 ) -> AsyncGenerator[Bytes, None]:
-    read = _read_counter_mode if len(data_key) == KEY_BYTES else _read_verified
+    read = read_counter_mode if len(data_key) == KEY_BYTES else _read_verified
     for blob in blobs:
         first, stop = max(0, start), min(end, blob.plain_size)
         if first < stop:
@@ -144,13 +136,6 @@ async def _decrypted(
                 async for piece in pieces:
                     yield piece
         start, end = start - blob.plain_size, end - blob.plain_size
-
-
-async def _read_counter_mode(store: Blobs, blob: Blob, start: int, end: int, key: bytes) -> AsyncGenerator[Bytes, None]:
-    context = cipher(key, blob.id, start)
-    async with contextlib.aclosing(store.read([blob], start, end)) as pieces:
-        async for piece in pieces:
-            yield context.update(piece)
 
 
 async def _read_verified(store: Blobs, blob: Blob, start: int, end: int, key: bytes) -> AsyncGenerator[Bytes, None]:

@@ -5,10 +5,8 @@ import functools
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 from typing import Final
 
-import msgspec
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
@@ -18,11 +16,11 @@ from plasmacloud.control.duties import repeat
 from plasmacloud.control.silence import until_resumed
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed
-from plasmacloud.flaredb.labels import make_key
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
-from plasmacloud.flaredb.records import DEFAULT_TENANT, RULE_STATES, RULES
+from plasmacloud.flaredb.old_formats import take_active_alerts
+from plasmacloud.flaredb.records import DEFAULT_TENANT, RULES
 from plasmacloud.flaredb.rules import reports
 from plasmacloud.flaredb.rules.alerts import Notice
 from plasmacloud.flaredb.rules.group_task import GroupTask, RuleServices
@@ -192,15 +190,7 @@ class RuleRunner:
         self._loaded = True
 
     async def _services(self, name: str) -> RuleServices:
-        stored = (await self._client.get(RULE_STATES + name)).first
-        inherited = {
-            make_key(alert["labels"]): round(datetime.fromisoformat(alert["activeAt"]).timestamp() * 1000)
-            for group in ([] if stored is None else msgspec.json.decode(stored.value))
-            for rule in group["rules"]
-            for alert in rule["alerts"]
-        }
-        if stored is not None:
-            await self._client.delete(stored.key)
+        inherited = await take_active_alerts(self._client, name)
         querier = Querier(self._router, quick=2, slow=2, most=math.inf)
         return RuleServices(name, querier, SeriesFeed(self._writer), functools.partial(self._notify, name), inherited)
 

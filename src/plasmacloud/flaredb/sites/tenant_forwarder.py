@@ -3,7 +3,6 @@
 import time
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
@@ -11,7 +10,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.control.silence import RESUME_COMMAND, is_silent
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.node.router import RegionRouter
-from plasmacloud.flaredb.records import CURSORS
+from plasmacloud.flaredb.old_formats import cursors_prefix, read_cursors
 from plasmacloud.flaredb.sites.delivery import Delivery
 from plasmacloud.flaredb.sites.destination import Destination
 from plasmacloud.flaredb.sites.roles import Role, SiteInfo, SiteRecord, follow
@@ -22,14 +21,6 @@ from plasmacloud.flaredb.sites.transfer import Transfer
 _IDLE_SAVE_S: Final = 2.0
 
 log = get_logger("flaredb")
-
-
-class _RegionCursor(msgspec.Struct, frozen=True):
-    """The position of one region, as stored by releases before 0.4.0. ``target`` is the revision of the account."""
-
-    target: int
-    index: int
-    at_s: float
 
 
 class TenantForwarder:
@@ -106,11 +97,7 @@ class TenantForwarder:
 
     async def _inherit_cursors(self, link: Link) -> bool:
         """Continue where an earlier release has stopped. Return whether it had left any cursors."""
-        prefix = f"{CURSORS}{self._name}/forward/"
-        cursors = {
-            int(each.key[len(prefix) :]): msgspec.json.decode(each.value, type=_RegionCursor)
-            for each in await self._client.get(prefix, prefix=True)
-        }
+        cursors = await read_cursors(self._client, self._name)
         if not cursors:
             return False
         if not link.site.term.epoch and all(each.target == link.account_revision for each in cursors.values()):
@@ -121,7 +108,7 @@ class TenantForwarder:
             await self._save(
                 link, replace(link.state, positions=positions, complete_s=at_s, newest_ms=int(at_s * 1000))
             )
-        await self._client.delete(prefix, prefix=True)
+        await self._client.delete(cursors_prefix(self._name), prefix=True)
         return True
 
     async def _change_role(self, link: Link, site: SiteRecord, other: SiteInfo) -> None:
