@@ -1,4 +1,4 @@
-"""A record store in a dict, for tests: what the real one does, without a disk."""
+"""An in-memory record store for tests."""
 
 from collections.abc import Iterator, Sequence
 
@@ -31,7 +31,7 @@ class DictStore:
         assert puts == sorted(puts), "records are written in the order of their ids"
         self.kv.update(puts)
         for key in checkpoint.deletes:
-            del self.kv[key]  # a delete of what never was there would be a mistake
+            del self.kv[key]  # Deleting a record that does not exist is a bug, so this may raise.
         self.metas.update(checkpoint.meta)
 
     def copy(self) -> "DictStore":
@@ -43,6 +43,6 @@ class DictStore:
 def new_machine(
     store: DictStore | None = None, *, member_id: int = 6, version: int = cluster_version.NEWEST
 ) -> StateMachine:
-    """A machine over the store, as a member would open it."""
+    """Open a state machine on the store, as a member would."""
     founding = ClusterState(5, version=version)
     return StateMachine.restore(store or DictStore(), cluster_id=5, member_id=member_id, founding=founding)

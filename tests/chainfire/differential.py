@@ -1,8 +1,8 @@
-"""The same requests to two implementations of etcd's store; every answer must mean the same.
+"""Sends the same requests to two implementations of etcd's KV API and compares the replies.
 
-An `Executor` answers one request at a time: the pure state machine in this process, or any gRPC endpoint. `compare`
-knows what may differ: the ids of cluster and member, the raft term, and the order among keys that a requested sort
-order does not tell apart (with a limit, then also which of them are returned).
+An `Executor` answers one request at a time. It is either the state machine in this process or a gRPC endpoint.
+`compare` ignores the cluster ID, the member ID, the Raft term, and the order of keys that tie in the requested sort
+order. With a limit, it also ignores which of the tied keys are returned.
 """
 
 import difflib
@@ -73,7 +73,7 @@ class StateMachineExecutor:
         return Answer(0, "", reply)
 
     def _range(self, body: bytes) -> bytes:
-        """Both ways to a reply: at once, and in the smallest steps."""
+        """Compute the reply both in one step and in the smallest possible slices."""
         request = validate.validate_range(body)
         query = self.machine.store.open_range(request)
         while not query.step(1):
@@ -121,7 +121,7 @@ class GrpcExecutor:
 
 
 def compare(method: str, body: bytes, one: Answer, other: Answer) -> str | None:
-    """None when both answers mean the same, else what differs."""
+    """Return None if the answers are equivalent, and otherwise the difference."""
     request_type, response_type = METHODS[method]
     if one.code or other.code:
         same_text = one.message == other.message or (
@@ -167,7 +167,7 @@ def _sort_ties(request: RangeRequest, reply: rpc_pb2.RangeResponse) -> None:
     name = names.get(request.sort_target)
     if name is None or not reply.kvs:
         return
-    if request.keys_only and name == "value":  # nobody can see what the order was
+    if request.keys_only and name == "value":  # The reply omits the values that determine the order.
         kvs = [kv_pb2.KeyValue(key=b"any")] * len(reply.kvs) if reply.more else sorted(reply.kvs, key=_key)
         del reply.kvs[:]
         reply.kvs.extend(kvs)
@@ -190,12 +190,12 @@ class Divergence(AssertionError):
 
 
 class Source(Protocol):
-    """Where requests come from."""
+    """A generator of requests."""
 
     def stream(self, count: int) -> Iterable[tuple[str, bytes]]: ...
 
     def observe(self, revision: int) -> None:
-        """The store is at this revision now."""
+        """Record the store's current revision."""
 
 
 def run(one: Executor, other: Executor, source: Source, count: int) -> dict[str, int]:

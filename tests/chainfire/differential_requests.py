@@ -51,11 +51,11 @@ class RequestSource:
         self._compacted = 0
 
     def observe(self, revision: int) -> None:
-        """Aim at this revision from now on."""
+        """Record the store's current revision, around which later requests choose theirs."""
         self._revision = revision
 
     def stream(self, count: int) -> Iterator[tuple[str, bytes]]:
-        """That many requests."""
+        """Generate ``count`` requests."""
         makers = [
             self.range,
             self.put,
@@ -76,7 +76,7 @@ class RequestSource:
                 yield names[which], made.SerializeToString()
 
     def garbage(self) -> tuple[str, bytes]:
-        """Bytes that are no message."""
+        """Return bytes that are not a valid message."""
         method = self._random.choice(["Range", "Put", "DeleteRange", "Txn", "Compact"])
         return method, self._random.choice([b"\xff", b"\x0a\x7fabc", b"\x0a", b"\x0f\x01"])
 

@@ -7,7 +7,7 @@ from support.store import SERVE, SLOW_TIMERS, Node
 
 
 class Growing:
-    """Members that are started with flags of their own, and always stopped."""
+    """Starts members with individual flags, and stops all of them at the end."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

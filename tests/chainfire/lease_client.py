@@ -41,7 +41,7 @@ class LeaseClient:
         self.channel = grpc.insecure_channel(address)
 
     def call(self, request: Message) -> Any:
-        """The reply without what differs between clusters; a refusal as its code and text."""
+        """Return the reply without its cluster-specific fields, or the code and text of the error."""
         path, reply_type = CALLS[type(request)]
         try:
             body = self.channel.unary_unary(path)(request.SerializeToString(), timeout=DEADLINE_S, wait_for_ready=True)

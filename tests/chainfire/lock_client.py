@@ -12,11 +12,11 @@ from plasmacloud.rpc.proto import election_pb2, lock_pb2, rpc_pb2
 from support.wait import DEADLINE_S, wait_until
 
 Outcome = Message | tuple[str, str]
-"""A reply without what differs between clusters; a refusal as its code and text."""
+"""A reply without its cluster-specific fields, or the code and text of an error."""
 
 
 class LockClient:
-    """Calls by name: ``client.lock(name=b"a", lease=7)``. Those that wait are begun with `begin`."""
+    """Has one method for each RPC, such as ``client.lock(name=b"a", lease=7)``. Use `begin` for blocking calls."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -24,7 +24,7 @@ class LockClient:
         self.metadata: list[tuple[str, str]] = []
 
     def begin(self, path: str, request: Message, timeout_s: float = DEADLINE_S) -> "grpc.Future[bytes]":
-        """A call that is under way."""
+        """Start a call and return its future."""
         call = self.channel.unary_unary(path)
         return call.future(request.SerializeToString(), timeout=timeout_s, wait_for_ready=True, metadata=self.metadata)
 
@@ -53,7 +53,7 @@ class LockClient:
 
     @contextmanager
     def observing(self, name: bytes) -> Iterator[Iterator[Any]]:
-        """What an election tells, as an iterator."""
+        """Observe an election, and iterate over its leader changes."""
         request = election_pb2.LeaderRequest(name=name).SerializeToString()
         call = self.channel.unary_stream("/v3electionpb.Election/Observe")(
             request, timeout=DEADLINE_S, metadata=self.metadata
@@ -79,7 +79,7 @@ class LockClient:
         self.call("etcdserverpb.Lease", "LeaseRevoke", request, rpc_pb2.LeaseRevokeResponse)
 
     def keys(self, prefix: bytes) -> list[bytes]:
-        """Those of a queue, the first at the head."""
+        """Return the keys of a lock's queue, oldest first."""
         request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix + b"\xff", sort_target=rpc_pb2.RangeRequest.CREATE)
         return [kv.key for kv in self.call("etcdserverpb.KV", "Range", request, rpc_pb2.RangeResponse).kvs]
 
@@ -87,7 +87,7 @@ class LockClient:
         return self.call("etcdserverpb.KV", "Range", rpc_pb2.RangeRequest(key=key), rpc_pb2.RangeResponse).kvs[0]
 
     def put(self, *keys: bytes) -> None:
-        """In transactions of a hundred: at one revision each."""
+        """Put the keys in transactions of 100, each of which is one revision."""
         for n in range(0, len(keys), 100):
             puts = [rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key)) for key in keys[n : n + 100]]
             self.call("etcdserverpb.KV", "Txn", rpc_pb2.TxnRequest(success=puts), rpc_pb2.TxnResponse)
@@ -97,7 +97,7 @@ class LockClient:
         self.call("etcdserverpb.KV", "DeleteRange", request, rpc_pb2.DeleteRangeResponse)
 
     def until_keys(self, prefix: bytes, count: int) -> list[bytes]:
-        """Wait until so many stand in the queue."""
+        """Wait until the queue has the given number of keys."""
         wait_until(lambda: len(self.keys(prefix)) == count, f"{count} keys under {prefix!r}")
         return self.keys(prefix)
 
@@ -106,7 +106,7 @@ class LockClient:
 
 
 def outcome(call: "grpc.Future[bytes]", reply: type[Message]) -> Any:
-    """How a call ends."""
+    """Wait for the call and return its `Outcome`."""
     refused: Any = call.exception(DEADLINE_S)
     if refused is not None:
         return refused.code().name, refused.details()

@@ -1,4 +1,4 @@
-"""A member that is alone, in the process of the test: a real disk, no network, no threads of the log, no doors."""
+"""A single member in the test's process, with a real disk but without sockets or log threads."""
 
 import asyncio
 import itertools
@@ -25,7 +25,7 @@ NOW_NS = 1_000_000
 
 
 class CountingDisk(OsDisk):
-    """The real one; notes every file that was made."""
+    """A real disk that records every file that is created."""
 
     def __init__(self) -> None:
         self.made: set[str] = set()
@@ -40,8 +40,8 @@ class CountingDisk(OsDisk):
         return super().lock_directory(path)
 
 
-class Nobody:
-    """The transport of a member that is alone."""
+class NullTransport:
+    """The transport of a member without peers."""
 
     keepalive_s = 0.1
 
@@ -79,14 +79,14 @@ class Nobody:
         pass
 
 
-class NoThreads:
-    """Every piece of work on the loop, at once."""
+class InlineWorkers:
+    """Runs background work on the event loop instead of in threads."""
 
     def start(self, name: str, work: Work) -> Worker:
-        return _OnTheLoop(work)
+        return _InlineWorker(work)
 
 
-class _OnTheLoop:
+class _InlineWorker:
     def __init__(self, work: Work) -> None:
         self._work = work
         self._loop = asyncio.get_running_loop()
@@ -106,8 +106,8 @@ class _OnTheLoop:
         return report is not None
 
 
-class Porch:
-    """ClientListener that only say what was asked of them."""
+class FakeListener:
+    """A ClientListener that only records the calls that it receives."""
 
     def __init__(self, member: RunningMember) -> None:
         self.member = member
@@ -161,8 +161,8 @@ def environment(seed: int = 1, start_ns: int = NOW_NS) -> Environment:
     return Environment(
         disk=CountingDisk(),
         stores=Environment.production().stores,
-        workers=NoThreads(),
-        transport=Nobody,
+        workers=InlineWorkers(),
+        transport=NullTransport,
         now_ns=itertools.count(start_ns).__next__,
         randbits=random.Random(seed).getrandbits,
     )
@@ -173,11 +173,11 @@ def settings(directory: Path) -> ServerConfig:
         name="n1", data_dir=directory, listen_client="127.0.0.1:1", listen_peer="127.0.0.1:2", election_timeout_s=0.05,
         heartbeat_interval_s=0.01, bootstrap=True,
     )  # fmt: skip
-    return msgspec.structs.replace(config, request_timeout_s=DEADLINE_S)  # requests end when the test says so
+    return msgspec.structs.replace(config, request_timeout_s=DEADLINE_S)  # Requests must not time out during the test.
 
 
 def submit(member: RunningMember, kind: CommandKind, request: Message) -> "asyncio.Future[bytes]":
-    """The reply to a command that is on its way."""
+    """Submit a command and return the future of its reply."""
     answer = Answer()
     member.replica.submit(kind, request.SerializeToString(), answer)
     return answer.future
@@ -191,14 +191,14 @@ def keys(member: RunningMember) -> set[bytes]:
     return set(member.machine.store.index.living(b"", b""))
 
 
-async def started(config: ServerConfig, surroundings: Environment) -> tuple[RunningMember, Porch]:
-    porches: list[Porch] = []
+async def started(config: ServerConfig, surroundings: Environment) -> tuple[RunningMember, FakeListener]:
+    listeners: list[FakeListener] = []
 
     def listener(member: RunningMember) -> ClientListener:
-        porches.append(Porch(member))
-        return porches[-1]
+        listeners.append(FakeListener(member))
+        return listeners[-1]
 
     member = RunningMember(config, surroundings, listener)
     member.open()
     await member.start()
-    return member, porches[0]
+    return member, listeners[0]

@@ -1,7 +1,7 @@
-"""The membership services over a real state machine, without consensus: one member that leads, the others imagined.
+"""The membership services on a real state machine, with one leader, simulated followers and no consensus.
 
-What the leader knows of the others is set by the test (`MembershipServer.seen`); the wire, the checks, the commands
-and the replicated state are the real ones.
+The test sets the followers' progress in `MembershipServer.seen`. The protocol, the checks, the commands and the
+replicated state are real.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ async def _no_snapshot(path: Path) -> None:
 
 
 class MembershipServer:
-    """A replica that is its own quorum. ``seen``: by member id, fields of its raft progress; default: in sync."""
+    """A replica that commits alone. ``seen`` overrides a member's Raft progress, which is in sync by default."""
 
     def __init__(self, founders: str = "n1=127.0.0.1:2380") -> None:
         identity = found_cluster(founders, "t")
@@ -53,7 +53,7 @@ class MembershipServer:
         )
         self.machine.skip(1, TERM)
         self.leads = True
-        self.compacts = True  # at once, where a member takes its time
+        self.compacts = True  # Compact immediately, unlike a real member.
         self.seen: dict[int, dict[str, Any]] = {}
         self.policy = MembershipPolicy()
         self.submitted: list[int] = []
@@ -64,12 +64,12 @@ class MembershipServer:
         self._seq = 0
 
     def publish(self) -> None:
-        """All founders have started."""
+        """Mark all initial members as started."""
         for member in self.cluster.members:
             urls = (f"http://{self.endpoint}",) if member.id == self.member_id else (f"http://{member.name}.example:1",)
             self.cluster.publish(Publication(member.id, urls, member.name))
 
-    # -- what the services ask for
+    # The replica interface that the services use
 
     @property
     def cluster(self) -> ClusterState:
@@ -110,7 +110,7 @@ class MembershipServer:
         else:
             waiter.reply(applied.body)
         if self.cluster.conf.joint:
-            self.submit(CommandKind.LEAVE_JOINT, b"", _Nobody())
+            self.submit(CommandKind.LEAVE_JOINT, b"", _IgnoredReply())
 
     def read(self, waiter: LinearizableRead) -> None:
         waiter.run()
@@ -158,7 +158,7 @@ class MembershipServer:
         )
 
 
-class _Nobody:
+class _IgnoredReply:
     done = False
 
     def reply(self, body: bytes) -> None:
@@ -174,7 +174,7 @@ LAGS: dict[str, Any] = {"match": 1, "state": "probe"}
 
 @contextmanager
 def running_membership_server(founders: str = "n1=127.0.0.1:2380") -> Iterator[MembershipServer]:
-    """A server on a loop of its own."""
+    """Run the server on its own event loop."""
     host = MembershipServer(founders)
     loop = asyncio.new_event_loop()
     table = ServiceTable()

@@ -1,4 +1,4 @@
-"""Connections that take their time: a relay on loopback that delivers every byte later, in each direction."""
+"""A loopback TCP relay that adds latency in both directions."""
 
 import asyncio
 import threading
@@ -10,7 +10,7 @@ _CLOSE_S = 10.0
 
 
 class SlowLinks:
-    """Relays to these addresses (``host:port``), in their order. A thread of its own, from `with` to the end of it."""
+    """Relays to each target (``host:port``), on a thread that runs for the duration of the ``with`` block."""
 
     def __init__(self, targets: Sequence[str], delay_s: float) -> None:
         self.delay_s = delay_s
@@ -46,7 +46,7 @@ class SlowLinks:
         return accepted
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, target: str) -> None:
-        """Until either side ends; then both end."""
+        """Copy data until either side closes, and then close both."""
         try:
             there, back = await asyncio.open_connection(*target.split(":"))
         except OSError:

@@ -1,4 +1,4 @@
-"""Data directories of members that do not run, made by hand."""
+"""Builds the data directories of stopped members without running them."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -80,20 +80,20 @@ def make_survivor(
 
 
 def apply(machine: StateMachine, entries: Sequence[Entry]) -> None:
-    """Apply them in order."""
+    """Apply the entries in order."""
     for entry in entries:
         machine.apply_entry(entry)
 
 
 def save(machine: StateMachine, store: StateStore) -> None:
-    """A checkpoint."""
+    """Commit a checkpoint."""
     checkpoint = machine.take_checkpoint()
     store.commit(checkpoint.puts, checkpoint.deletes, checkpoint.meta)
     machine.checkpoint_done()
 
 
 def start(directory: Path, cluster: ClusterIdentity, name: str) -> tuple[StateMachine, Wal, StateStore]:
-    """As a start opens it; close both."""
+    """Open the directory as a starting member does. The caller closes the log and the store."""
     identity = Identity(cluster.cluster_id, cluster.member(name).id)
     wal = Wal.open(directory / "wal", identity=identity)
     store = StateStore.open(directory / "state", identity=identity, map_bytes=1 << 24)

@@ -1,4 +1,4 @@
-"""The lives of a member: which snapshots begin a new one with another state."""
+"""The supervisor restarts a member from a received snapshot only if the snapshot is newer than its state."""
 
 import asyncio
 from pathlib import Path
@@ -12,7 +12,7 @@ from plasmacloud.chainfire.snapshots.flow import Received
 
 
 class Script:
-    """What each life has applied when a snapshot arrives, and the index of that."""
+    """For each run of the member, its applied index and the index of the snapshot that arrives."""
 
     def __init__(self, *lives: tuple[int, int | None]) -> None:
         self.lives = list(lives)
@@ -55,7 +55,7 @@ async def opened_with(*lives: tuple[int, int | None]) -> list[int | None]:
 @pytest.mark.parametrize(
     ("applied", "arrives", "installed"), [(10, 11, 11), (10, 10, None), (250, 235, None), (0, 1, 1)]
 )
-def test_a_snapshot_that_was_overtaken_meanwhile_is_not_installed(
+def test_a_snapshot_is_installed_only_if_it_is_ahead_of_the_applied_index(
     applied: int, arrives: int, installed: int | None
 ) -> None:
     assert asyncio.run(opened_with((applied, arrives), (applied, None))) == [None, installed]

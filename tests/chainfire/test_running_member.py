@@ -1,4 +1,4 @@
-"""A running member touches the world only through its environment and its doors."""
+"""A running member does all I/O through its injected environment and client listener."""
 
 import asyncio
 import random
@@ -12,8 +12,8 @@ from lone_member import (
     NOW_NS,
     Answer,
     CountingDisk,
-    Nobody,
-    Porch,
+    FakeListener,
+    NullTransport,
     environment,
     keys,
     put,
@@ -43,17 +43,17 @@ from support.wait import DEADLINE_S
 def test_a_member_starts_and_stops_in_an_injected_environment(tmp_path: Path) -> None:
     async def main() -> None:
         surroundings = environment()
-        member, porch = await started(settings(tmp_path / "n1"), surroundings)
+        member, listener = await started(settings(tmp_path / "n1"), surroundings)
         stop = asyncio.Event()
         running = asyncio.create_task(member.run(stop))
-        await porch.serving.wait()
+        await listener.serving.wait()
         await put(member, b"k")
         stop.set()
         assert await running is None
         await member.close()
-        assert porch.told[0] == "open"
-        assert "serving" in porch.told
-        assert porch.told[-3:] == ["not serving", "drain", "close"]
+        assert listener.told[0] == "open"
+        assert "serving" in listener.told
+        assert listener.told[-3:] == ["not serving", "drain", "close"]
         assert member.data.life.store_id == random.Random(1).getrandbits(64)
         assert member.data.life.incarnation == NOW_NS
         disk = surroundings.disk
@@ -70,16 +70,16 @@ def test_a_member_starts_and_stops_in_an_injected_environment(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("peer", ["127.0.0.1:2", "127.0.0.1:3"], ids=["same flags", "another address"])
-def test_a_founder_that_ended_before_it_led_starts_again(tmp_path: Path, peer: str) -> None:
+def test_an_initial_member_that_stopped_before_its_first_election_restarts(tmp_path: Path, peer: str) -> None:
     async def main() -> None:
-        first = RunningMember(settings(tmp_path), environment(), Porch)
+        first = RunningMember(settings(tmp_path), environment(), FakeListener)
         first.open()
         await first.close()
         flags = make_config(name="n1", data_dir=tmp_path, listen_client="127.0.0.1:1", listen_peer=peer)
         config = known_identity(flags, disk=OsDisk())
         assert config is not None
         assert config.member.id == first.config.member.id
-        again = RunningMember(config, environment(2, NOW_NS + 10), Porch)
+        again = RunningMember(config, environment(2, NOW_NS + 10), FakeListener)
         again.open()
         assert [member.name for member in again.machine.cluster.members] == ["n1"]
         assert again.raft.conf.voters == {first.config.member.id}
@@ -90,25 +90,25 @@ def test_a_founder_that_ended_before_it_led_starts_again(tmp_path: Path, peer: s
 
 def test_the_same_seed_gives_the_same_incarnations(tmp_path: Path) -> None:
     async def main() -> None:
-        lives = []
+        incarnations = []
         for name in ("a", "b"):
             first, _ = await started(settings(tmp_path / name), environment(7))
             await first.close()
             second, _ = await started(settings(tmp_path / name), environment(7, 1))  # the clock was set back
             await second.close()
-            lives.append((first.data.life, second.data.life))
-        assert lives[0] == lives[1]
-        assert lives[0][1].incarnation > NOW_NS
+            incarnations.append((first.data.life, second.data.life))
+        assert incarnations[0] == incarnations[1]
+        assert incarnations[0][1].incarnation > NOW_NS
 
     run(main)
 
 
 def test_a_failed_start_releases_all_resources(tmp_path: Path) -> None:
     async def main() -> None:
-        def no_doors(_: RunningMember) -> ClientListener:
+        def failing_listener(_: RunningMember) -> ClientListener:
             raise ConfigError("no way in")
 
-        failed = MemberSupervisor(settings(tmp_path / "n1"), environment(), no_doors)
+        failed = MemberSupervisor(settings(tmp_path / "n1"), environment(), failing_listener)
         with pytest.raises(ConfigError, match="no way in"):
             await failed.run(asyncio.Event())
         assert failed.member is None
@@ -132,8 +132,8 @@ def test_a_member_stops_when_one_of_its_tasks_fails(tmp_path: Path, monkeypatch:
     run(main)
 
 
-class Gated(StateStore):
-    """Its commits wait for a word, and may then fail."""
+class GatedStore(StateStore):
+    """A state store whose commits wait at a gate, and may then fail."""
 
     gate: threading.Event
     begun: threading.Event
@@ -147,10 +147,10 @@ class Gated(StateStore):
         super().commit(puts, deletes, meta)
 
 
-def gated() -> type[Gated]:
-    """Nothing is held up yet, but every checkpoint will be when the gate is closed."""
+def gated_store_class() -> type[GatedStore]:
+    """Return a store class whose gate is open. Closing the gate blocks all checkpoints."""
 
-    class Store(Gated):
+    class Store(GatedStore):
         gate = threading.Event()
         begun = threading.Event()
         failure = None
@@ -161,10 +161,10 @@ def gated() -> type[Gated]:
 
 def test_a_cancelled_checkpoint_request_does_not_affect_other_requests(tmp_path: Path) -> None:
     async def main() -> None:
-        store = gated()
+        store = gated_store_class()
         config = msgspec.structs.replace(settings(tmp_path / "n1"), checkpoint_interval_s=1000.0)
-        member, porch = await started(config, msgspec.structs.replace(environment(), stores=store))
-        await porch.serving.wait()
+        member, listener = await started(config, msgspec.structs.replace(environment(), stores=store))
+        await listener.serving.wait()
         await put(member, b"a")
         store.gate.clear()
         store.begun.clear()
@@ -185,12 +185,12 @@ def test_a_cancelled_checkpoint_request_does_not_affect_other_requests(tmp_path:
     run(main)
 
 
-def test_a_checkpoint_that_fails_is_fatal_whoever_asked_for_it(tmp_path: Path) -> None:
+def test_a_failed_checkpoint_stops_the_member(tmp_path: Path) -> None:
     async def main() -> None:
-        store = gated()
+        store = gated_store_class()
         config = msgspec.structs.replace(settings(tmp_path / "n1"), checkpoint_interval_s=1000.0)
-        member, porch = await started(config, msgspec.structs.replace(environment(), stores=store))
-        await porch.serving.wait()
+        member, listener = await started(config, msgspec.structs.replace(environment(), stores=store))
+        await listener.serving.wait()
         await put(member, b"a")
         store.failure = WriteFailed("the disk is gone")
         with pytest.raises(WriteFailed):
@@ -204,7 +204,7 @@ def test_a_checkpoint_that_fails_is_fatal_whoever_asked_for_it(tmp_path: Path) -
 
 def test_a_member_restarts_from_a_received_snapshot(tmp_path: Path) -> None:
     class Behind(RunningMember):
-        """Has a snapshot ready in its first life, and looks at what it has in the second."""
+        """Receives a snapshot in its first run, and records its keys in each run."""
 
         opened: list[set[bytes]] = []  # noqa: RUF012 - of this test's only member
         snapshot: Path
@@ -218,8 +218,8 @@ def test_a_member_restarts_from_a_received_snapshot(tmp_path: Path) -> None:
 
     async def main() -> None:
         config = settings(tmp_path / "n1")
-        ahead, porch = await started(config, environment())
-        await porch.serving.wait()
+        ahead, listener = await started(config, environment())
+        await listener.serving.wait()
         await put(ahead, b"k")
         Behind.snapshot = tmp_path / "snapshot"
         info = await ahead.make_snapshot(Behind.snapshot)
@@ -231,12 +231,12 @@ def test_a_member_restarts_from_a_received_snapshot(tmp_path: Path) -> None:
             cluster=ClusterIdentity(cluster_id=config.cluster.cluster_id, members=()),
         )
         surroundings = msgspec.structs.replace(environment(), transport=lambda **identity: Silent(**identity))
-        lives = MemberSupervisor(joiner, surroundings, Porch, member_class=Behind)
-        await lives.run(asyncio.Event())
+        incarnations = MemberSupervisor(joiner, surroundings, FakeListener, member_class=Behind)
+        await incarnations.run(asyncio.Event())
         assert Behind.opened == [set(), {b"k"}]
         assert info.index >= 2
 
-    class Silent(Nobody):
+    class Silent(NullTransport):
         def set_peer(self, member_id: int, host: str, port: int) -> None:
             pass
 
@@ -255,10 +255,10 @@ def test_a_failed_cleanup_of_old_data_is_reported_but_not_fatal(
     monkeypatch.setattr("plasmacloud.chainfire.running_member.forget_asides", refused)
 
     async def main() -> None:
-        member, porch = await started(settings(tmp_path / "n1"), environment())
+        member, listener = await started(settings(tmp_path / "n1"), environment())
         stop = asyncio.Event()
         running = asyncio.create_task(member.run(stop))
-        await porch.serving.wait()
+        await listener.serving.wait()
         await asyncio.to_thread(tried.wait, 30)
         await put(member, b"k")
         stop.set()
@@ -270,8 +270,8 @@ def test_a_failed_cleanup_of_old_data_is_reported_but_not_fatal(
     assert "cannot delete the backup copy of the replaced data" in capsys.readouterr().err
 
 
-def test_a_defect_in_announcing_the_member_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else it would run, and clients would never find it."""
+def test_an_exception_while_announcing_the_member_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the member would run without clients being able to discover it."""
 
     def broken(*_: object, **__: object) -> list[str]:
         raise ValueError("a bug")
@@ -289,12 +289,12 @@ def test_a_defect_in_announcing_the_member_stops_it(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("value", [b"v", None])
-def test_an_answer_that_cannot_be_given_does_not_stop_the_member(
+def test_an_exception_while_replying_does_not_stop_the_member(
     tmp_path: Path, value: bytes | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Else one request that brings out a defect would end one leader after the other."""
+    """Otherwise one request that triggers a bug would crash each leader in turn."""
 
-    class Deaf(Answer):
+    class FailingWaiter(Answer):
         def reply(self, body: bytes) -> None:
             self.told()
 
@@ -306,11 +306,11 @@ def test_an_answer_that_cannot_be_given_does_not_stop_the_member(
             raise ValueError("a bug")
 
     async def main() -> None:
-        member, porch = await started(settings(tmp_path / "n1"), environment())
+        member, listener = await started(settings(tmp_path / "n1"), environment())
         stop = asyncio.Event()
         running = asyncio.create_task(member.run(stop))
-        await porch.serving.wait()
-        deaf = Deaf()
+        await listener.serving.wait()
+        deaf = FailingWaiter()
         request = PutRequest(key=b"first", value=value) if value else PutRequest(key=b"none", ignore_value=True)
         member.replica.submit(CommandKind.PUT, request.SerializeToString(), deaf)
         await deaf.future
@@ -324,14 +324,14 @@ def test_an_answer_that_cannot_be_given_does_not_stop_the_member(
     assert "failed to send a reply to a client" in capsys.readouterr().err
 
 
-def test_a_term_that_has_only_begun_is_named_by_no_answer(tmp_path: Path) -> None:
-    """Or the term would fall with the next answer to a write, and Patroni would take the member for a stale one."""
+def test_replies_do_not_report_the_term_of_an_unfinished_election(tmp_path: Path) -> None:
+    """Otherwise the term would decrease in the next write reply, and Patroni would consider the member stale."""
 
     async def main() -> None:
-        member, porch = await started(settings(tmp_path), environment())
+        member, listener = await started(settings(tmp_path), environment())
         stop = asyncio.Event()
         running = asyncio.create_task(member.run(stop))
-        await porch.serving.wait()
+        await listener.serving.wait()
         answer = await submit(member, CommandKind.PUT, PutRequest(key=b"k", value=b"v"))
         named = PutResponse.FromString(answer).header.raft_term
         member.raft.term += 1  # an election has begun

@@ -1,4 +1,4 @@
-"""Which certificates a member takes for its own, and where it refuses to do without."""
+"""How a member selects and validates its certificates, and when it refuses plaintext."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ def config(security: Security | None = None, **changes: object) -> ServerConfig:
 
 @pytest.mark.parametrize("address", ["10.0.0.1:1", "0.0.0.0:1", "[::]:1", "n1.example:1"])
 @pytest.mark.parametrize("flag", ["listen_client", "listen_peer"])
-def test_plaintext_stays_on_this_machine_unless_somebody_insists(flag: str, address: str) -> None:
+def test_plaintext_on_a_non_loopback_address_requires_the_insecure_flag(flag: str, address: str) -> None:
     with pytest.raises(ConfigError, match=f"--{flag.replace('_', '-')} .* in plaintext") as caught:
         config(**{flag: address})
     assert "--tls DIR" in str(caught.value.hint)
@@ -43,7 +43,7 @@ def test_plaintext_stays_on_this_machine_unless_somebody_insists(flag: str, addr
     assert config(**{flag: address}, insecure=True).security == Security()
 
 
-def test_a_directory_serves_both_sides(pki: Path) -> None:
+def test_a_tls_directory_configures_the_client_and_peer_ports(pki: Path) -> None:
     made = config(make_security("n1", pki), listen_client="0.0.0.0:1", listen_peer="0.0.0.0:2")
     assert made.security.clients == made.security.peers == TlsFiles.of(pki, "n1")
     assert made.advertise_client == ("https://0.0.0.0:1",)
@@ -53,7 +53,7 @@ def test_a_directory_serves_both_sides(pki: Path) -> None:
     )
 
 
-def test_files_for_one_side_leave_the_other_in_plaintext(pki: Path) -> None:
+def test_tls_files_for_one_port_leave_the_other_in_plaintext(pki: Path) -> None:
     files = TlsFiles.of(pki, "n1")
     for_clients = make_security("n1", clients=files)
     assert (for_clients.client_scheme, for_clients.peer_scheme) == ("https", "http")
@@ -65,13 +65,13 @@ def test_files_for_one_side_leave_the_other_in_plaintext(pki: Path) -> None:
         config(for_peers, listen_client="10.0.0.1:1")
 
 
-def test_single_files_go_before_the_directory(pki: Path, tmp_path: Path) -> None:
+def test_explicit_tls_files_override_the_directory(pki: Path, tmp_path: Path) -> None:
     other = TlsFiles(tmp_path / "public.crt", tmp_path / "public.key")
     made = make_security("n1", pki, clients=other, peers=TlsFiles())
     assert (made.clients, made.peers) == (other, TlsFiles.of(pki, "n1"))
 
 
-def test_what_cannot_work_is_refused_with_the_flags_that_are_missing(pki: Path) -> None:
+def test_incomplete_tls_settings_are_refused_with_the_missing_flags(pki: Path) -> None:
     files = TlsFiles.of(pki, "n1")
     with pytest.raises(ConfigError, match="--client-auth") as caught:
         make_security("n1", client_auth=True)
@@ -83,7 +83,7 @@ def test_what_cannot_work_is_refused_with_the_flags_that_are_missing(pki: Path) 
     assert "--peer-trusted-ca-file" in str(caught.value.hint)
 
 
-def test_a_certificate_of_somebody_else_is_refused_at_the_start(pki: Path) -> None:
+def test_a_certificate_of_another_member_is_refused_at_startup(pki: Path) -> None:
     with pytest.raises(ConfigError, match="certificate of 'n1', but this member is named 'n3'"):
         config(make_security("n3", peers=TlsFiles.of(pki, "n1")), name="n3")
 
@@ -94,12 +94,12 @@ def test_a_certificate_of_a_client_is_refused_at_the_start(pki: Path) -> None:
     assert "without --client" in str(caught.value.hint)
 
 
-def test_a_directory_without_this_members_files_is_refused_by_name(pki: Path) -> None:
+def test_a_missing_certificate_file_is_named_in_the_error(pki: Path) -> None:
     with pytest.raises(ConfigError, match=r"n9\.crt"):
         config(make_security("n9", pki), name="n9")
 
 
-def test_a_certificate_speaks_only_for_the_member_of_its_name() -> None:
+def test_a_peer_certificate_must_match_the_member_name() -> None:
     member = Member(id=7, name="n7", peers=())
     nameless = Member(id=8, name="", peers=())
 
@@ -111,6 +111,8 @@ def test_a_certificate_speaks_only_for_the_member_of_its_name() -> None:
     assert refusal is not None
     assert refusal.code is RefusalCode.CERTIFICATE
     assert "member 7 is named 'n7', but the certificate is for 'n6'" in refusal.reason
-    assert check_certificate_name(claim(8, "n6"), nameless) is None, "its first certificate tells its name"
+    assert check_certificate_name(claim(8, "n6"), nameless) is None, (
+        "an unnamed member takes the name of its first certificate"
+    )
     assert check_certificate_name(claim(9, "n6"), None) is None, "a member that is not known here yet may lead already"
-    assert check_certificate_name(claim(7, ""), member) is None, "in plaintext nobody shows anything"
+    assert check_certificate_name(claim(7, ""), member) is None, "plaintext peers have no certificate"

@@ -29,7 +29,7 @@ class WatchCall:
         timeout: float | None = None,
         reading: bool = True,
     ) -> None:
-        """Unless it is ``reading``, answers stay where they are until it shall `go_on`."""
+        """If ``reading`` is false, no replies are read until `go_on` is called."""
         self._channel = grpc.insecure_channel(address, options=[("grpc.max_receive_message_length", -1), *options])
         self._requests: queue.SimpleQueue[WatchRequest | None] = queue.SimpleQueue()
         method = self._channel.stream_stream(
@@ -45,7 +45,7 @@ class WatchCall:
             self.go_on()
 
     def go_on(self) -> None:
-        """Read."""
+        """Start reading replies."""
         self._thread.start()
 
     def _read(self) -> None:
@@ -66,11 +66,11 @@ class WatchCall:
         self._requests.put(WatchRequest(progress_request=WatchProgressRequest()))
 
     def half_close(self) -> None:
-        """Ask for nothing more."""
+        """Close the request side of the stream."""
         self._requests.put(None)
 
     def until(self, condition: Callable[[list[WatchResponse]], Any]) -> list[WatchResponse]:
-        """Wait until the answers are as they should be; returns them."""
+        """Wait until the replies satisfy the condition, and return them."""
         wait_until(lambda: condition(self.answers), "watch responses", explain=lambda: (self.answers[-3:], self.error))
         return self.answers
 

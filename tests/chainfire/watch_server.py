@@ -1,4 +1,4 @@
-"""Watches of one store behind a real socket, without a cluster: for what takes limits and times of its own."""
+"""A watch service on a real socket without a cluster, for tests that need their own limits and timers."""
 
 import asyncio
 import threading
@@ -51,7 +51,7 @@ class WatchServer:
         await server.close(1.0)
 
     def do(self, work: Callable[[], T]) -> T:
-        """The result of something that happens on the loop of the server, as applied entries do."""
+        """Run a function on the server's event loop, where entries are also applied, and return its result."""
         result: Future[T] = Future()
 
         def call() -> None:

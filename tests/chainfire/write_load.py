@@ -37,12 +37,12 @@ class Writers:
                 time.sleep(0.01)
 
     def wait_for(self, count: int) -> None:
-        """Wait until so many more writes were acknowledged."""
+        """Wait until the given number of further writes has been acknowledged."""
         goal = len(self.acknowledged) + count
         wait_until(lambda: len(self.acknowledged) >= goal, f"{count} more writes")
 
     def check(self, held: dict[bytes, tuple[bytes, int, int]]) -> None:
-        """Everything acknowledged is there, once; nothing refused is."""
+        """Assert that each acknowledged write was executed once, and that no refused write was executed."""
         assert len(self.acknowledged) > 100
         lost = [key for key, value in self.acknowledged.items() if held.get(key, (None,))[0] != value]
         assert not lost, f"{len(lost)} of {len(self.acknowledged)} acknowledged writes lost: {lost[:5]}"

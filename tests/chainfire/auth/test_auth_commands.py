@@ -1,4 +1,4 @@
-"""Whether a user may write is decided where the write is executed, by the users as they are then."""
+"""A write is authorized when it is applied, against the users and roles at that point in the log."""
 
 from base64 import b64encode
 
@@ -42,7 +42,7 @@ class Log:
         self._seq = 0 if session is None else session.last_seq
 
     def entry(self, *commands: Command) -> list[RefusalKind | None]:
-        """What became of them; None: executed."""
+        """Apply the commands as one entry, and return each one's refusal, or None if it was executed."""
         batch = encode_batch(6, 1, self._seq + 1, commands)
         self._seq += len(commands)
         results = self.machine.apply(self.machine.applied_index + 1, 1, batch, local_origin=(6, 1))
@@ -52,7 +52,7 @@ class Log:
         return self.entry(self.command(kind, request, name))[0]
 
     def command(self, kind: CommandKind, request: Message, name: str = "") -> Command:
-        """As a member sends it that has just looked the user up."""
+        """Encode the request as a member does that has just looked up the user."""
         body = request.SerializeToString()
         if not name:
             return kind, body
@@ -66,7 +66,7 @@ def permission(key: bytes, end: bytes = b"", kind: int = 2) -> auth_pb2.Permissi
 
 @pytest.fixture
 def log() -> Log:
-    """Users are on: root, and ann who may do everything with keys from ``a`` to ``b``, and read ``r``."""
+    """Enable auth with two users: root, and ann, who may read and write the range ``a`` to ``b`` and read ``r``."""
     log = Log(new_machine())
     hashed = b64encode(b"hash").decode()
     for kind, request in (
@@ -95,7 +95,7 @@ def op(request: Message) -> RequestOp:
 
 
 def in_txn(request: Message) -> TxnRequest:
-    """In the branch that is not taken, of a transaction in a transaction."""
+    """Wrap the request in the untaken branch of a nested transaction."""
     return TxnRequest(success=[op(TxnRequest(failure=[op(request)]))])
 
 
@@ -118,7 +118,7 @@ DENIED = [
 KINDS = {PutRequest: CommandKind.PUT, DeleteRangeRequest: CommandKind.DELETE_RANGE, TxnRequest: CommandKind.TXN}
 
 
-def test_each_may_do_what_his_roles_say(log: Log) -> None:
+def test_requests_are_allowed_or_denied_according_to_the_users_roles(log: Log) -> None:
     for request in ALLOWED:
         assert log.ask(KINDS[type(request)], request, "ann") is None, request
     revision = log.machine.store.revision
@@ -130,21 +130,21 @@ def test_each_may_do_what_his_roles_say(log: Log) -> None:
         assert log.ask(KINDS[type(request)], request, "root") is None, request
 
 
-def test_a_right_that_is_taken_away_does_not_count_in_the_same_entry(log: Log) -> None:
+def test_a_revoked_permission_denies_later_commands_of_the_same_entry(log: Log) -> None:
     put = log.command(CommandKind.PUT, PutRequest(key=b"a", value=b"1"), "ann")
     revoke = AuthRoleRevokePermissionRequest(role="clerk", key=b"a", range_end=b"b")
     taken = log.command(CommandKind.ROLE_REVOKE_PERMISSION, revoke, "root")
     assert log.entry(put, taken, put) == [None, None, errors.PERMISSION_DENIED]
 
 
-def test_a_new_password_outdates_what_is_under_way(log: Log) -> None:
+def test_a_password_change_invalidates_commands_in_flight(log: Log) -> None:
     put = log.command(CommandKind.PUT, PutRequest(key=b"a", value=b"1"), "ann")
     request = rpc_pb2.AuthUserChangePasswordRequest(name="ann", hashedPassword=b64encode(b"new").decode())
     change = log.command(CommandKind.USER_CHANGE_PASSWORD, request, "root")
     assert log.entry(put, change, put) == [None, None, errors.OLD_REVISION]
 
 
-def test_users_are_on_and_off_from_the_next_command_on(log: Log) -> None:
+def test_enabling_or_disabling_auth_takes_effect_with_the_next_command(log: Log) -> None:
     put = log.command(CommandKind.PUT, PutRequest(key=b"x", value=b"1"))
     off = log.command(CommandKind.AUTH_DISABLE, rpc_pb2.AuthDisableRequest(), "root")
     on = log.command(CommandKind.AUTH_ENABLE, rpc_pb2.AuthEnableRequest())
@@ -163,7 +163,7 @@ def test_only_root_changes_users_and_compacts(log: Log) -> None:
     assert log.ask(CommandKind.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="more"), "root") is None
 
 
-def test_whoever_ends_a_lease_ends_its_keys(log: Log) -> None:
+def test_using_a_lease_requires_write_permission_on_all_its_keys(log: Log) -> None:
     assert log.ask(CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60)) is None
     assert log.ask(CommandKind.PUT, PutRequest(key=b"a1", lease=7), "ann") is None
     assert log.ask(CommandKind.PUT, PutRequest(key=b"x", lease=7), "root") is None
@@ -175,7 +175,7 @@ def test_whoever_ends_a_lease_ends_its_keys(log: Log) -> None:
     assert log.ask(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7), "root") is None
 
 
-def test_a_log_in_counts_for_the_password_that_was_shown(log: Log) -> None:
+def test_a_login_is_refused_if_the_password_changed_after_it_was_verified(log: Log) -> None:
     import msgspec
 
     def log_in(name: str, revision: int) -> RefusalKind | None:
@@ -189,7 +189,7 @@ def test_a_log_in_counts_for_the_password_that_was_shown(log: Log) -> None:
     assert log_in("bob", since) == errors.WRONG_PASSWORD
 
 
-def test_what_no_member_sends_is_refused_and_harms_nothing(log: Log) -> None:
+def test_a_malformed_as_user_command_is_refused(log: Log) -> None:
     who = encode_user(Identity("root", 99))
     for body in (
         b"",
@@ -205,7 +205,7 @@ def test_what_no_member_sends_is_refused_and_harms_nothing(log: Log) -> None:
         assert "unmarshalling" in refused.message
 
 
-def test_a_checkpoint_has_the_users(log: Log) -> None:
+def test_users_and_permissions_are_restored_from_a_checkpoint(log: Log) -> None:
     store = DictStore()
     store.commit(log.machine.take_checkpoint())
     log.machine.checkpoint_done()
@@ -215,6 +215,6 @@ def test_a_checkpoint_has_the_users(log: Log) -> None:
     assert again.ask(CommandKind.PUT, PutRequest(key=b"x"), "ann") == errors.PERMISSION_DENIED
 
 
-def test_a_cluster_of_the_first_version_has_no_users() -> None:
+def test_cluster_version_1_refuses_auth_commands() -> None:
     log = Log(new_machine(version=1))
     assert log.ask(CommandKind.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="clerk")) == NO_USERS_YET

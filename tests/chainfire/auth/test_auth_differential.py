@@ -1,10 +1,11 @@
-"""Users, roles and keys against a real etcd: the same random requests of the same users, every answer compared.
+"""Differential test of auth: ChainFire and etcd must answer the same random requests in the same way.
 
-etcd 3.5.1 is the release to compare with, and later patches of 3.5 refuse more. What only they refuse, as ChainFire
-does, is not drawn: transactions in transactions, ``prev_kv`` and leases in transactions, compactions by others than
-root, and permissions on ranges that end before they begin. Nor is what that release gets wrong: two permissions of a
-role that begin with the same key, tokens while users are off, and requests for ranges that end before they begin, where
-the answer depends on how its tree has grown.
+The reference is etcd 3.5.1. The generator omits requests that only ChainFire and later 3.5 releases refuse: nested
+transactions, ``prev_kv`` and leases in transactions, compactions by users other than root, and permissions on inverted
+ranges.
+
+It also omits cases that 3.5.1 gets wrong: two permissions of a role with the same start key, tokens while auth is
+disabled, and requests for inverted ranges, whose answer depends on the shape of etcd's tree.
 """
 
 import random
@@ -34,7 +35,7 @@ USERS = ["root", "ann", "bob"]
 ROLES = ["root", "clerk", "boss"]
 PASSWORDS = ["one", "two"]
 ENDS = {b"a": b"", b"b": b"d", b"d": b"e", b"e": b"", b"f": b"\0", b"\0": b"\0"}
-"""What permissions are on: keys and ranges, some of which touch."""
+"""The keys and ranges that permissions cover. Some of them are adjacent."""
 KEYS = [b"a", b"b", b"c", b"d", b"e", b"f", b"g"]
 REFUSALS = [
     "user name is empty",
@@ -57,14 +58,14 @@ Answer = tuple[int, str, str]
 
 
 class Server:
-    """One of the two, with the token that it has given each user."""
+    """A connection to etcd or ChainFire, with the token that the server issued to each user."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address)
         self._tokens: dict[str, str] = {}
 
     def ask(self, path: str, request: Message, name: str) -> Answer:
-        """``name``: who asks; empty: nobody."""
+        """Send a request as the user ``name``, or anonymously if ``name`` is empty."""
         method: Callable[..., bytes] = self._channel.unary_unary(f"/etcdserverpb.{path}")
         metadata = [("token", self._tokens[name])] if name in self._tokens else []
         try:
@@ -92,13 +93,13 @@ def reply_type(path: str) -> type[Message]:
 
 
 class Requests:
-    """Random ones, most of which make sense."""
+    """Generates random requests, most of which are valid."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
 
     def draw(self) -> tuple[str, Message, str]:
-        """(path, request, who sends it)."""
+        """Return the path, the request and the user who sends it."""
         pick = self._random.choice
         if self._random.random() < 0.5:
             path, request = self._about_keys()

@@ -1,4 +1,4 @@
-"""Sets of keys made of ranges, against all keys one by one."""
+"""`KeyRanges` is compared with an oracle that enumerates all keys."""
 
 from itertools import product
 
@@ -10,7 +10,7 @@ from plasmacloud.chainfire.auth.key_ranges import KeyRanges
 LETTERS = (b"\0", b"a", b"b")
 SHORT = [b"".join(key) for size in (1, 2) for key in product(LETTERS, repeat=size)]
 KEYS = [b"".join(key) for size in (1, 2, 3) for key in product(LETTERS, repeat=size)]
-"""One more letter than the ends of ranges have: so there is a key in every gap between two of them."""
+"""These keys are up to one letter longer than the range bounds, so every gap between two bounds contains a key."""
 
 Range = tuple[bytes, bytes | None]
 ranges = st.tuples(st.sampled_from(SHORT), st.none() | st.just(b"") | st.sampled_from(SHORT))
@@ -27,12 +27,12 @@ def keys_of(one: Range) -> set[bytes]:
 def test_a_range_is_covered_when_all_of_its_keys_are(granted: list[Range], asked: Range) -> None:
     permitted = set().union(*map(keys_of, granted))
     found = KeyRanges(granted)
-    wanted = keys_of(asked) or {asked[0]}  # one that ends before it begins counts as its first key, as in etcd
+    wanted = keys_of(asked) or {asked[0]}  # As in etcd, an inverted range counts as its start key.
     assert found.covers(*asked) == (wanted <= permitted)
     assert found.has(asked[0]) == (asked[0] in permitted)
 
 
-def test_ranges_that_touch_are_one() -> None:
+def test_adjacent_ranges_are_merged() -> None:
     found = KeyRanges([(b"b", b"c"), (b"a", b"b"), (b"c", None)])
     assert found.covers(b"a", b"c")
     assert found.covers(b"a", b"c\0")
@@ -40,6 +40,6 @@ def test_ranges_that_touch_are_one() -> None:
     assert not found.covers(b"a", b"")
 
 
-def test_nothing_covers_nothing() -> None:
+def test_empty_and_inverted_ranges_cover_no_key() -> None:
     assert not KeyRanges().covers(b"a", None)
     assert not KeyRanges([(b"b", b"a"), (b"", b"")]).covers(b"a", None)

@@ -1,4 +1,4 @@
-"""What is remembered about the keys of a lease is never wrong, and spares looking at them."""
+"""The cached permission check for a lease's keys is correct and avoids scanning them."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,13 +11,13 @@ KEYS = [*MINE, b"x", b"y"]
 
 
 class Writable:
-    """``looks``: how often somebody wanted to know."""
+    """A set of writable keys that counts its lookups."""
 
     def __init__(self) -> None:
-        self.looks = 0
+        self.lookups = 0
 
     def has(self, key: bytes) -> bool:
-        self.looks += 1
+        self.lookups += 1
         return key in MINE
 
 
@@ -28,14 +28,14 @@ steps = st.lists(
 
 
 @given(steps)
-def test_the_answer_is_that_of_looking_at_every_key(steps: list[tuple[str, list[bytes]]]) -> None:
+def test_the_cached_check_agrees_with_checking_every_key(steps: list[tuple[str, list[bytes]]]) -> None:
     leases = LeaseTable()
     leases.grant(7, 60, 1)
     lease = leases.get(7)
     assert lease is not None
     checks, writable = LeaseChecks(), Writable()
     for step, keys in steps:
-        if step in ("mine", "refused"):  # the put of one who was asked about it; it may come to nothing
+        if step in ("mine", "refused"):  # A put that is checked first, and may still be refused.
             attaching = [key for key in keys if key in MINE]
             allowed = checks.covers(writable, lease, attaching)
             assert allowed == (lease.keys <= set(MINE))
@@ -46,7 +46,7 @@ def test_the_answer_is_that_of_looking_at_every_key(steps: list[tuple[str, list[
             leases.attach(key, 0 if step == "gone" else 7)
 
 
-def test_a_thousand_keys_are_not_looked_at_for_each_of_them() -> None:
+def test_attaching_a_key_does_not_recheck_the_other_keys_of_the_lease() -> None:
     leases = LeaseTable()
     leases.grant(7, 60, 1)
     lease = leases.get(7)
@@ -59,4 +59,4 @@ def test_a_thousand_keys_are_not_looked_at_for_each_of_them() -> None:
             leases.attach(key, 7)
     finally:
         del MINE[3:]
-    assert writable.looks == 0
+    assert writable.lookups == 0

@@ -1,4 +1,4 @@
-"""Clients that are somebody: by password, by signed token, by certificate; and that stay so whatever members do."""
+"""Clients authenticate by password, JWT or certificate, and stay authenticated across member restarts."""
 
 import asyncio
 import http.client
@@ -31,7 +31,7 @@ def one_member(directory: Path, *flags: str, tls: ClientTls | None = None) -> Ch
 
 
 def test_a_client_stays_logged_in_when_auth_is_enabled_and_tokens_are_lost(tmp_path: Path) -> None:
-    """Its watch and its lease, too: users are switched on under it, and then the member forgets its token."""
+    """The client's watch and lease also survive both events."""
 
     async def main(cluster: ChainFire) -> None:
         async with (
@@ -78,7 +78,7 @@ def test_a_wrong_password_is_reported_immediately(tmp_path: Path) -> None:
                     next(client.watch("a"))
 
 
-def test_signed_tokens_outlive_the_member_and_end_with_a_change_of_users(tmp_path: Path) -> None:
+def test_a_jwt_survives_a_restart_and_is_invalidated_by_a_user_change(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 64)
     with one_member(tmp_path, "--auth-token", f"jwt,priv-key={secret},sign-method=HS256") as cluster:
@@ -116,7 +116,7 @@ def test_signed_tokens_outlive_the_member_and_end_with_a_change_of_users(tmp_pat
             assert read() == "INVALID_ARGUMENT etcdserver: revision of auth store is old"
 
 
-def test_the_common_name_of_a_certificate_is_a_user(tmp_path: Path) -> None:
+def test_a_client_certificate_authenticates_its_common_name(tmp_path: Path) -> None:
     pki = tmp_path / "pki"
     init_authority(pki)
     issue(pki, "n1", ["127.0.0.1"])
@@ -159,5 +159,5 @@ def test_the_common_name_of_a_certificate_is_a_user(tmp_path: Path) -> None:
             created = over_json(name, "watch", {"create_request": {"key": text}})[1]
             assert (b"permission denied" in created) is not allowed
         with suppress(RequestRefused), client_of("ann") as client:
-            client.authenticate("ann", "")  # has no password, and needs none
+            client.authenticate("ann", "")  # This user has no password.
             raise AssertionError("logged in without a password")

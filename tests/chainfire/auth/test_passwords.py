@@ -1,4 +1,4 @@
-"""Hashes of passwords: those of etcd are good here, and what was right once is not computed again."""
+"""Passwords are hashed with bcrypt, as in etcd, and successful checks are cached."""
 
 import asyncio
 from typing import Any
@@ -12,7 +12,7 @@ from plasmacloud.rpc.status import RpcError
 OF_ETCD = b"$2a$04$oeNaAbjmzGFuheo8Nwqv3eO2yJ5y6cVqB4NOjlUvqqh2HzXuyWD9S"
 
 
-def test_a_hash_is_of_one_password() -> None:
+def test_a_hash_verifies_only_its_own_password() -> None:
     async def main() -> None:
         passwords = Passwords(4, too_many="too many")
         hashed = await passwords.hash("geheim ä")
@@ -27,7 +27,7 @@ def test_a_hash_is_of_one_password() -> None:
     asyncio.run(main())
 
 
-def test_what_was_right_is_known_and_what_was_wrong_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_successful_password_checks_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         passwords = Passwords(4, too_many="too many")
         hashed = await passwords.hash("right")

@@ -1,4 +1,4 @@
-"""Tokens of both kinds, and the flag that chooses between them."""
+"""Simple tokens, JWTs, and the ``--auth-token`` flag that selects between them."""
 
 import hmac
 import json
@@ -34,7 +34,7 @@ def clock() -> Clock:
     return Clock()
 
 
-def test_a_simple_token_ends_when_it_is_not_used(clock: Clock) -> None:
+def test_a_simple_token_expires_unless_it_is_used_within_its_ttl(clock: Clock) -> None:
     tokens = SimpleTokens(300, clock)
     tokens.assign("a.1", "ann")
     for _ in range(3):
@@ -45,7 +45,7 @@ def test_a_simple_token_ends_when_it_is_not_used(clock: Clock) -> None:
     assert tokens.name_of("b.1") is None
 
 
-def test_simple_tokens_are_forgotten_by_user_or_all(clock: Clock) -> None:
+def test_simple_tokens_can_be_revoked_for_one_user_or_for_all(clock: Clock) -> None:
     tokens = SimpleTokens(300, clock)
     for token, name in (("a.1", "ann"), ("b.2", "bob"), ("c.3", "ann"), ("d.4", "dan")):
         tokens.assign(token, name)
@@ -55,7 +55,7 @@ def test_simple_tokens_are_forgotten_by_user_or_all(clock: Clock) -> None:
     assert len(tokens) == 0
 
 
-def test_old_and_too_many_simple_tokens_take_no_memory(clock: Clock) -> None:
+def test_expired_and_least_recently_used_simple_tokens_are_evicted(clock: Clock) -> None:
     tokens = SimpleTokens(300, clock, most=3)
     for number in range(5):
         tokens.assign(f"a.{number}", "ann")
@@ -83,9 +83,7 @@ def rsa_keys(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
 
 
 @pytest.mark.parametrize("method", ["RS256", "PS512"])
-def test_a_signed_token_says_whose_it_is_until_it_expires(
-    method: str, rsa_keys: tuple[Path, Path], clock: Clock
-) -> None:
+def test_a_jwt_yields_its_claims_until_it_expires(method: str, rsa_keys: tuple[Path, Path], clock: Clock) -> None:
     private, public = rsa_keys
     made = SignedTokens(JwtOptions(method, private, None, 60), clock).make(ANN)
     claims = jwt.decode(made, options={"verify_signature": False})
@@ -99,7 +97,7 @@ def test_a_signed_token_says_whose_it_is_until_it_expires(
     assert tokens.claims_of(made) is None
 
 
-def test_a_shared_secret_and_a_curve_do_as_well(tmp_path: Path, clock: Clock) -> None:
+def test_hs256_and_es256_tokens_round_trip(tmp_path: Path, clock: Clock) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"s" * 64)
     private, public = write_keys(tmp_path, ec.generate_private_key(ec.SECP256R1()))
@@ -108,14 +106,14 @@ def test_a_shared_secret_and_a_curve_do_as_well(tmp_path: Path, clock: Clock) ->
         assert tokens.claims_of(tokens.make(ANN)) == ANN
 
 
-def test_with_the_public_key_alone_tokens_are_only_checked(rsa_keys: tuple[Path, Path], clock: Clock) -> None:
+def test_signing_is_refused_without_a_private_key(rsa_keys: tuple[Path, Path], clock: Clock) -> None:
     with pytest.raises(RpcRefusal) as refused:
         SignedTokens(JwtOptions("RS256", None, rsa_keys[1]), clock).make(ANN)
     assert refused.value.refusal == CANNOT_SIGN
 
 
-def test_another_method_is_not_accepted(rsa_keys: tuple[Path, Path], clock: Clock) -> None:
-    """Least of all a shared secret in place of a signature, made of the key that everybody may know."""
+def test_a_jwt_signed_with_another_algorithm_is_rejected(rsa_keys: tuple[Path, Path], clock: Clock) -> None:
+    """This includes algorithm confusion: an HMAC whose secret is the public key."""
     private, public = rsa_keys
     tokens = SignedTokens(JwtOptions("RS256", private), clock)
     assert tokens.claims_of(SignedTokens(JwtOptions("RS512", private), clock).make(ANN)) is None
@@ -126,7 +124,7 @@ def test_another_method_is_not_accepted(rsa_keys: tuple[Path, Path], clock: Cloc
     assert tokens.claims_of(forged.decode()) is None
 
 
-def test_keys_that_do_not_fit_are_refused_at_the_start(
+def test_missing_or_unsuitable_jwt_keys_are_a_config_error(
     rsa_keys: tuple[Path, Path], tmp_path: Path, clock: Clock
 ) -> None:
     other_private, _ = write_keys(tmp_path, rsa.generate_private_key(65537, 2048))
@@ -142,7 +140,7 @@ def test_keys_that_do_not_fit_are_refused_at_the_start(
             SignedTokens(options, clock)
 
 
-def test_the_flag_is_as_etcds() -> None:
+def test_the_auth_token_flag_uses_etcd_syntax() -> None:
     def parse(text: str) -> AuthOptions:
         return parse_auth_options(text, token_ttl_s=300, bcrypt_cost=10)
 

@@ -1,4 +1,4 @@
-"""Users and roles as etcd has them: what is refused, what changes the revision, and who may do what."""
+"""The user store follows etcd's rules for permissions, refusals and the auth revision."""
 
 from collections.abc import Callable
 
@@ -20,7 +20,7 @@ def refused(call: Callable[[], object]) -> RefusalKind | None:
 
 @pytest.fixture
 def users() -> UserStore:
-    """Root, and ann who reads what begins with ``a`` and writes the key ``b``. Users are on."""
+    """Enable auth with two users: root, and ann, who may read the prefix ``a`` and write the key ``b``."""
     store = UserStore()
     store.add_user("root", b"hash", no_password=False)
     store.grant_role("root", "root")
@@ -33,12 +33,12 @@ def users() -> UserStore:
     return store
 
 
-def now(users: UserStore, name: str) -> Identity:
+def current_identity(users: UserStore, name: str) -> Identity:
     return users.identity(name)
 
 
-def test_who_may_do_what(users: UserStore) -> None:
-    ann, root = now(users, "ann"), now(users, "root")
+def test_access_is_limited_to_the_ranges_of_the_users_roles(users: UserStore) -> None:
+    ann, root = current_identity(users, "ann"), current_identity(users, "root")
     assert refused(lambda: users.check_read(ann, b"a", b"b")) is None
     assert refused(lambda: users.check_read(ann, b"a", b"c")) == errors.PERMISSION_DENIED
     assert refused(lambda: users.check_read(ann, b"b", b"")) == errors.PERMISSION_DENIED
@@ -49,27 +49,27 @@ def test_who_may_do_what(users: UserStore) -> None:
     assert refused(lambda: users.check_root(root)) is None
 
 
-def test_nobody_and_strangers(users: UserStore) -> None:
+def test_anonymous_and_unknown_users_are_refused(users: UserStore) -> None:
     assert refused(lambda: users.check_read(NOBODY, b"a", b"")) == errors.USER_EMPTY
     assert refused(lambda: users.check_root(NOBODY)) == errors.USER_EMPTY
-    assert refused(lambda: users.check_read(now(users, "bob"), b"a", b"")) == errors.PERMISSION_DENIED
-    assert refused(lambda: users.check_root(now(users, "bob"))) == errors.USER_NOT_FOUND
+    assert refused(lambda: users.check_read(current_identity(users, "bob"), b"a", b"")) == errors.PERMISSION_DENIED
+    assert refused(lambda: users.check_root(current_identity(users, "bob"))) == errors.USER_NOT_FOUND
 
 
-def test_a_new_password_or_another_user_of_that_name_outdates_who_was_looked_up_before(users: UserStore) -> None:
-    before = now(users, "ann")
+def test_changing_a_password_or_recreating_a_user_invalidates_earlier_identities(users: UserStore) -> None:
+    before = current_identity(users, "ann")
     users.add_role("another")
     assert refused(lambda: users.check_read(before, b"a", b"")) is None
     users.change_password("ann", b"new")
     assert refused(lambda: users.check_read(before, b"a", b"")) == errors.OLD_REVISION
-    before = now(users, "ann")
+    before = current_identity(users, "ann")
     users.delete_user("ann")
     assert refused(lambda: users.check_read(before, b"a", b"")) == errors.PERMISSION_DENIED
     users.add_user("ann", b"hash", no_password=False)
     assert refused(lambda: users.check_read(before, b"a", b"")) == errors.OLD_REVISION
 
 
-def test_what_dates_from_before_a_change_counts_for_roots_tasks_only(users: UserStore) -> None:
+def test_a_stale_auth_revision_fails_key_checks_but_passes_the_root_check(users: UserStore) -> None:
     revision = users.revision
     assert refused(lambda: users.check_read(users.identity("root", revision), b"a", b"")) is None
     users.add_role("another")
@@ -77,12 +77,12 @@ def test_what_dates_from_before_a_change_counts_for_roots_tasks_only(users: User
     assert refused(lambda: users.check_root(users.identity("root", revision))) is None
 
 
-def test_what_is_taken_away_counts_at_once(users: UserStore) -> None:
+def test_revoking_a_permission_or_deleting_a_role_takes_effect_immediately(users: UserStore) -> None:
     users.revoke_permission("clerk", b"a", b"b")
-    assert refused(lambda: users.check_read(now(users, "ann"), b"a", b"")) == errors.PERMISSION_DENIED
-    assert refused(lambda: users.check_write(now(users, "ann"), b"b")) is None
+    assert refused(lambda: users.check_read(current_identity(users, "ann"), b"a", b"")) == errors.PERMISSION_DENIED
+    assert refused(lambda: users.check_write(current_identity(users, "ann"), b"b")) is None
     users.delete_role("clerk")
-    assert refused(lambda: users.check_write(now(users, "ann"), b"b")) == errors.PERMISSION_DENIED
+    assert refused(lambda: users.check_write(current_identity(users, "ann"), b"b")) == errors.PERMISSION_DENIED
     assert users.user("ann").roles == ()
 
 
@@ -91,7 +91,7 @@ def test_a_permission_on_the_same_range_is_replaced(users: UserStore) -> None:
     assert users.role("clerk").permissions == (Permission(READ, b"a", b"b"), Permission(READWRITE, b"b"))
 
 
-def test_root_cannot_be_lost_while_users_are_on(users: UserStore) -> None:
+def test_root_cannot_be_removed_while_auth_is_enabled(users: UserStore) -> None:
     for change in (
         lambda: users.delete_user("root"),
         lambda: users.revoke_role("root", "root"),
@@ -124,27 +124,27 @@ REFUSED: list[tuple[Callable[[UserStore], object], RefusalKind]] = [
 ]
 
 
-def test_what_is_refused_changes_nothing(users: UserStore) -> None:
+def test_a_refused_change_leaves_the_user_store_unchanged(users: UserStore) -> None:
     before = users.encode()
     for change, why in REFUSED:
         assert refused(lambda change=change: change(users)) == why  # type: ignore[misc]
     assert users.encode() == before
 
 
-def test_some_requests_succeed_and_change_nothing(users: UserStore) -> None:
+def test_repeating_an_enable_or_a_role_grant_changes_nothing(users: UserStore) -> None:
     before = users.encode()
     users.enable()
     users.grant_role("ann", "clerk")
     assert users.encode() == before
 
 
-def test_a_checkpoint_has_all_of_it(users: UserStore) -> None:
+def test_the_user_store_round_trips_through_its_encoding(users: UserStore) -> None:
     again = UserStore()
     again.load(decode_users(users.encode()))
     assert again.encode() == users.encode()
     assert again.enabled
-    assert refused(lambda: again.check_read(now(again, "ann"), b"a", b"b")) is None
+    assert refused(lambda: again.check_read(current_identity(again, "ann"), b"a", b"b")) is None
 
 
-def test_without_users_there_is_nothing_to_save() -> None:
+def test_an_empty_user_store_encodes_to_no_bytes() -> None:
     assert UserStore().encode() == b""

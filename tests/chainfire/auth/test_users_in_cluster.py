@@ -1,4 +1,4 @@
-"""Users of a cluster whose members die: rights hold everywhere, and nothing that was acknowledged is lost."""
+"""Auth in a cluster with failovers: every member enforces permissions, and no acknowledged write is lost."""
 
 import asyncio
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ def test_a_new_token_is_valid_on_every_member(cluster: ChainFire) -> None:
         channel.close()
 
 
-def test_a_watch_ends_when_its_user_may_not_read_any_more(cluster: ChainFire) -> None:
+def test_a_watch_ends_when_its_read_permission_is_revoked(cluster: ChainFire) -> None:
     async def main() -> None:
         async with (
             Client(cluster.endpoints, user=ROOT, timeout=DEADLINE_S) as root,
@@ -79,7 +79,7 @@ def test_a_watch_ends_when_its_user_may_not_read_any_more(cluster: ChainFire) ->
 
 
 class Writer:
-    """Ann, who writes numbers all the time."""
+    """Writes increasing numbers continuously as the user ann."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -97,8 +97,8 @@ class Writer:
             except OutcomeUnknown:
                 self.unknown.add(number)
 
-    async def trespass(self) -> None:
-        """Nor does she ever get what is not hers."""
+    async def write_forbidden_key(self) -> None:
+        """Try to access a key for which ann has no permission."""
         while True:
             try:
                 await self._client.put("bob/1", "1")
@@ -107,14 +107,14 @@ class Writer:
 
 
 async def change_users(client: Client) -> None:
-    """Root changes something that is nothing to ann, but outdates all that is under way."""
+    """Keep adding and deleting an unrelated user, which raises the auth revision under requests in flight."""
     while True:
         with suppress(RequestRefused, OutcomeUnknown):
             await client.auth.user_add("eve", "x")
             await client.auth.user_delete("eve")
 
 
-def test_users_change_while_leaders_die_and_nothing_is_lost(cluster: ChainFire) -> None:
+def test_user_changes_during_failovers_lose_no_acknowledged_write(cluster: ChainFire) -> None:
     async def main() -> None:
         async with (
             Client(cluster.endpoints, timeout=DEADLINE_S, user=ROOT) as root,
@@ -128,7 +128,8 @@ def test_users_change_while_leaders_die_and_nothing_is_lost(cluster: ChainFire) 
                     seen.extend(int(event.kv.value) for event in batch.events)
 
             tasks = [
-                asyncio.create_task(work) for work in (writer.run(), writer.trespass(), change_users(root), follow())
+                asyncio.create_task(work)
+                for work in (writer.run(), writer.write_forbidden_key(), change_users(root), follow())
             ]
             for _ in range(2):
                 leader = await asyncio.to_thread(cluster.leader)

@@ -23,7 +23,7 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(cluster: C
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP])
 @needs_stable_leader
-def test_a_leader_that_is_told_to_stop_hands_over_and_exits_with_zero(
+def test_a_terminated_leader_transfers_leadership_and_exits_with_zero(
     cluster: ChainFire, signum: signal.Signals
 ) -> None:
     with load(cluster) as writers:
@@ -34,12 +34,12 @@ def test_a_leader_that_is_told_to_stop_hands_over_and_exits_with_zero(
         writers.wait_for(DEADLINE_S)
         cluster.start(old)
     writers.check(cluster.wait_converged())
-    assert not writers.unknown, "a planned stop leaves no client in doubt"
+    assert not writers.unknown, "a planned stop must leave no write with an unknown outcome"
 
 
 @pytest.mark.extended
 @needs_stable_leader
-def test_a_killed_follower_does_not_disturb_and_catches_up(cluster: ChainFire) -> None:
+def test_a_killed_follower_causes_no_election_and_catches_up(cluster: ChainFire) -> None:
     with load(cluster) as writers:
         leader = cluster.leader()
         elections = leader.log.count("became leader")
@@ -52,7 +52,7 @@ def test_a_killed_follower_does_not_disturb_and_catches_up(cluster: ChainFire) -
     assert leader.log.count("became leader") == elections
 
 
-def test_a_power_loss_of_all_members_loses_nothing_acknowledged(cluster: ChainFire) -> None:
+def test_killing_all_members_loses_no_acknowledged_write(cluster: ChainFire) -> None:
     for _ in range(2):
         with Writers(cluster.endpoints) as writers:
             writers.wait_for(200)
@@ -84,7 +84,7 @@ def _leads(client: SyncClient, node: Node) -> bool:
     return state.leader == state.header.member_id
 
 
-def test_without_a_quorum_nothing_is_acknowledged_and_stale_reads_must_be_asked_for(cluster: ChainFire) -> None:
+def test_without_a_quorum_only_serializable_reads_succeed(cluster: ChainFire) -> None:
     survivor, *others = cluster.nodes
     with SyncClient([survivor.client], timeout=DEADLINE_S) as client:
         client.put("k", "v")
@@ -103,7 +103,7 @@ def test_without_a_quorum_nothing_is_acknowledged_and_stale_reads_must_be_asked_
 
 
 def _is_refused_cleanly(client: SyncClient) -> bool:
-    """Without a quorum for a while, a write is answered at once: not executed."""
+    """Return whether a write fails as "not executed", as it does once the quorum has been lost for a while."""
     try:
         client.put("k", "never", timeout=1.0)
     except NotExecuted:

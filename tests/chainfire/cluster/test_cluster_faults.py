@@ -38,7 +38,7 @@ def write_some(cluster: ChainFire, count: int = 50) -> None:
 
 
 def assert_serves(cluster: ChainFire, *nodes: Node) -> None:
-    """These members take writes and answer reads."""
+    """Assert that these members serve writes and reads."""
     with SyncClient([node.client for node in nodes or cluster.nodes], timeout=DEADLINE_S) as client:
         client.put("still", "here")
         assert [kv.value for kv in client.get("still").kvs] == [b"here"]
@@ -58,7 +58,7 @@ def assert_serves(cluster: ChainFire, *nodes: Node) -> None:
         (["--config", "missing.toml"], ExitCode.CONFIG, "missing.toml"),
     ],
 )
-def test_wrong_settings_are_named(
+def test_invalid_flags_are_reported_before_anything_is_created(
     arguments: list[str], status: ExitCode, complaint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -77,7 +77,7 @@ def test_an_unknown_key_in_the_config_file_is_named_with_the_known_ones(tmp_path
     assert "listen-client" in result.stderr
 
 
-def test_a_config_file_gives_the_flags(tmp_path: Path) -> None:
+def test_a_member_starts_from_a_config_file(tmp_path: Path) -> None:
     client, peer = free_ports(2)
     (tmp_path / "node.toml").write_text(
         f'name = "solo"\ndata-dir = "{tmp_path / "d"}"\nlisten-client = "127.0.0.1:{client}"\n'
@@ -92,7 +92,7 @@ def test_a_config_file_gives_the_flags(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("which", ["client", "peer"])
-def test_a_port_in_use_is_named(which: str, tmp_path: Path) -> None:
+def test_a_port_in_use_is_a_config_error_that_names_the_address(which: str, tmp_path: Path) -> None:
     (other,) = free_ports(1)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -116,7 +116,7 @@ def test_a_directory_of_another_cluster_is_refused(calm_cluster: ChainFire) -> N
     assert_serves(calm_cluster)
 
 
-def test_a_directory_in_use_is_refused_and_its_user_unaffected(calm_cluster: ChainFire) -> None:
+def test_a_data_directory_in_use_is_refused_without_disturbing_its_owner(calm_cluster: ChainFire) -> None:
     node = calm_cluster.nodes[0]
     client, peer = free_ports(2)
     arguments = node.argv(calm_cluster.initial_cluster)[len(SERVE) :]
@@ -128,7 +128,7 @@ def test_a_directory_in_use_is_refused_and_its_user_unaffected(calm_cluster: Cha
 
 
 def test_recovery_is_refused_while_the_majority_is_alive(calm_cluster: ChainFire) -> None:
-    """Its operator could not reach the others' client ports, or did not try."""
+    """The command probes the other members itself, in case the operator could not reach them or did not try."""
     node = calm_cluster.nodes[0]
     assert calm_cluster.terminate(node) == 0
     result = run_process("chainfire", "recover", "--data-dir", node.data_dir, "--yes")
@@ -144,7 +144,7 @@ def test_recovery_is_refused_while_the_majority_is_alive(calm_cluster: ChainFire
 
 
 def test_a_member_of_another_cluster_is_refused_by_both_sides(cluster: ChainFire, tmp_path: Path) -> None:
-    """It claims to be n3 at n3's address, but was told of a different cluster."""
+    """The member has n3's name and address, but a different cluster token."""
     stranger = cluster.nodes[2]
     assert cluster.terminate(stranger) == 0
     shutil.rmtree(stranger.data_dir)
@@ -182,7 +182,7 @@ def test_a_peer_of_another_version_is_refused_with_both_versions_named(calm_clus
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_garbage_on_a_port_ends_that_connection_alone(calm_cluster: ChainFire, port: str) -> None:
+def test_garbage_on_a_port_closes_only_that_connection(calm_cluster: ChainFire, port: str) -> None:
     rng = random.Random(1)
     node = calm_cluster.nodes[0]
     host, _, number = (node.client if port == "client" else node.peer).rpartition(":")
@@ -232,7 +232,7 @@ def test_an_oversized_request_is_refused_with_etcds_message(calm_cluster: ChainF
         client.delete("large")
 
 
-def test_a_message_over_the_transport_limit_is_refused_and_the_connection_lives(calm_cluster: ChainFire) -> None:
+def test_a_message_over_the_transport_limit_is_refused_and_the_connection_stays_usable(calm_cluster: ChainFire) -> None:
     with grpc.insecure_channel(calm_cluster.nodes[0].client) as channel:
         put = channel.unary_unary(
             "/etcdserverpb.KV/Put", rpc_pb2.PutRequest.SerializeToString, rpc_pb2.PutResponse.FromString
@@ -266,13 +266,13 @@ def _used_bytes(segment: Path) -> int:
 
 
 @pytest.mark.extended
-def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cluster: ChainFire) -> None:
+def test_a_member_with_a_corrupt_log_exits_with_advice_and_the_others_keep_serving(cluster: ChainFire) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
     others = [other for other in cluster.nodes if other is not node]
     cluster.kill(node)
     segment = _segments(node)[-1]
-    group = segment.read_bytes().rindex(b"PGRP", 0, _used_bytes(segment) // 2)  # between groups are unused bytes
+    group = segment.read_bytes().rindex(b"PGRP", 0, _used_bytes(segment) // 2)  # There are unused bytes between groups.
     with segment.open("r+b") as file:
         file.seek(group + 60)
         byte = file.read(1)
@@ -290,8 +290,8 @@ def test_a_flipped_bit_in_the_log_is_refused_with_advice_and_the_others_go_on(cl
 
 
 @pytest.mark.extended
-def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: ChainFire) -> None:
-    """What a power loss leaves of a write that was never acknowledged: some of its sectors."""
+def test_a_torn_last_write_is_truncated_and_the_member_catches_up(cluster: ChainFire) -> None:
+    """A power loss can leave only some sectors of an unacknowledged write."""
     write_some(cluster)
     node = cluster.followers()[0]
     cluster.kill(node)
@@ -311,7 +311,7 @@ def test_a_torn_last_write_is_cut_and_the_member_catches_up(cluster: ChainFire) 
 
 @pytest.mark.extended
 @needs_stable_leader
-def test_a_member_whose_disk_lost_what_it_had_acknowledged_stops_and_says_so(cluster: ChainFire) -> None:
+def test_a_member_whose_disk_lost_acknowledged_entries_exits_with_a_storage_error(cluster: ChainFire) -> None:
     write_some(cluster)
     node = cluster.followers()[0]
     cluster.kill(node)
@@ -340,7 +340,7 @@ def test_a_truncated_log_file_is_refused(cluster: ChainFire) -> None:
 
 @pytest.mark.extended
 def test_a_log_older_than_the_state_is_refused(cluster: ChainFire) -> None:
-    """The log directory of an earlier day under the state of today."""
+    """An old copy of the log directory is combined with the current state store."""
     node = cluster.followers()[0]
     assert cluster.terminate(node) == 0
     shutil.copytree(node.data_dir / "wal", node.data_dir.parent / "old-wal")
@@ -392,12 +392,12 @@ def test_a_full_disk_is_logged_and_the_other_members_keep_serving(tmp_path: Path
 
 
 @pytest.mark.extended
-def test_a_member_that_comes_back_at_another_address_is_found(cluster: ChainFire) -> None:
+def test_a_member_that_restarts_at_another_peer_address_is_reached_there(cluster: ChainFire) -> None:
     node = cluster.followers()[0]
     assert cluster.terminate(node) == 0
     known, node.peer = node.peer, f"127.0.0.1:{free_ports(1)[0]}"
     try:
-        cluster.start(node)  # it becomes ready: the leader has reached it
+        cluster.start(node)  # The member becomes ready only if the leader reaches it.
         assert any("trying the address it reported" in other.log for other in cluster.nodes if other is not node)
         assert_serves(cluster)
     finally:
@@ -406,7 +406,7 @@ def test_a_member_that_comes_back_at_another_address_is_found(cluster: ChainFire
         cluster.start(node)
 
 
-# Leaving
+# Shutdown
 
 
 def test_a_single_member_serves_alone_and_stops_cleanly(tmp_path: Path) -> None:
@@ -417,7 +417,7 @@ def test_a_single_member_serves_alone_and_stops_cleanly(tmp_path: Path) -> None:
         assert_serves(cluster)
 
 
-def test_sigint_is_a_clean_stop_too(cluster: ChainFire) -> None:
+def test_sigint_stops_a_member_with_exit_code_zero(cluster: ChainFire) -> None:
     node = cluster.nodes[0]
     node.process.signal(signal.SIGINT)
     assert node.process.wait(DEADLINE_S) == 0

@@ -1,6 +1,6 @@
-"""The hot modules as machine code: they pass the tests of their sources, and nodes with and without them agree.
+"""Compiled modules pass the tests of their sources, and compiled and interpreted members interoperate.
 
-They are compiled once (some minutes of CPU time when they are not there yet) and kept as ``./dev compile`` does.
+The first run compiles the modules, which takes minutes of CPU time. They are cached as by ``./dev compile``.
 """
 
 import os
@@ -21,7 +21,7 @@ REPOSITORY = Path(__file__).parents[3]
 SOURCES = Path(plasmacloud.__file__).parents[1]
 TESTS = (
     "tests/raft",
-    # answers and bytes: of the store (also beside a real etcd), of the wire towards clients and members, of the log
+    # Replies and encodings: the store (also compared with etcd), the client and peer protocols, and the log.
     "tests/chainfire/mvcc",
     "tests/chainfire/services/test_differential.py",
     "tests/rpc/test_grpc_framing.py",
@@ -43,7 +43,7 @@ TESTS = (
     "tests/storage/test_wal_at_once.py",
     "tests/storage/test_wal_faults.py",
     "tests/storage/test_wal_model.py",
-    # paths that are taken under load, or seldom
+    # Code paths that run rarely or only under load.
     "tests/chainfire/replica/test_admission.py",
     "tests/chainfire/cluster/test_large_deletes.py",
     "tests/chainfire/test_member_supervisor.py",
@@ -84,7 +84,7 @@ pytestmark = [pytest.mark.release("compiled"), pytest.mark.real_starts, pytest.m
 
 
 def run(*argv: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """A Python process in the repository. Variables of a parallel run of tests are not for it."""
+    """Run Python in the repository, without the environment variables of the enclosing pytest run."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment |= {"PYTHONPATH": str(SOURCES)} | variables
     return subprocess.run(
@@ -123,9 +123,7 @@ def test_compiled_storage_servers_pass_the_tests_of_their_sources() -> None:
 
 
 @pytest.mark.usefixtures("compiled")
-def test_members_with_and_without_compiled_modules_are_one_cluster(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_compiled_and_interpreted_members_reach_the_same_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = ChainFire(tmp_path, members=3)
     first, *others = cluster.nodes
     try:
@@ -155,14 +153,14 @@ def test_members_with_and_without_compiled_modules_are_one_cluster(
 
 
 def ask_by_json(endpoint: str) -> int:
-    """The gateway hands other objects to the same handlers. Returns the HTTP status."""
+    """Return the HTTP status of a gateway request, which passes different object types to the same handlers."""
     request = urllib.request.Request(f"http://{endpoint}/v3/kv/range", data=b'{"key": "YQ=="}', method="POST")
     with urllib.request.urlopen(request, timeout=DEADLINE_S) as answer:
         return int(answer.status)
 
 
 def exercise(cluster: ChainFire, prefix: str) -> None:
-    """The same requests to each member; the answers of all must be the same in everything but revisions."""
+    """Send the same requests to each member. The replies may differ only in their revisions."""
     answers = []
     for node in cluster.nodes:
         key = f"{prefix}/{node.name}".encode()

@@ -1,4 +1,4 @@
-"""A member that may open few files: clients that take all connections take nothing from the member itself."""
+"""Clients cannot exhaust the file descriptors of a member with a low limit."""
 
 import contextlib
 import http.client
@@ -12,7 +12,7 @@ from support.wait import DEADLINE_S, wait_until
 DESCRIPTORS = 120
 
 
-class Poor(Node):
+class NodeWithFewDescriptors(Node):
     def argv(self, initial_cluster: str) -> list[str]:
         return ["prlimit", f"--nofile={DESCRIPTORS}:{DESCRIPTORS}", *super().argv(initial_cluster)]
 
@@ -20,7 +20,7 @@ class Poor(Node):
 def test_silent_connections_cannot_exhaust_file_descriptors(tmp_path: Path) -> None:
     cluster = ChainFire(tmp_path)
     node = cluster.nodes[0]
-    node.__class__ = Poor
+    node.__class__ = NodeWithFewDescriptors
     silent: list[socket.socket] = []
     try:
         cluster.start()
@@ -35,7 +35,7 @@ def test_silent_connections_cannot_exhaust_file_descriptors(tmp_path: Path) -> N
             node.wait_for_log("too many connections: new ones are refused")
             with contextlib.suppress(ConnectionError):
                 silent[-1].recv(1)  # Each connection holds a descriptor until the member has refused it.
-            client.put(b"beside", b"2")  # on the connection that it has
+            client.put(b"beside", b"2")  # This uses the existing connection.
             assert len(list(files.iterdir())) < DESCRIPTORS - 20
         for connection in silent:
             connection.close()
@@ -53,10 +53,10 @@ def test_silent_connections_cannot_exhaust_file_descriptors(tmp_path: Path) -> N
 
 
 def test_http_watches_cannot_exhaust_file_descriptors(tmp_path: Path) -> None:
-    """Each has a connection within the member as well."""
+    """Each HTTP watch also uses an internal connection in the member."""
     cluster = ChainFire(tmp_path)
     node = cluster.nodes[0]
-    node.__class__ = Poor
+    node.__class__ = NodeWithFewDescriptors
     watching: list[http.client.HTTPConnection] = []
     statuses: list[int] = []
     try:
@@ -69,7 +69,7 @@ def test_http_watches_cannot_exhaust_file_descriptors(tmp_path: Path) -> None:
                 try:
                     watching[-1].request("POST", "/v3/watch", b'{"create_request":{"key":"YQ=="}}')
                     statuses.append(watching[-1].getresponse().status)
-                except OSError:  # not let in
+                except OSError:  # The member refused the connection.
                     statuses.append(0)
             assert statuses.count(200) > 5
             assert statuses[-1] != 200

@@ -68,7 +68,7 @@ async def spin_until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.slow
-def test_the_loop_turns_and_reads_are_served_while_a_large_delete_is_applied(tmp_path: Path) -> None:
+def test_reads_are_served_while_a_large_delete_is_applied(tmp_path: Path) -> None:
     async def main() -> None:
         config = settings(tmp_path / "n1")
         one_by_one = msgspec.structs.replace(config.tuning, gather_s=0.0)  # the put is in an entry of its own
@@ -114,7 +114,7 @@ def test_the_loop_turns_and_reads_are_served_while_a_large_delete_is_applied(tmp
         await member.close()
         again, _ = await started(config, environment(2))
         assert set(again.machine.store.index.live) <= {b"behind"}
-        assert len(again.machine.store.index.tombstones) == KEYS, "the checkpoint was one of a whole entry"
+        assert len(again.machine.store.index.tombstones) == KEYS, "a checkpoint must not contain a partly applied entry"
         await again.close()
 
     run(main)
@@ -153,8 +153,8 @@ def test_a_delete_that_a_stop_interrupts_is_complete_after_the_restart(tmp_path:
 @pytest.mark.extended
 @pytest.mark.slow
 @needs_stable_leader
-def test_a_large_delete_under_load_needs_no_election(cluster: ChainFire) -> None:
-    """On a busy machine it takes longer than a member lets a write wait. How long is not this test's matter."""
+def test_a_large_delete_under_load_causes_no_election(cluster: ChainFire) -> None:
+    """On a busy machine the delete can exceed the request timeout. Its duration is not under test."""
     with cluster.client() as client:
         for first in range(0, KEYS, PER_TXN):
             client.txn(Txn().then(*(put_op(b"big/%06d" % n, b"v") for n in range(first, first + PER_TXN))))

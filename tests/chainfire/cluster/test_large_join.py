@@ -1,4 +1,4 @@
-"""A member joins a cluster with much state, under load: by snapshot, completely, and without holding anybody up."""
+"""A member joins a large cluster by snapshot, receives all data, and does not block writes."""
 
 import os
 from pathlib import Path
@@ -30,13 +30,13 @@ def test_a_member_joins_a_large_cluster_by_snapshot_under_load(cluster: ChainFir
     argv += ["--listen-client", node.client, "--listen-peer", node.peer, "--join", cluster.endpoints[0]]
     node.process = ManagedProcess(node.name, argv, log_path=node.log_path)
     founders = list(cluster.nodes)
-    cluster.nodes.append(node)  # which stops it, whatever happens
+    cluster.nodes.append(node)  # The cluster stops the node even if the test fails.
     with load(cluster) as writers:
         acknowledged = len(writers.acknowledged)
         node.process.start()
         with SyncClient(cluster.endpoints[:3], timeout=DEADLINE_S) as client:
             wait_until(lambda: [m.role for m in client.cluster_view().members].count("voter") == 4, "four voters")
-        assert len(writers.acknowledged) > acknowledged, "writes went on"
+        assert len(writers.acknowledged) > acknowledged, "writes must continue during the join"
     assert any("snapshot delivered" in each.log for each in founders)
     assert "installed" in node.log
     held = cluster.wait_converged()

@@ -1,4 +1,4 @@
-"""A cluster with mutual TLS everywhere, clients of several makes, and certificates that are replaced under load."""
+"""A cluster with mutual TLS: third-party clients, peer authentication, and certificate rotation under load."""
 
 import os
 import shutil
@@ -34,7 +34,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def secure(pki: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
+def tls_cluster(pki: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
     with ChainFire(
         tmp_path_factory.mktemp("cluster"),
         members=3,
@@ -48,39 +48,41 @@ def client_of(cluster: ChainFire, pki: Path, name: str = "client") -> SyncClient
     return SyncClient(cluster.endpoints, timeout=DEADLINE_S, tls=ClientTls(TlsFiles.of(pki, name)))
 
 
-def only_authority(pki: Path) -> ClientTls:
+def tls_with_ca_only(pki: Path) -> ClientTls:
     return ClientTls(TlsFiles(authority=pki / "ca.crt"))
 
 
 # Clients
 
 
-def test_a_client_with_a_certificate_writes_and_reads_at_every_member(secure: ChainFire, pki: Path) -> None:
-    with client_of(secure, pki) as client:
+def test_a_client_with_a_certificate_writes_and_reads_at_every_member(tls_cluster: ChainFire, pki: Path) -> None:
+    with client_of(tls_cluster, pki) as client:
         client.put("a", "1")
         members = client.member_list().members
     assert all(url.startswith("https://") for m in members for url in (*m.client_urls, *m.peer_urls))
-    assert sorted(url.removeprefix("https://") for m in members for url in m.client_urls) == sorted(secure.endpoints)
-    assert {key: value for key, (value, _, _) in secure.wait_converged().items()}[b"a"] == b"1"
+    assert sorted(url.removeprefix("https://") for m in members for url in m.client_urls) == sorted(
+        tls_cluster.endpoints
+    )
+    assert {key: value for key, (value, _, _) in tls_cluster.wait_converged().items()}[b"a"] == b"1"
 
 
-def test_a_client_learns_why_its_tls_connection_was_refused(secure: ChainFire, pki: Path, tmp_path: Path) -> None:
+def test_a_client_learns_why_its_tls_connection_was_refused(tls_cluster: ChainFire, pki: Path, tmp_path: Path) -> None:
     init_authority(tmp_path / "other")
     issue(tmp_path / "other", "client", client_only=True)
     stranger = TlsFiles(tmp_path / "other" / "client.crt", tmp_path / "other" / "client.key", pki / "ca.crt")
     for tls, told in (
-        (only_authority(pki), "requires a client certificate"),
+        (tls_with_ca_only(pki), "requires a client certificate"),
         (ClientTls(stranger), "does not trust the CA"),
         (ClientTls(TlsFiles(authority=tmp_path / "other" / "ca.crt")), "certificate is not accepted"),
         (None, "this port speaks TLS"),
     ):
         with (
-            SyncClient([secure.endpoints[0]], timeout=DEADLINE_S, tls=tls) as client,
+            SyncClient([tls_cluster.endpoints[0]], timeout=DEADLINE_S, tls=tls) as client,
             pytest.raises(ClientError, match=told),
         ):
             client.put("b", "1")
     for told in ("presented no certificate", "unable to get local issuer certificate", "peer does not speak TLS"):
-        secure.nodes[0].wait_for_log(told)
+        tls_cluster.nodes[0].wait_for_log(told)
 
 
 def _etcdctl() -> str:
@@ -93,7 +95,7 @@ def _etcdctl() -> str:
     return found
 
 
-def ask_etcdctl(cluster: ChainFire, *arguments: str) -> subprocess.CompletedProcess[str]:
+def run_etcdctl(cluster: ChainFire, *arguments: str) -> subprocess.CompletedProcess[str]:
     endpoints = ",".join(f"https://{endpoint}" for endpoint in cluster.endpoints)
     return subprocess.run(
         [_etcdctl(), "--endpoints", endpoints, "--dial-timeout=60s", "--command-timeout=60s", *arguments],
@@ -105,29 +107,29 @@ def ask_etcdctl(cluster: ChainFire, *arguments: str) -> subprocess.CompletedProc
     )
 
 
-def test_etcdctl_with_and_without_a_certificate(secure: ChainFire, pki: Path) -> None:
+def test_etcdctl_is_served_only_with_a_client_certificate(tls_cluster: ChainFire, pki: Path) -> None:
     files = [f"--cacert={pki}/ca.crt", f"--cert={pki}/client.crt", f"--key={pki}/client.key"]
-    assert ask_etcdctl(secure, *files, "put", "c", "1").stdout == "OK\n"
-    assert ask_etcdctl(secure, *files, "get", "c").stdout == "c\n1\n"
-    health = ask_etcdctl(secure, *files, "endpoint", "health", "--cluster")
+    assert run_etcdctl(tls_cluster, *files, "put", "c", "1").stdout == "OK\n"
+    assert run_etcdctl(tls_cluster, *files, "get", "c").stdout == "c\n1\n"
+    health = run_etcdctl(tls_cluster, *files, "endpoint", "health", "--cluster")
     assert health.returncode == 0, "the URLs that members publish are dialled"
     assert (health.stdout + health.stderr).count("is healthy") == 3
-    added = ask_etcdctl(secure, *files, "member", "add", "n4", "--learner", "--peer-urls=https://127.0.0.1:9")
+    added = run_etcdctl(tls_cluster, *files, "member", "add", "n4", "--learner", "--peer-urls=https://127.0.0.1:9")
     assert added.returncode == 0, added.stderr
-    member_id = added.stdout.split("Member ")[1].split()[0]  # a short one is padded
-    assert ask_etcdctl(secure, *files, "member", "remove", member_id).returncode == 0
-    refused = ask_etcdctl(secure, files[0], "--dial-timeout=2s", "--command-timeout=2s", "put", "c", "2")
+    member_id = added.stdout.split("Member ")[1].split()[0]  # A short ID is padded with spaces.
+    assert run_etcdctl(tls_cluster, *files, "member", "remove", member_id).returncode == 0
+    refused = run_etcdctl(tls_cluster, files[0], "--dial-timeout=2s", "--command-timeout=2s", "put", "c", "2")
     assert refused.returncode != 0
-    assert ask_etcdctl(secure, *files, "get", "c").stdout == "c\n1\n"
+    assert run_etcdctl(tls_cluster, *files, "get", "c").stdout == "c\n1\n"
 
 
-def test_curl_with_and_without_a_certificate(secure: ChainFire, pki: Path) -> None:
+def test_curl_is_served_only_with_a_client_certificate(tls_cluster: ChainFire, pki: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
     argv = [curl, "-sS", "--http2", "--max-time", "20", "--cacert", f"{pki}/ca.crt", "-o", os.devnull]
     argv += ["-H", "content-type: application/grpc", "-H", "te: trailers", "--data-binary", "@-", "-w", "%{http_code}"]
-    url = f"https://{secure.endpoints[1]}/grpc.health.v1.Health/Check"
+    url = f"https://{tls_cluster.endpoints[1]}/grpc.health.v1.Health/Check"
 
     def ask(*more: str) -> subprocess.CompletedProcess[bytes]:
         return subprocess.run(
@@ -138,40 +140,40 @@ def test_curl_with_and_without_a_certificate(secure: ChainFire, pki: Path) -> No
     assert (shown.returncode, shown.stdout) == (0, b"200"), shown.stderr
     refused = ask()
     assert refused.returncode != 0
-    assert b"certificate required" in refused.stderr, "the alert of TLS arrives"
+    assert b"certificate required" in refused.stderr, "curl must receive the TLS alert"
 
 
-def test_the_pages_are_behind_tls_too(secure: ChainFire, pki: Path) -> None:
+def test_the_health_page_is_served_over_tls(tls_cluster: ChainFire, pki: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
     files = ["--cacert", f"{pki}/ca.crt", "--cert", f"{pki}/client.crt", "--key", f"{pki}/client.key"]
     for version in ("--http1.1", "--http2"):
-        argv = [curl, "-sS", version, "--max-time", "20", *files, f"https://{secure.endpoints[0]}/health"]
+        argv = [curl, "-sS", version, "--max-time", "20", *files, f"https://{tls_cluster.endpoints[0]}/health"]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
         assert '"health"' in done.stdout, done.stderr
 
 
-def test_curl_in_plaintext_is_told_to_use_https(secure: ChainFire) -> None:
+def test_curl_in_plaintext_is_told_to_use_https(tls_cluster: ChainFire) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
-    argv = [curl, "-sS", "--max-time", "20", f"http://{secure.endpoints[1]}/health"]
+    argv = [curl, "-sS", "--max-time", "20", f"http://{tls_cluster.endpoints[1]}/health"]
     assert (
         "this port speaks TLS: use https://"
         in subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S).stdout
     )
 
 
-def test_grpcio_with_a_certificate(secure: ChainFire, pki: Path) -> None:
+def test_grpcio_is_served_only_with_a_client_certificate(tls_cluster: ChainFire, pki: Path) -> None:
     read = {name: (pki / name).read_bytes() for name in ("ca.crt", "client.crt", "client.key")}
     credentials = grpc.ssl_channel_credentials(read["ca.crt"], read["client.key"], read["client.crt"])
-    with grpc.secure_channel(secure.endpoints[2], credentials) as channel:
+    with grpc.secure_channel(tls_cluster.endpoints[2], credentials) as channel:
         put = channel.unary_unary(
             "/etcdserverpb.KV/Put", rpc_pb2.PutRequest.SerializeToString, rpc_pb2.PutResponse.FromString
         )
         assert put(rpc_pb2.PutRequest(key=b"d", value=b"1"), timeout=DEADLINE_S).header.revision > 1
-    with grpc.secure_channel(secure.endpoints[2], grpc.ssl_channel_credentials(read["ca.crt"])) as channel:
+    with grpc.secure_channel(tls_cluster.endpoints[2], grpc.ssl_channel_credentials(read["ca.crt"])) as channel:
         put = channel.unary_unary("/etcdserverpb.KV/Put", rpc_pb2.PutRequest.SerializeToString)
         with pytest.raises(grpc.RpcError) as refused:
             put(rpc_pb2.PutRequest(key=b"d", value=b"2"), timeout=DEADLINE_S)
@@ -182,7 +184,7 @@ def test_grpcio_with_a_certificate(secure: ChainFire, pki: Path) -> None:
 
 
 def greet_as(node: Node, pki: Path, certificate: str, hello: Hello) -> tuple[RefusalCode, str]:
-    """What a member answers to somebody who can do everything but forge a certificate."""
+    """Return the member's answer to a peer handshake that is made with the given certificate."""
     context = ClientTls(TlsFiles.of(pki, certificate), check_server_name=False).context
     host, _, port = node.peer.rpartition(":")
     with (
@@ -200,14 +202,14 @@ def greet_as(node: Node, pki: Path, certificate: str, hello: Hello) -> tuple[Ref
     return refusal.code, refusal.reason
 
 
-def test_a_member_cannot_be_impersonated_without_its_certificate(secure: ChainFire, pki: Path) -> None:
-    with client_of(secure, pki) as client:
+def test_a_member_cannot_be_impersonated_without_its_certificate(tls_cluster: ChainFire, pki: Path) -> None:
+    with client_of(tls_cluster, pki) as client:
         listed = client.member_list()
     ids = {member.name: member.id for member in listed.members}
     hello = Hello(
         PROTOCOL_VERSION, PROTOCOL_VERSION, listed.header.cluster_id, ids["n2"], 5, ids["n1"], name="n2", store_id=1
     )
-    target = secure.nodes[0]
+    target = tls_cluster.nodes[0]
     code, reason = greet_as(target, pki, "intruder", hello)
     assert (code, reason) == (
         RefusalCode.CERTIFICATE,
@@ -230,15 +232,15 @@ def test_a_member_cannot_be_impersonated_without_its_certificate(secure: ChainFi
     assert code is RefusalCode.CERTIFICATE
     assert "the certificate of 'client' is not a member certificate" in reason
     target.wait_for_log("is named 'n2', but the certificate is for 'intruder'")
-    with client_of(secure, pki) as client:
+    with client_of(tls_cluster, pki) as client:
         client.put("e", "still here")
 
 
 # Renewal
 
 
-def shown_serial(address: str, pki: Path) -> int:
-    """Of the certificate that answers there."""
+def served_serial(address: str, pki: Path) -> int:
+    """Return the serial number of the certificate that is served at the address."""
     context = ClientTls(TlsFiles.of(pki, "client"), check_server_name=False).context
     host, _, port = address.rpartition(":")
     with (
@@ -250,7 +252,7 @@ def shown_serial(address: str, pki: Path) -> int:
     return int(str(shown["serialNumber"]), 16)
 
 
-def test_certificates_are_replaced_under_load_without_a_failed_request(secure: ChainFire, pki: Path) -> None:
+def test_certificates_are_replaced_under_load_without_a_failed_request(tls_cluster: ChainFire, pki: Path) -> None:
     stop = threading.Event()
     failures: list[str] = []
     written = [0, 0, 0]
@@ -258,9 +260,9 @@ def test_certificates_are_replaced_under_load_without_a_failed_request(secure: C
     tls = [ClientTls(TlsFiles.of(pki, "client")) for _ in written]
 
     def write(number: int) -> None:
-        """On connections of its own, every so often a new one."""
+        """Write continuously, and reconnect after every 20 writes."""
         while not stop.is_set():
-            with SyncClient([secure.endpoints[number]], timeout=DEADLINE_S, tls=tls[number]) as client:
+            with SyncClient([tls_cluster.endpoints[number]], timeout=DEADLINE_S, tls=tls[number]) as client:
                 for _ in range(20):
                     try:
                         client.put(f"load/{number}", str(written[number]))
@@ -276,10 +278,10 @@ def test_certificates_are_replaced_under_load_without_a_failed_request(secure: C
         wait_until(lambda: min(written) >= 40 or failures, "some load")
         renewed = {name: issue(pki, name, ["127.0.0.1", "localhost"], replace=True).serial for name in MEMBERS}
         issue(pki, "client", client_only=True, replace=True)
-        for node in secure.nodes:
+        for node in tls_cluster.nodes:
             for address in (node.client, node.peer):
                 wait_until(
-                    lambda address=address, node=node: shown_serial(address, pki) == renewed[node.name],
+                    lambda address=address, node=node: served_serial(address, pki) == renewed[node.name],
                     f"the new certificate of {node.name} at {address}",
                 )
         before = list(written)
@@ -289,13 +291,15 @@ def test_certificates_are_replaced_under_load_without_a_failed_request(secure: C
         for thread in threads:
             thread.join(DEADLINE_S)
     assert failures == []
-    follower = secure.followers()[0]
-    assert secure.terminate(follower) == 0, "and a member that starts with the new ones finds the others"
-    secure.start(follower)
-    assert secure.wait_converged()[b"load/0"][0] == str(written[0] - 1).encode()
+    follower = tls_cluster.followers()[0]
+    assert tls_cluster.terminate(follower) == 0, (
+        "the member must stop cleanly before it restarts with the new certificates"
+    )
+    tls_cluster.start(follower)
+    assert tls_cluster.wait_converged()[b"load/0"][0] == str(written[0] - 1).encode()
 
 
-# Ways into a cluster
+# Joining and bootstrapping
 
 
 @pytest.mark.extended
@@ -314,7 +318,7 @@ def test_a_member_joins_over_tls_and_is_known_by_its_name(growing: Growing, tmp_
     assert "this port speaks TLS" in plain.log
 
 
-def test_machines_find_each_other_over_tls(growing: Growing, tmp_path: Path) -> None:
+def test_bootstrap_discovery_works_over_tls(growing: Growing, tmp_path: Path) -> None:
     pki = make_pki(tmp_path / "pki")
     ports = free_ports(6)
     nodes = [Node(name, tmp_path, *ports[2 * n : 2 * n + 2], []) for n, name in enumerate(MEMBERS)]
@@ -328,11 +332,11 @@ def test_machines_find_each_other_over_tls(growing: Growing, tmp_path: Path) -> 
         assert {member.name for member in client.member_list().members} == set(MEMBERS)
 
 
-def test_without_client_auth_the_authority_is_all_a_client_needs(growing: Growing, tmp_path: Path) -> None:
+def test_without_client_auth_a_client_needs_only_the_ca_certificate(growing: Growing, tmp_path: Path) -> None:
     pki = make_pki(tmp_path / "pki")
     node = growing.launch(growing.node("n1"), "--tls", str(pki))
     node.wait_for_log("ready to serve clients")
-    with SyncClient([node.client], timeout=DEADLINE_S, tls=only_authority(pki)) as client:
+    with SyncClient([node.client], timeout=DEADLINE_S, tls=tls_with_ca_only(pki)) as client:
         client.put("k", "v")
     context = ssl.create_default_context(cafile=str(pki / "ca.crt"))
     context.check_hostname = False
@@ -342,4 +346,4 @@ def test_without_client_auth_the_authority_is_all_a_client_needs(growing: Growin
         socket.create_connection((host, int(port)), timeout=DEADLINE_S) as plain,
         context.wrap_socket(plain) as connection,
     ):
-        assert connection.recv(1) == b"?", "members always show each other certificates"
+        assert connection.recv(1) == b"?", "the peer port must always require a certificate"

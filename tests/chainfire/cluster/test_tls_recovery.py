@@ -1,4 +1,4 @@
-"""Two of three members with mutual TLS are lost for good: the survivor goes on, and grows by the commands it prints."""
+"""Recovery and member replacement in a cluster with mutual TLS, using the commands that the CLI prints."""
 
 import json
 import re
@@ -22,7 +22,7 @@ KEYS = {f"key/{number}".encode(): f"value {number}".encode() for number in range
 
 @pytest.fixture
 def pki(tmp_path: Path) -> Path:
-    """As an operator makes it."""
+    """Create the certificates with the CLI, as an operator would."""
     directory = str(tmp_path / "pki")
     commands = [["init", directory]]
     commands += [["issue", name, "--dir", directory, "--host", "127.0.0.1"] for name in ("n1", "n2", "n3")]
@@ -42,14 +42,14 @@ def cluster(tmp_path: Path, pki: Path) -> Iterator[ChainFire]:
 
 
 def flags(pki: Path) -> list[str]:
-    """Of a client."""
+    """Return the TLS flags of a client."""
     return ["--cacert", str(pki / "ca.crt"), "--cert", str(pki / "operator.crt"), "--key", str(pki / "operator.key")]
 
 
 def run_printed(command: str, node: Node, directory: Path, pki: Path) -> ManagedProcess | None:
-    """What was printed, word for word, with the operator's own directory and address in place of what stands for them.
+    """Run a printed command verbatim, with its placeholders filled in.
 
-    A member stays running and is returned.
+    If the command starts a member, leave it running and return it.
     """
     client = f"127.0.0.1:{free_ports(1)[0]}"
     words = [
@@ -87,7 +87,7 @@ def test_the_survivor_of_a_tls_cluster_is_recovered_and_gains_new_members(
         refused = run_process(*recover, *how, "--yes")
         assert refused.returncode == ExitCode.CONFIG, refused.stderr
         assert "the majority is not lost: n2 answered" in refused.stderr
-        assert found in refused.stdout, "with certificates and without"
+        assert found in refused.stdout, "the probe must find the member with and without certificates"
     cluster.kill(others[0])
     for node in others:
         shutil.rmtree(node.data_dir)
@@ -96,7 +96,7 @@ def test_the_survivor_of_a_tls_cluster_is_recovered_and_gains_new_members(
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     start, *grow = report["commands"]
-    assert f"--listen-client {survivor.client}" in start, "where its clients know it to be"
+    assert f"--listen-client {survivor.client}" in start, "the survivor must keep its client address"
     assert run_printed(start, survivor, survivor.data_dir, pki) is not None
     survivor.wait_for_log("ready to serve clients", times=2)
 
@@ -127,7 +127,7 @@ def test_the_survivor_of_a_tls_cluster_is_recovered_and_gains_new_members(
 def test_a_member_whose_disk_is_lost_is_replaced_over_tls(
     cluster: ChainFire, pki: Path, tmp_path: Path, same_name: bool
 ) -> None:
-    """By a machine of the same name, with the certificate that is there, or of another name, with one of its own."""
+    """The replacement either reuses the name and certificate, or has a new name and its own certificate."""
     name = "n3" if same_name else "n4"
     assert run_process("pki", "issue", "n4", "--dir", str(pki), "--host", "127.0.0.1").returncode == 0
     with cluster.client() as client:
@@ -156,4 +156,4 @@ def test_a_member_whose_disk_is_lost_is_replaced_over_tls(
     assert {key: value for key, (value, _, _) in cluster.wait_converged().items()} == KEYS
     cluster.kill(cluster.nodes[1])
     with SyncClient([asked, lost.client], timeout=DEADLINE_S, tls=ClientTls(TlsFiles.of(pki, "operator"))) as client:
-        client.put("and", "on")  # with the vote of the new member
+        client.put("and", "on")  # This write needs the vote of the new member.

@@ -1,4 +1,4 @@
-"""Members of the last release and of today's program in one cluster: real processes, replaced one after the other."""
+"""Rolling upgrades of real members from a released version to the current code."""
 
 import contextlib
 from collections.abc import Iterator, Sequence
@@ -16,20 +16,20 @@ from support.store import SLOW_TIMERS, ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 
 _WHY = why_missing(None)
-TODAY = PLASMA
+CURRENT_PROGRAM = PLASMA
 
 pytestmark = [pytest.mark.extended, pytest.mark.real_starts, pytest.mark.skipif(_WHY is not None, reason=str(_WHY))]
 
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """The words that run the released program."""
+    """Return the command that runs the released program."""
     return released_command(None, tmp_path_factory.mktemp("released"))
 
 
 @contextlib.contextmanager
 def old_cluster(directory: Path, released: list[str]) -> Iterator[ChainFire]:
-    """Three members of the released program, which serve."""
+    """Run three members of the released program."""
     cluster = ChainFire(directory, members=3)
     for node in cluster.nodes:
         node.program = released
@@ -37,8 +37,8 @@ def old_cluster(directory: Path, released: list[str]) -> Iterator[ChainFire]:
         yield cluster
 
 
-class Asking(Node):
-    """A member that finds out its place by asking others."""
+class DiscoveringNode(Node):
+    """A member that joins or bootstraps through other members instead of using an initial cluster."""
 
     how: Sequence[str] = ()
 
@@ -47,9 +47,9 @@ class Asking(Node):
         return [*self.program, "chainfire", "serve", "--name", self.name, "--data-dir", str(self.data_dir), *where]
 
 
-def joiner(name: str, asked: Node) -> Asking:
-    """It joins the cluster that the other one belongs to."""
-    node = Asking(name, asked.data_dir.parent, *free_ports(2), ["--log-level", "debug"])
+def joiner(name: str, asked: Node) -> DiscoveringNode:
+    """Return a node that joins the cluster through the member ``asked``."""
+    node = DiscoveringNode(name, asked.data_dir.parent, *free_ports(2), ["--log-level", "debug"])
     node.how = ["--join", asked.client]
     return node
 
@@ -70,7 +70,7 @@ def test_the_version_rises_when_the_last_member_is_upgraded(tmp_path: Path, rele
     with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         for number, node in enumerate(cluster.nodes):
             client.put(f"before/{number}", "kept")
-            replace(cluster, node, TODAY)
+            replace(cluster, node, CURRENT_PROGRAM)
             client.put(f"after/{number}", "kept")
             if number < 2:
                 seen = view(node)
@@ -95,19 +95,19 @@ def versions(cluster: ChainFire) -> set[int]:
 def test_a_downgrade_works_only_until_the_cluster_version_rises(tmp_path: Path, released: list[str]) -> None:
     with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         n1, n2, n3 = cluster.nodes
-        replace(cluster, n1, TODAY, "--hold-cluster-version")
-        replace(cluster, n2, TODAY)
+        replace(cluster, n1, CURRENT_PROGRAM, "--hold-cluster-version")
+        replace(cluster, n2, CURRENT_PROGRAM)
         client.put("written", "by both")
         replace(cluster, n2, released)
         client.put("written", "by the old one again")
-        replace(cluster, n2, TODAY)
-        replace(cluster, n3, TODAY)
+        replace(cluster, n2, CURRENT_PROGRAM)
+        replace(cluster, n3, CURRENT_PROGRAM)
         wait_until(lambda: all(member.program for member in client.cluster_view().members), "the leader knows of all")
         assert versions(cluster) == {1}, "held by n1"
         replace(cluster, n3, released)
         client.put("written", "when all had been upgraded")
-        replace(cluster, n3, TODAY)
-        replace(cluster, n1, TODAY)
+        replace(cluster, n3, CURRENT_PROGRAM)
+        replace(cluster, n1, CURRENT_PROGRAM)
         wait_until(lambda: versions(cluster) == {2}, "the version has risen")
         assert cluster.wait_converged()[b"written"][:2] == (b"when all had been upgraded", 3)
 
@@ -117,7 +117,7 @@ def test_a_downgrade_works_only_until_the_cluster_version_rises(tmp_path: Path, 
         assert process.wait(DEADLINE_S) != 0
         assert "has format 3, this version reads format 2" in n3.log
         assert "start the version that wrote it" in n3.log
-        n3.program = TODAY
+        n3.program = CURRENT_PROGRAM
         cluster.start(n3)
         assert b"written" in cluster.wait_converged()
 
@@ -131,7 +131,7 @@ def test_a_downgrade_works_only_until_the_cluster_version_rises(tmp_path: Path, 
 
 
 def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_path: Path, released: list[str]) -> None:
-    """Each is brought a snapshot: by a leader of the release, and by one of today's program."""
+    """One joiner receives its snapshot from a leader of the old release, and one from a leader of the current code."""
     with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
         founders = list(cluster.nodes)
         client.put("written", "before")
@@ -154,19 +154,17 @@ def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_pa
         client.put("written", "when both were there")
         assert cluster.wait_converged()[b"written"][0] == b"when both were there"
         for node in (*founders, old):
-            assert versions(cluster) <= {0, 1}, "0.1.0 does not tell"
-            replace(cluster, node, TODAY)
+            assert versions(cluster) <= {0, 1}, "0.1.0 reports no cluster version"
+            replace(cluster, node, CURRENT_PROGRAM)
         wait_until(lambda: versions(cluster) == {2}, "the version has risen")
 
 
-def test_a_founder_that_starts_for_the_first_time_when_the_others_are_upgraded_has_to_join(
-    tmp_path: Path, released: list[str]
-) -> None:
-    """It would found a cluster of its own, of another version, and read the others' log differently."""
+def test_an_initial_member_that_first_starts_after_an_upgrade_has_to_join(tmp_path: Path, released: list[str]) -> None:
+    """Otherwise it would bootstrap with a different cluster version and interpret the log differently."""
     cluster = ChainFire(tmp_path, members=3)
     n1, n2, late = cluster.nodes
     try:
-        for program in (released, TODAY):
+        for program in (released, CURRENT_PROGRAM):
             for node in (n1, n2):
                 node.program = program
                 if node.process is not None:
@@ -183,24 +181,24 @@ def test_a_founder_that_starts_for_the_first_time_when_the_others_are_upgraded_h
         cluster.stop()
 
 
-def test_machines_of_either_release_found_a_cluster_together(tmp_path: Path, released: list[str]) -> None:
-    """Its version is one that all of them understand, and rises as any other."""
+def test_members_of_mixed_releases_bootstrap_one_cluster(tmp_path: Path, released: list[str]) -> None:
+    """The cluster starts with a version that all members support, and raises it after the upgrade."""
     cluster = ChainFire(tmp_path, members=3)
-    nodes = [Asking(f"n{number}", tmp_path, *free_ports(2), ["--log-level", "debug"]) for number in (1, 2, 3)]
+    nodes = [DiscoveringNode(f"n{number}", tmp_path, *free_ports(2), ["--log-level", "debug"]) for number in (1, 2, 3)]
     for node in nodes:
         node.how = ["--bootstrap-expect", "3", "--seeds", nodes[0].client, "--seeds", nodes[1].client]
     nodes[1].program = released
     cluster.nodes[:] = nodes
     with cluster:
-        assert versions(cluster) == {0, 1}, "0.1.0 does not tell"
+        assert versions(cluster) == {0, 1}, "0.1.0 reports no cluster version"
         with cluster.client() as client:
             client.put("founded", "together")
-        replace(cluster, nodes[1], TODAY)
+        replace(cluster, nodes[1], CURRENT_PROGRAM)
         wait_until(lambda: versions(cluster) == {2}, "the version has risen")
         assert cluster.wait_converged().keys() == {b"founded"}
 
 
-def test_members_with_certificates_are_upgraded_as_well(tmp_path: Path, released: list[str]) -> None:
+def test_a_rolling_upgrade_works_with_mutual_tls(tmp_path: Path, released: list[str]) -> None:
     pki = make_pki(tmp_path / "pki")
     tls = ClientTls(TlsFiles.of(pki, "client"))
     cluster = ChainFire(tmp_path, members=3, flags=["--tls", str(pki), "--client-auth"], tls=tls)
@@ -212,7 +210,7 @@ def test_members_with_certificates_are_upgraded_as_well(tmp_path: Path, released
             for number, node in enumerate(cluster.nodes):
                 client.put(f"before/{number}", "kept")
                 assert cluster.terminate(node) == 0
-                node.program = TODAY
+                node.program = CURRENT_PROGRAM
                 cluster.start(node)
             wait_until(
                 lambda: {client.cluster_view(each).cluster_version for each in cluster.endpoints} == {2},

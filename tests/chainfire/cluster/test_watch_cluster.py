@@ -1,4 +1,4 @@
-"""Watches of a real cluster: across killed leaders and compactions, with a reader that stands still, and by etcdctl."""
+"""Watches on a real cluster: leader failures, compactions, a stalled reader, and etcdctl."""
 
 import asyncio
 import shutil
@@ -24,7 +24,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChainFire]:
 
 
 class Etcdctl:
-    """``etcdctl watch`` as it runs, and what it prints."""
+    """A running ``etcdctl watch`` process and its output."""
 
     def __init__(self, *arguments: str, stdin: str = "") -> None:
         found = shutil.which("etcdctl", path=str(etcd_binary().parent))
@@ -58,7 +58,7 @@ class Etcdctl:
             pass
 
 
-def test_etcdctl_watches_as_it_watches_etcd(cluster: ChainFire) -> None:
+def test_etcdctl_watch_prints_the_same_output_as_with_etcd(cluster: ChainFire) -> None:
     endpoint = f"--endpoints={cluster.followers()[0].client}"
     with cluster.client() as client:
         first = client.put("ctl/a", "1").header.revision
@@ -74,7 +74,7 @@ def test_etcdctl_watches_as_it_watches_etcd(cluster: ChainFire) -> None:
 
 
 def test_watchers_get_each_event_once_while_leaders_are_killed(cluster: ChainFire) -> None:
-    """One at each member, resuming elsewhere by itself, and one that lags, while leaders are killed."""
+    """Each member has a watcher that fails over automatically, and one more watcher lags."""
 
     async def follow(endpoints: list[str], start: int, pause_s: float) -> list[tuple[int, bytes]]:
         heard: list[tuple[int, bytes]] = []
@@ -96,7 +96,8 @@ def test_watchers_get_each_event_once_while_leaders_are_killed(cluster: ChainFir
                     leader = await asyncio.to_thread(cluster.leader)
                     lives = leader.log.count("ready to serve clients")
                     cluster.kill(leader)
-                    cluster.launch(leader)  # here: a process ends with the thread that has started it
+                    # Start it on this thread, because a process dies with the thread that started it.
+                    cluster.launch(leader)
                     await asyncio.to_thread(leader.wait_for_log, "ready to serve clients", times=lives + 1)
                 if number == 300:
                     await client.compact(written[-50][0])
@@ -111,7 +112,7 @@ def test_watchers_get_each_event_once_while_leaders_are_killed(cluster: ChainFir
             written = await write(start)
             for heard in await asyncio.gather(*watchers, return_exceptions=True):
                 if isinstance(heard, Compacted):
-                    continue  # who lagged behind the compaction is told so
+                    continue  # A watcher that lags behind the compaction gets an error.
                 assert not isinstance(heard, BaseException), heard
                 assert heard == written
 

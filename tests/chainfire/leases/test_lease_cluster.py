@@ -1,4 +1,4 @@
-"""Leases while members of a real cluster die: they live for their full time, and not for ever."""
+"""During failovers of a real cluster, leases last for their full TTL and still expire."""
 
 import signal
 import time
@@ -25,8 +25,8 @@ def client(node: Node) -> Iterator[LeaseClient]:
         store.channel.close()
 
 
-def hold(store: LeaseClient, lease: int) -> float:
-    """Grant a lease with a key, and renew it once; returns until when it has to live, as its holder counts."""
+def grant_and_renew(store: LeaseClient, lease: int) -> float:
+    """Grant a lease with a key, renew it once, and return its earliest allowed expiry on the client's clock."""
     assert store.call(LeaseGrantRequest(ID=lease, TTL=TTL_S)).TTL == TTL_S
     store.call(PutRequest(key=b"%d" % lease, value=b"v", lease=lease))
     sent_at = time.monotonic()
@@ -34,7 +34,7 @@ def hold(store: LeaseClient, lease: int) -> float:
     return sent_at + TTL_S
 
 
-def is_there(store: LeaseClient, lease: int) -> bool:
+def leased_key_exists(store: LeaseClient, lease: int) -> bool:
     return bool(store.call(RangeRequest(key=b"%d" % lease)).count)
 
 
@@ -43,42 +43,42 @@ def test_leases_last_their_full_ttl_and_then_expire_after_a_failover(cluster: Ch
     old = cluster.leader()
     other = next(node for node in cluster.nodes if node is not old)
     with client(other) as store:
-        forgotten_until = hold(store, 1)
-        hold(store, 2)
+        forgotten_until = grant_and_renew(store, 1)
+        grant_and_renew(store, 2)
         old.process.signal(how)
 
         def forgotten_is_gone() -> bool:
-            """While its neighbour is renewed all the time, also by whoever leads next."""
+            """Renew lease 2, and return whether lease 1 has expired."""
             assert [answer.TTL for answer in store.keep_alive(2)] == [TTL_S]
-            return not is_there(store, 1)
+            return not leased_key_exists(store, 1)
 
         # A member refuses renewals during an election that takes more than three election timeouts.
         wait_until(forgotten_is_gone, "the end of the lease that nobody renews", tolerate=grpc.RpcError)
         assert time.monotonic() >= forgotten_until
-        assert is_there(store, 2)
+        assert leased_key_exists(store, 2)
         if how is signal.SIGSTOP:
             old.process.signal(signal.SIGCONT)
             with client(old) as late:
                 wait_until(lambda: cluster.leader() is not old, "the old leader follows")
                 assert [answer.TTL for answer in late.keep_alive(1, 2)] == [0, TTL_S]
-        wait_until(lambda: not is_there(store, 2), "the end of the other one")
+        wait_until(lambda: not leased_key_exists(store, 2), "the end of the other one")
 
 
-def test_leases_outlive_a_loss_of_power_of_all_members(cluster: ChainFire) -> None:
+def test_a_lease_survives_killing_all_members_and_then_expires(cluster: ChainFire) -> None:
     with client(cluster.nodes[0]) as store:
-        hold(store, 1)
+        grant_and_renew(store, 1)
         cluster.kill(*cluster.nodes)
     cluster.start(*cluster.nodes[:2])  # The TTL runs once there is a quorum, however late the third member starts.
     with client(cluster.nodes[0]) as store:
-        assert is_there(store, 1)
+        assert leased_key_exists(store, 1)
         cluster.start(cluster.nodes[2])
-        wait_until(lambda: not is_there(store, 1), "the end of the lease")
+        wait_until(lambda: not leased_key_exists(store, 1), "the end of the lease")
 
 
 def test_without_a_quorum_no_renewal_is_confirmed(cluster: ChainFire) -> None:
     survivor, *others = cluster.nodes
     with client(survivor) as store:
-        hold(store, 1)
+        grant_and_renew(store, 1)
         cluster.kill(*others)
 
         def is_refused() -> bool:
@@ -91,7 +91,7 @@ def test_without_a_quorum_no_renewal_is_confirmed(cluster: ChainFire) -> None:
 
 
 @pytest.mark.extended
-def test_an_idle_lease_is_not_restarted_by_new_leaders_and_a_renewed_one_is(cluster: ChainFire) -> None:
+def test_frequent_leader_changes_expire_an_idle_lease_and_keep_a_renewed_one(cluster: ChainFire) -> None:
     """Leaders change far more often than the TTL, so a lease that each of them restarted would never end."""
     ttl_s = 8
     with cluster.client() as plain, client(cluster.nodes[0]) as store:

@@ -1,4 +1,4 @@
-"""The time of leases. Everything here is in seconds of the leader's clock, and no clock runs."""
+"""Lease expiry. All times are seconds on the leader's clock, which the tests control."""
 
 import pytest
 from hypothesis import given
@@ -16,70 +16,70 @@ def table() -> LeaseTable:
     return table
 
 
-def ended(lessor: Lessor, now: float) -> list[int]:
-    """The ids of the leases that are over."""
+def expired_ids(lessor: Lessor, now: float) -> list[int]:
+    """Return the IDs of the expired leases."""
     return [lease.id for lease in lessor.expired(now)]
 
 
-def test_a_lease_that_nobody_renews_is_over_when_its_time_is_up(table: LeaseTable) -> None:
+def test_an_unrenewed_lease_expires_after_its_ttl(table: LeaseTable) -> None:
     lessor = Lessor(table, now=100.0)
     assert lessor.remaining_s(7, 104.0) == 6.0
     assert lessor.expired(109.9) == []
-    assert ended(lessor, 110.0) == [7]
-    assert lessor.expired(110.0) == [], "it is judged once"
+    assert expired_ids(lessor, 110.0) == [7]
+    assert lessor.expired(110.0) == [], "an expiry must be reported only once"
 
 
-def test_a_renewal_gives_it_the_full_time_again(table: LeaseTable) -> None:
+def test_a_renewal_restores_the_full_ttl(table: LeaseTable) -> None:
     lessor = Lessor(table, now=100.0)
     lessor.renew(7, 108.0)
     assert lessor.expired(117.9) == []
-    assert ended(lessor, 118.0) == [7]
+    assert expired_ids(lessor, 118.0) == [7]
 
 
-def test_the_next_leader_begins_with_the_full_time(table: LeaseTable) -> None:
-    """It does not know what the one before has promised."""
+def test_a_new_leader_restarts_the_full_ttl(table: LeaseTable) -> None:
+    """The new leader does not know which renewals its predecessor confirmed."""
     Lessor(table, now=100.0).renew(7, 109.0)
     assert Lessor(table, now=109.5).remaining_s(7, 109.5) == 10.0
 
 
-def test_a_new_lease_counts_from_when_the_leader_sees_it(table: LeaseTable) -> None:
+def test_the_ttl_of_a_new_lease_starts_when_the_leader_sees_it(table: LeaseTable) -> None:
     lessor = Lessor(table, now=100.0)
     table.grant(8, 5, 1)
     assert lessor.expired(106.0) == []
-    assert ended(lessor, 111.0) == [7, 8]
+    assert expired_ids(lessor, 111.0) == [7, 8]
 
 
-def test_what_is_renewed_while_it_is_being_ended_is_not_saved_by_that(table: LeaseTable) -> None:
+def test_a_renewal_does_not_save_a_lease_whose_expiry_is_in_progress(table: LeaseTable) -> None:
     lessor = Lessor(table, now=0.0)
-    assert ended(lessor, 10.0) == [7]
+    assert expired_ids(lessor, 10.0) == [7]
     lessor.renew(7, 10.1)
     assert lessor.is_ending(7)
     assert lessor.remaining_s(7, 10.1) == 0.0
 
 
-def test_a_lease_that_could_not_be_ended_may_be_renewed_or_is_judged_again(table: LeaseTable) -> None:
+def test_after_a_cancelled_expiry_a_lease_can_be_renewed_or_expire_again(table: LeaseTable) -> None:
     lessor = Lessor(table, now=0.0)
     (lease,) = lessor.expired(10.0)
     lessor.cancel_expiry(lease)
     assert not lessor.is_ending(7)
-    assert ended(lessor, 10.1) == [7]
+    assert expired_ids(lessor, 10.1) == [7]
     lessor.cancel_expiry(lease)
     lessor.renew(7, 10.2)
     assert lessor.expired(20.0) == []
 
 
-def test_an_id_that_is_granted_again_is_another_lease(table: LeaseTable) -> None:
+def test_a_reused_lease_id_does_not_inherit_the_earlier_expiry(table: LeaseTable) -> None:
     lessor = Lessor(table, now=0.0)
-    assert ended(lessor, 10.0) == [7]
+    assert expired_ids(lessor, 10.0) == [7]
     table.forget(7)
     table.grant(7, 10, 2)
     assert not lessor.is_ending(7)
     assert lessor.expired(19.0) == []
-    assert ended(lessor, 30.0) == [7]
+    assert expired_ids(lessor, 30.0) == [7]
 
 
-def test_very_many_leases_do_not_end_all_at_once() -> None:
-    """Clients have their turn in between."""
+def test_the_number_of_concurrent_expiries_is_limited() -> None:
+    """The limit lets client requests run in between."""
     table = LeaseTable()
     for lease in range(1, 2 * MAX_ENDING):
         table.grant(lease, 1, 1)
@@ -92,7 +92,7 @@ def test_very_many_leases_do_not_end_all_at_once() -> None:
     assert len(lessor.expired(2.0)) == MAX_ENDING - 1
 
 
-def test_leases_that_end_before_their_time_leave_nothing_behind() -> None:
+def test_revoked_leases_leak_no_memory() -> None:
     table = LeaseTable()
     lessor = Lessor(table, now=0.0)
     for lease in range(1, 10_000):
@@ -103,15 +103,15 @@ def test_leases_that_end_before_their_time_leave_nothing_behind() -> None:
     assert len(lessor._terms) < 2_000
 
 
-def test_leases_that_were_ended_leave_nothing_behind() -> None:
+def test_expired_leases_leak_no_memory() -> None:
     table = LeaseTable()
     lessor = Lessor(table, now=0.0)
     for number in range(1, 100):
         table.grant(number, 1, number)
-        assert ended(lessor, 2.0 * number) == []
-        assert ended(lessor, 2.0 * number + 1.0) == [number]
+        assert expired_ids(lessor, 2.0 * number) == []
+        assert expired_ids(lessor, 2.0 * number + 1.0) == [number]
         table.forget(number)
-    assert ended(lessor, 1000.0) == []
+    assert expired_ids(lessor, 1000.0) == []
     assert not lessor._terms
 
 
@@ -125,7 +125,7 @@ def test_an_occasional_long_pause_counts_as_half_a_second() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [0.15, 0.3, 0.6, 2.0])
-def test_a_leader_that_runs_in_fits_expires_a_lease_at_most_four_pauses_late(pause_s: float) -> None:
+def test_a_repeatedly_paused_leader_expires_a_lease_at_most_four_pauses_late(pause_s: float) -> None:
     table = LeaseTable()
     table.grant(1, 5, 1)
     clock, now = LeaseClock(0.05, now=0.0), 0.0
@@ -179,8 +179,8 @@ def test_a_lease_stays_marked_until_the_withdrawal_is_known_to_be_executed() -> 
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.booleans()), max_size=50))
-def test_the_clock_is_never_quicker_than_time(steps: list[tuple[float, bool]]) -> None:
-    """So a deadline on it is never earlier than it should be."""
+def test_the_lease_clock_is_monotonic_and_never_runs_faster_than_real_time(steps: list[tuple[float, bool]]) -> None:
+    """A deadline on this clock therefore never passes early."""
     clock, now = LeaseClock(0.05, now=0.0), 0.0
     readings = [(0.0, 0.0)]
     for passed_s, ticks in steps:
@@ -199,8 +199,8 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_no_lease_ends_before_its_time(steps: list[tuple[float, str, int]]) -> None:
-    """The oracle remembers of each lease when it was granted or renewed last, and nothing else."""
+def test_no_lease_expires_before_its_ttl(steps: list[tuple[float, str, int]]) -> None:
+    """The oracle records only when each lease was last granted or renewed."""
     table = LeaseTable()
     lessor = Lessor(table, now=0.0)
     alive_since: dict[int, float] = {}
@@ -215,8 +215,8 @@ def test_no_lease_ends_before_its_time(steps: list[tuple[float, str, int]]) -> N
             alive_since[lease] = now
         elif what == "forget" and lease in table:
             table.forget(lease)
-        for over in ended(lessor, now) if what == "look" else []:
+        for over in expired_ids(lessor, now) if what == "look" else []:
             assert now - alive_since[over] >= over
             table.forget(over)
     lessor.follow(now)
-    assert set(ended(lessor, now + 10.0)) == {lease.id for lease in table}, "and none lives for ever"
+    assert set(expired_ids(lessor, now + 10.0)) == {lease.id for lease in table}, "every lease must expire eventually"

@@ -1,4 +1,4 @@
-"""Real members on real directories: one that lost its memory takes no part, and nobody healthy is taken for one."""
+"""A real member that lost its data is refused by its peers, and a healthy member never is."""
 
 import random
 import shutil
@@ -15,7 +15,7 @@ from support.wait import DEADLINE_S, wait_until
 
 
 def write(cluster: ChainFire, *nodes: Node, count: int = 10) -> None:
-    """Acknowledged writes through these members, or any."""
+    """Write keys through the given members, or through all of them by default."""
     with SyncClient([node.client for node in nodes or cluster.nodes], timeout=DEADLINE_S) as client:
         for n in range(count):
             client.put(f"k{n}", f"v{n}")
@@ -26,7 +26,7 @@ def others(cluster: ChainFire, node: Node) -> list[Node]:
 
 
 def assert_refused(cluster: ChainFire, node: Node, reason: str) -> None:
-    """The member ends by itself with an explanation, took no part, and the others do not notice."""
+    """Assert that the member exits with an explanation, without taking part or disturbing the others."""
     leader = cluster.leader()
     elections = leader.log.count("became leader")
     log_start = len(node.log)
@@ -44,7 +44,7 @@ def assert_refused(cluster: ChainFire, node: Node, reason: str) -> None:
     assert leader.log.count("became leader") == elections
 
 
-def nobody_was_refused(cluster: ChainFire) -> None:
+def assert_no_member_refused(cluster: ChainFire) -> None:
     for node in cluster.nodes:
         assert node.process.running
         assert "refused a peer" not in node.log
@@ -77,7 +77,7 @@ def test_a_leader_with_an_emptied_directory_is_refused_too(cluster: ChainFire) -
 
 @needs_stable_leader
 def test_a_directory_without_its_log_is_refused(cluster: ChainFire) -> None:
-    """Its identity file says whose it is, and knows all its lives; what it promised is gone."""
+    """The identity file is intact and lists all incarnations, but the votes and log entries are gone."""
     node = cluster.followers()[0]
     write(cluster)
     cluster.kill(node)
@@ -106,14 +106,14 @@ def test_an_old_copy_of_the_whole_directory_is_refused_however_often_it_is_start
     shutil.rmtree(node.data_dir)
     newest.rename(node.data_dir)
     cluster.start(node)
-    assert cluster.wait_converged()[b"k9"][0] == b"v9", "with the newest copy it is the member it was"
+    assert cluster.wait_converged()[b"k9"][0] == b"v9", "the member must be accepted with its newest directory"
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("how", ["lost", "damaged"])
 @needs_stable_leader
 def test_a_wiped_member_is_refused_even_by_a_peer_that_lost_its_identity_file(cluster: ChainFire, how: str) -> None:
-    """And the replicated state does."""
+    """The replicated state also records the member's identity."""
     node, forgetful, witness = *cluster.followers(), cluster.leader()
     write(cluster)
     cluster.kill(forgetful)
@@ -131,8 +131,8 @@ def test_a_wiped_member_is_refused_even_by_a_peer_that_lost_its_identity_file(cl
         peer.wait_for_log("refused a peer")
 
 
-def test_the_refusal_outlasts_a_restart_of_everybody(cluster: ChainFire) -> None:
-    """With the other two freshly started, and the emptied member among the first to call."""
+def test_a_wiped_member_is_still_refused_after_all_members_restart(cluster: ChainFire) -> None:
+    """The wiped member is among the first to connect to the restarted peers."""
     node = cluster.followers()[0]
     write(cluster)
     cluster.kill(*cluster.nodes)
@@ -155,7 +155,7 @@ def test_two_members_restarted_together_are_accepted(cluster: ChainFire) -> None
         cluster.kill(*pair)
         cluster.start(*pair)
         write(cluster, count=5)
-    nobody_was_refused(cluster)
+    assert_no_member_refused(cluster)
 
 
 @pytest.mark.extended
@@ -165,7 +165,7 @@ def test_all_members_restarted_together_are_accepted(cluster: ChainFire) -> None
         cluster.kill(*cluster.nodes)
         cluster.start()
     cluster.wait_converged()
-    nobody_was_refused(cluster)
+    assert_no_member_refused(cluster)
 
 
 @pytest.mark.extended
@@ -181,13 +181,13 @@ def test_a_member_is_accepted_after_restarts_that_its_peers_missed(cluster: Chai
             cluster.kill(node)
         cluster.start()
         write(cluster, count=5)
-    nobody_was_refused(cluster)
+    assert_no_member_refused(cluster)
 
 
 @pytest.mark.extended
 @pytest.mark.slow
 def test_random_restarts_cause_no_refusal(cluster: ChainFire) -> None:
-    """Some are killed before they can say a word, some while they greet the others."""
+    """Some members are killed before they connect, and some during the handshake."""
     rng = random.Random(7)
     begun = dict.fromkeys(cluster.nodes, 0)
     for _ in range(20):
@@ -202,7 +202,7 @@ def test_random_restarts_cause_no_refusal(cluster: ChainFire) -> None:
         wait_until(lambda node=node: "ready to serve" in node.log[begun[node] :], f"{node.name} serves")  # type: ignore[misc]
     write(cluster, count=10)
     cluster.wait_converged()
-    nobody_was_refused(cluster)
+    assert_no_member_refused(cluster)
 
 
 def test_the_cluster_survives_the_loss_of_all_peer_identity_files(cluster: ChainFire) -> None:
@@ -212,10 +212,10 @@ def test_the_cluster_survives_the_loss_of_all_peer_identity_files(cluster: Chain
         (node.data_dir / "peers.json").unlink()
     cluster.start()
     write(cluster)
-    nobody_was_refused(cluster)
+    assert_no_member_refused(cluster)
 
 
-def test_a_frozen_peer_does_not_keep_a_starting_member_silent(cluster: ChainFire) -> None:
+def test_a_frozen_peer_does_not_block_a_members_startup(cluster: ChainFire) -> None:
     frozen, node = cluster.followers()
     cluster.kill(node)
     frozen.process.signal(signal.SIGSTOP)
@@ -224,7 +224,7 @@ def test_a_frozen_peer_does_not_keep_a_starting_member_silent(cluster: ChainFire
         write(cluster, *others(cluster, frozen), count=5)
     finally:
         frozen.process.signal(signal.SIGCONT)
-    nobody_was_refused(cluster)
+    assert_no_member_refused(cluster)
 
 
 def test_a_single_member_restarts_without_peers(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The version of a cluster keeps members apart that would understand its log differently, and old data readable."""
+"""The cluster version excludes members that would interpret the log differently, and keeps old data readable."""
 
 import asyncio
 import time
@@ -48,17 +48,17 @@ VERSIONS = pytest.mark.parametrize("version", [cluster_version.FIRST, cluster_ve
 
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Logs that are quick to make."""
+    """Use small log segments, which are quick to create."""
     monkeypatch.setitem(create_log.__kwdefaults__, "segment_bytes", SEGMENT_BYTES)
 
 
-def test_the_membership_of_an_old_cluster_has_the_bytes_of_the_release_that_founded_it() -> None:
+def test_version_1_membership_is_encoded_exactly_as_by_release_0_1_0() -> None:
     assert ClusterState.decode(WRITTEN_BY_0_1_0).version == cluster_version.FIRST
     assert ClusterState.founded(ONE, cluster_version.FIRST).encode() == WRITTEN_BY_0_1_0
     assert ClusterState.decode(ClusterState.founded(ONE).encode()).version == cluster_version.LEASES
 
 
-def test_a_checkpoint_of_an_old_cluster_has_nothing_that_its_release_does_not_know() -> None:
+def test_a_version_1_checkpoint_keeps_the_old_format_without_leases() -> None:
     def saved(version: int) -> dict[str, object]:
         found = msgspec.msgpack.decode(new_machine(version=version).take_checkpoint().meta[META_NAME])
         assert isinstance(found, dict)
@@ -67,19 +67,19 @@ def test_a_checkpoint_of_an_old_cluster_has_nothing_that_its_release_does_not_kn
     old = saved(cluster_version.FIRST)
     assert old["format"] == 2
     assert "leases" not in old
-    assert saved(cluster_version.LEASES)["format"] == 3, "which 0.1.0 refuses, and says so"
+    assert saved(cluster_version.LEASES)["format"] == 3, "version 2 must use a format that 0.1.0 refuses"
 
 
-def test_members_speak_the_protocols_from_their_cluster_s_to_the_newest() -> None:
-    """So those of an old cluster understand 0.1.0, and go on with each other when the version rises."""
+def test_the_cluster_version_sets_the_oldest_supported_peer_protocol() -> None:
+    """Members of an old cluster can therefore talk to 0.1.0, and stay compatible when the version rises."""
     old, new = (peer_versions(ClusterState.founded(ONE, version)) for version in (1, 2))
     assert old == (2, 3)
     assert new == (3, 3)
-    assert peer_versions(ClusterState(ONE.cluster_id)) == (2, 3), "who joins may come to either"
+    assert peer_versions(ClusterState(ONE.cluster_id)) == (2, 3), "a joiner must support clusters of both versions"
 
 
 def test_a_cluster_of_a_later_version_is_refused() -> None:
-    """The data is intact: nobody is told that a disk has failed."""
+    """The data is intact, so the error must not suggest a disk failure."""
     later = ClusterState.founded(ONE, cluster_version.NEWEST + 1).encode()
     with pytest.raises(UnsupportedFormat, match="has version 3, but this release supports versions up to 2") as refused:
         ClusterState.decode(later)
@@ -87,23 +87,23 @@ def test_a_cluster_of_a_later_version_is_refused() -> None:
     assert "upgrade" in str(refused.value.hint)
 
 
-def raised(state: ClusterState, version: int) -> None:
+def raise_version(state: ClusterState, version: int) -> None:
     state.apply(CommandKind.RAISE_VERSION, encode_member_command(RaiseVersion(version)), 9)
 
 
 def test_the_version_rises_one_at_a_time() -> None:
     state = ClusterState.founded(ONE, cluster_version.FIRST)
-    raised(state, 2)
+    raise_version(state, 2)
     again = ClusterState.decode(state.encode())
     assert (again.version, again.founding_version, again.at_start().version) == (2, 1, 1)
     with pytest.raises(RpcRefusal, match="can only be raised by one"):
-        raised(state, 2)
+        raise_version(state, 2)
     with pytest.raises(UnsupportedFormat, match="entry 9 of the log gives the cluster version 3"):
-        raised(state, 3)
+        raise_version(state, 3)
     assert state.encode() == again.encode()
 
 
-def seen(version: int, *accepts: int | None, silent: bool = False) -> MembershipView:
+def view_with_versions(version: int, *accepts: int | None, silent: bool = False) -> MembershipView:
     members = tuple(
         MemberView(id=number, name="", role=MemberRole.LEARNER, active=not silent, accepts=accepted)
         for number, accepted in enumerate(accepts, 1)
@@ -114,23 +114,23 @@ def seen(version: int, *accepts: int | None, silent: bool = False) -> Membership
 
 
 def test_the_version_rises_when_every_member_is_ready_and_not_before() -> None:
-    """Learners too; who is not connected is not asked, who says 0 holds the version."""
-    assert next_version(seen(1, 2, 2, 2)) == 2
-    assert next_version(seen(1, 3, 3)) == 2, "one at a time"
-    assert next_version(seen(2, 2, 2, 2)) is None
+    """Learners count too. A member that is disconnected or reports version 0 prevents the raise."""
+    assert next_version(view_with_versions(1, 2, 2, 2)) == 2
+    assert next_version(view_with_versions(1, 3, 3)) == 2, "one at a time"
+    assert next_version(view_with_versions(2, 2, 2, 2)) is None
     for not_ready in (1, 0, None):
-        assert next_version(seen(1, 2, not_ready, 2)) is None
-    assert next_version(seen(1, 2, 2, silent=True)) is None
+        assert next_version(view_with_versions(1, 2, not_ready, 2)) is None
+    assert next_version(view_with_versions(1, 2, 2, silent=True)) is None
 
 
-def test_a_lone_member_rises_at_once_unless_it_is_told_to_hold(tmp_path: Path) -> None:
-    """And replays the raise after a crash."""
+def test_a_single_member_raises_the_version_unless_hold_version_is_set(tmp_path: Path) -> None:
+    """The raise is also replayed after a crash."""
 
-    async def life(*, hold: bool, until: int) -> None:
+    async def run_member(*, hold: bool, until: int) -> None:
         config = msgspec.structs.replace(settings(tmp_path / "n1"), hold_version=hold)
-        member, porch = await started(config, environment())
+        member, listener = await started(config, environment())
         running = asyncio.create_task(member.run(stop := asyncio.Event()))
-        await porch.serving.wait()
+        await listener.serving.wait()
         for _ in range(10):
             await asyncio.sleep(member.replica.leader_tasks.beat_s)
             if member.machine.cluster.version > until:
@@ -145,14 +145,14 @@ def test_a_lone_member_rises_at_once_unless_it_is_told_to_hold(tmp_path: Path) -
     open_data_dir(
         config.data_dir, name="n1", cluster_id=config.cluster.cluster_id, member_id=config.member.id, now_ns=1
     ).close()
-    run(lambda: life(hold=True, until=1))
-    run(lambda: life(hold=False, until=2))
-    run(lambda: life(hold=True, until=2))
+    run(lambda: run_member(hold=True, until=1))
+    run(lambda: run_member(hold=False, until=2))
+    run(lambda: run_member(hold=True, until=2))
 
 
 @VERSIONS
-def test_a_founder_begins_with_the_version_of_its_directory(tmp_path: Path, version: int) -> None:
-    """Also before it has saved anything, as after a crash in its first second."""
+def test_an_initial_member_takes_the_cluster_version_from_its_data_directory(tmp_path: Path, version: int) -> None:
+    """This also holds before the first checkpoint, for example after a crash right after the start."""
     config = msgspec.structs.replace(settings(tmp_path / "n1"), hold_version=True)
 
     async def main() -> None:
@@ -160,9 +160,9 @@ def test_a_founder_begins_with_the_version_of_its_directory(tmp_path: Path, vers
             open_data_dir(
                 config.data_dir, name="n1", cluster_id=config.cluster.cluster_id, member_id=config.member.id, now_ns=1
             ).close()
-        member, porch = await started(config, environment())
+        member, listener = await started(config, environment())
         running = asyncio.create_task(member.run(stop := asyncio.Event()))
-        await porch.serving.wait()
+        await listener.serving.wait()
         assert member.machine.cluster.version == version
         granting = submit(member, CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60))
         if version == cluster_version.FIRST:
@@ -205,7 +205,7 @@ def test_a_recovered_cluster_keeps_its_version(tmp_path: Path, version: int, che
 
 
 @VERSIONS
-def test_a_cluster_made_of_a_snapshot_has_the_version_of_the_snapshot(tmp_path: Path, version: int) -> None:
+def test_a_cluster_restored_from_a_snapshot_has_the_snapshots_version(tmp_path: Path, version: int) -> None:
     old = ClusterState.founded(ONE, version)
     identity = Identity(ONE.cluster_id, ONE.members[0].id)
     store = StateStore.open(tmp_path / "state", identity=identity, map_bytes=1 << 24)
@@ -220,7 +220,7 @@ def test_a_cluster_made_of_a_snapshot_has_the_version_of_the_snapshot(tmp_path: 
     restore_member(tmp_path / "snapshot", tmp_path / "a", name="a", cluster=cluster)
     restored = opened(tmp_path / "a", cluster, "a")
     assert restored.cluster.version == version
-    assert restored.store.leases.saved() == machine.store.leases.saved(), "and its leases"
+    assert restored.store.leases.saved() == machine.store.leases.saved(), "the leases must be restored too"
 
 
 def test_an_outdated_program_is_refused_before_it_joins() -> None:

@@ -1,4 +1,4 @@
-"""Founding a cluster: one, never two, and by whom."""
+"""Bootstrap discovery chooses the initial members and never forms two clusters."""
 
 import random
 
@@ -16,49 +16,49 @@ A, B, C, D = (machine(name) for name in "abcd")
 ABC: Founders = (A, B, C)
 
 
-def heard(*reports: Report) -> dict[str, Report]:
+def reports_by_name(*reports: Report) -> dict[str, Report]:
     return {report.sender.name: report for report in reports}
 
 
-def test_nothing_happens_before_enough_machines_have_been_heard_of() -> None:
-    decision = decide(Report(A, 3), heard(Report(B, 3)))
+def test_bootstrap_waits_until_the_expected_machines_are_discovered() -> None:
+    decision = decide(Report(A, 3), reports_by_name(Report(B, 3)))
     assert decision == Decision(Step.WAIT, (), "2 of 3 machines discovered")
 
 
-def test_machines_that_wait_for_another_number_do_not_count() -> None:
-    assert decide(Report(A, 3), heard(Report(B, 3), Report(C, 5))).step is Step.WAIT
+def test_machines_that_expect_another_cluster_size_are_not_counted() -> None:
+    assert decide(Report(A, 3), reports_by_name(Report(B, 3), Report(C, 5))).step is Step.WAIT
 
 
-def test_the_first_by_name_are_proposed() -> None:
-    others = heard(Report(B, 3), Report(C, 3), Report(D, 3))
+def test_the_first_machines_by_name_are_proposed_as_initial_members() -> None:
+    others = reports_by_name(Report(B, 3), Report(C, 3), Report(D, 3))
     assert decide(Report(A, 3), others)[:2] == (Step.PROPOSE, ABC)
-    spare = decide(Report(D, 3), heard(Report(A, 3), Report(B, 3), Report(C, 3)))
+    spare = decide(Report(D, 3), reports_by_name(Report(A, 3), Report(B, 3), Report(C, 3)))
     assert spare.step is Step.WAIT
     assert "will join it" in spare.why
 
 
-def test_a_promise_needs_everybodys_proposal_and_founding_everybodys_promise() -> None:
+def test_a_promise_needs_all_proposals_and_bootstrap_needs_all_promises() -> None:
     own = Report(A, 3, proposed=ABC)
-    assert decide(own, heard(Report(B, 3, ABC), Report(C, 3))).step is Step.WAIT
-    assert decide(own, heard(Report(B, 3, ABC), Report(C, 3, ABC))).step is Step.PROMISE
+    assert decide(own, reports_by_name(Report(B, 3, ABC), Report(C, 3))).step is Step.WAIT
+    assert decide(own, reports_by_name(Report(B, 3, ABC), Report(C, 3, ABC))).step is Step.PROMISE
     own = Report(A, 3, ABC, ABC)
-    assert decide(own, heard(Report(B, 3, ABC, ABC), Report(C, 3, ABC))).step is Step.WAIT
-    assert decide(own, heard(Report(B, 3, ABC, ABC), Report(C, 3, ABC, ABC, member=True))).step is Step.FOUND
+    assert decide(own, reports_by_name(Report(B, 3, ABC, ABC), Report(C, 3, ABC))).step is Step.WAIT
+    assert decide(own, reports_by_name(Report(B, 3, ABC, ABC), Report(C, 3, ABC, ABC, member=True))).step is Step.FOUND
 
 
-def test_a_promise_of_somebody_else_goes_before_the_own_proposal() -> None:
-    others = heard(Report(A, 3), Report(C, 3, (B, C, D), (B, C, D)), Report(D, 3, (B, C, D)))
+def test_a_peers_promise_overrides_the_local_proposal() -> None:
+    others = reports_by_name(Report(A, 3), Report(C, 3, (B, C, D), (B, C, D)), Report(D, 3, (B, C, D)))
     assert decide(Report(B, 3), others)[:2] == (Step.PROPOSE, (B, C, D))
 
 
 def test_a_cluster_that_exists_is_joined() -> None:
-    decision = decide(Report(D, 3), heard(Report(A, 3, ABC, ABC, member=True)))
+    decision = decide(Report(D, 3), reports_by_name(Report(A, 3, ABC, ABC, member=True)))
     assert decision[:2] == (Step.JOIN, (A,))
 
 
-def test_a_promise_that_cannot_be_kept_ends_in_joining_the_others() -> None:
+def test_a_machine_with_an_unfulfillable_promise_joins_the_cluster_that_forms() -> None:
     own = Report(D, 3, (B, C, D), (B, C, D))
-    others = heard(Report(B, 3, ABC, ABC), Report(C, 3, ABC, ABC))
+    others = reports_by_name(Report(B, 3, ABC, ABC), Report(C, 3, ABC, ABC))
     assert decide(own, others).step is Step.WAIT
     assert "remove their data directories" in decide(own, others).why
     others["b"] = Report(B, 3, ABC, ABC, member=True)
@@ -66,7 +66,7 @@ def test_a_promise_that_cannot_be_kept_ends_in_joining_the_others() -> None:
 
 
 class Node:
-    """A machine with what it has heard so far; promises survive its crashes."""
+    """A machine with the reports that it has received. Its promises survive crashes."""
 
     def __init__(self, report: Report) -> None:
         self.report = report
@@ -92,7 +92,7 @@ class Node:
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_whatever_is_heard_late_or_lost_at_most_one_cluster_is_founded(seed: int) -> None:
+def test_delayed_and_lost_reports_never_form_two_clusters(seed: int) -> None:
     rng = random.Random(seed)
     count = rng.randrange(3, 8)
     expect = rng.randrange(count // 2 + 1, count + 1)
@@ -112,7 +112,7 @@ def test_whatever_is_heard_late_or_lost_at_most_one_cluster_is_founded(seed: int
             crashed.others.clear()
         if step == 2000:
             late.clear()
-    for _ in range(20):  # in the end everybody hears everybody
+    for _ in range(20):  # Finally, every report reaches every machine.
         for node in nodes:
             node.others = {n.report.sender.name: n.report for n in nodes if n is not node}
             node.act()
@@ -120,14 +120,16 @@ def test_whatever_is_heard_late_or_lost_at_most_one_cluster_is_founded(seed: int
     assert len(founded) <= 1, f"two clusters: {founded}"
     if not founded:
         promises = {node.report.promised for node in nodes if node.report.promised}
-        assert len(promises) > 1, "nobody was in the way, and yet no cluster was founded"
+        assert len(promises) > 1, "no cluster formed although no promises conflicted"
     else:
-        assert all(node.report.member for node in nodes), "somebody was left outside"
+        assert all(node.report.member for node in nodes), "a machine did not become a member"
 
 
 def test_the_cluster_begins_with_a_version_that_all_founders_understand() -> None:
-    """Whoever is of 0.1.0 says none."""
+    """Machines that run 0.1.0 report no version."""
     own = Report(A, 3, ABC, ABC, version=2)
-    assert common_version(own, ABC, heard(Report(B, 3, version=2), Report(C, 3, version=3))) == 2
-    assert common_version(own, ABC, heard(Report(B, 3, version=2), Report(C, 3))) == 1
-    assert common_version(own, ABC, heard(Report(B, 3, version=2), Report(C, 3, version=2), Report(D, 3))) == 2
+    assert common_version(own, ABC, reports_by_name(Report(B, 3, version=2), Report(C, 3, version=3))) == 2
+    assert common_version(own, ABC, reports_by_name(Report(B, 3, version=2), Report(C, 3))) == 1
+    assert (
+        common_version(own, ABC, reports_by_name(Report(B, 3, version=2), Report(C, 3, version=2), Report(D, 3))) == 2
+    )

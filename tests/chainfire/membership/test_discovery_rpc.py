@@ -1,4 +1,4 @@
-"""Machines that look for each other, and answers that are none."""
+"""The discovery RPC tolerates invalid requests and replies."""
 
 import asyncio
 import contextlib
@@ -36,7 +36,7 @@ def config_for(directory: Path, port: int, peer: int, *seeds: str):
 
 @pytest.mark.parametrize("answer", [GARBAGE, NO_ADDRESS])
 def test_an_invalid_answer_is_ignored(tmp_path: Path, answer: bytes) -> None:
-    """A seed may be the address of something else altogether: that must not end the process."""
+    """A seed address may belong to an unrelated service, which must not crash the member."""
 
     async def main() -> None:
         asked = 0

@@ -1,4 +1,4 @@
-"""Joining, as real processes: nobody waits for a member that does not come, and everybody catches up."""
+"""Joining with real processes: new members catch up, and an absent member blocks nothing."""
 
 import shutil
 import signal
@@ -32,12 +32,12 @@ def put(node: Node, key: str, value: str = "v") -> None:
         client.put(key, value)
 
 
-def held(node: Node) -> set[bytes]:
+def local_keys(node: Node) -> set[bytes]:
     with SyncClient([node.client], timeout=DEADLINE_S) as client:
         return {kv.key for kv in client.get(b"\0", range_end=b"\0", serializable=True).kvs}
 
 
-def test_one_bootstraps_two_join_and_all_three_vote(growing: Growing) -> None:
+def test_members_that_join_a_bootstrapped_cluster_become_voters(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     put(first, "before")
     second = growing.start("n2", "--join", first.client)
@@ -45,16 +45,16 @@ def test_one_bootstraps_two_join_and_all_three_vote(growing: Growing) -> None:
     wait_for_voters(first, 3)
     put(third, "after")
     for node in (first, second, third):
-        wait_until(lambda node=node: held(node) == {b"before", b"after"}, "both keys")
+        wait_until(lambda node=node: local_keys(node) == {b"before", b"after"}, "both keys")
     first.process.signal(signal.SIGKILL)
     put(second, "without the first")
 
 
 def test_a_member_that_never_starts_blocks_neither_writes_nor_other_joins(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
-    (nobody,) = free_ports(1)
+    (unused_port,) = free_ports(1)
     with SyncClient([first.client], timeout=DEADLINE_S) as client:
-        absent = client.add_member([f"http://127.0.0.1:{nobody}"], name="ghost")
+        absent = client.add_member([f"http://127.0.0.1:{unused_port}"], name="ghost")
     put(first, "one")
     second = growing.start("n2", "--join", first.client)
     wait_for_voters(first, 2)
@@ -76,10 +76,10 @@ def test_an_interrupted_join_resumes(growing: Growing) -> None:
     growing.launch(second, "--join", first.client)
     second.wait_for_log("ready to serve clients")
     wait_for_voters(first, 2)
-    assert [m.name for m in view(first).members if m.role == "learner"] == [], "it did not ask for a second place"
+    assert [m.name for m in view(first).members if m.role == "learner"] == [], "the member must not be added twice"
 
 
-def test_a_removed_member_says_so_and_ends(growing: Growing) -> None:
+def test_a_removed_member_logs_its_removal_and_exits(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     second = growing.start("n2", "--join", first.client)
     third = growing.start("n3", "--join", first.client)
@@ -94,7 +94,7 @@ def test_a_removed_member_says_so_and_ends(growing: Growing) -> None:
     assert third.process.wait(DEADLINE_S) == ExitCode.CONFIG, "its old directory does not bring it back"
 
 
-def test_a_leader_that_is_removed_hands_over_first(growing: Growing) -> None:
+def test_a_removed_leader_transfers_leadership_before_it_exits(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap", *STABLE_TIMERS)
     second = growing.start("n2", "--join", first.client, *STABLE_TIMERS)
     growing.start("n3", "--join", first.client, *STABLE_TIMERS)
@@ -111,7 +111,7 @@ def test_a_leader_that_is_removed_hands_over_first(growing: Growing) -> None:
     put(other, "after")
 
 
-def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
+def test_a_replaced_leader_transfers_leadership_before_it_exits(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap", *STABLE_TIMERS)
     second = growing.start("n2", "--join", first.client, *STABLE_TIMERS)
     wait_for_voters(first, 2)
@@ -130,14 +130,14 @@ def test_a_leader_that_is_replaced_hands_over_first(growing: Growing) -> None:
 
 
 def test_joining_an_unreachable_cluster_fails_with_an_explanation(growing: Growing) -> None:
-    (nobody,) = free_ports(1)
-    node = growing.launch(growing.node("n1"), "--join", f"127.0.0.1:{nobody}", "--join-timeout", "1s")
+    (unused_port,) = free_ports(1)
+    node = growing.launch(growing.node("n1"), "--join", f"127.0.0.1:{unused_port}", "--join-timeout", "1s")
     assert node.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "could not join" in node.log
     assert "Traceback" not in node.log
 
 
-def test_a_directory_of_another_cluster_is_not_joined_with(growing: Growing) -> None:
+def test_joining_with_the_data_directory_of_another_cluster_is_refused(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     other = growing.start("n2", "--bootstrap")
     put(other, "elsewhere")
@@ -146,14 +146,14 @@ def test_a_directory_of_another_cluster_is_not_joined_with(growing: Growing) -> 
     assert other.process.wait(DEADLINE_S) == ExitCode.CONFIG
     assert "belongs to member n2 of cluster" in other.log
     assert f"but {first.client} serves cluster" in other.log
-    assert [member.name for member in view(first).members] == ["n1"], "nobody was added"
+    assert [member.name for member in view(first).members] == ["n1"], "no member may be added"
     put(first, "after")
     growing.launch(other, "--bootstrap").wait_for_log("ready to serve clients", times=2)
-    assert b"elsewhere" in held(other), "its own cluster is as it was"
+    assert b"elsewhere" in local_keys(other), "the other cluster's data must be unchanged"
 
 
 def test_a_wiped_founder_is_refused_before_it_serves(growing: Growing) -> None:
-    """With the flags that it was started with it would found the same cluster again, and serve an empty store."""
+    """With its original flags, the member would bootstrap the same cluster again and serve an empty store."""
     first = growing.start("n1", "--bootstrap")
     second = growing.start("n2", "--join", first.client)
     third = growing.start("n3", "--join", first.client)
@@ -170,7 +170,7 @@ def test_a_wiped_founder_is_refused_before_it_serves(growing: Growing) -> None:
     put(third, "and goes on")
 
 
-def test_an_empty_directory_does_not_take_the_place_of_a_member(growing: Growing) -> None:
+def test_joining_under_an_existing_name_with_an_empty_directory_is_refused(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     second = growing.start("n2", "--join", first.client)
     growing.start("n3", "--join", first.client)
@@ -202,11 +202,11 @@ def test_flags_that_exclude_each_other_are_refused(growing: Growing) -> None:
     assert "are mutually exclusive" in node.log
 
 
-def test_a_permanent_learner_follows_and_is_promoted_by_hand(growing: Growing) -> None:
+def test_a_permanent_learner_replicates_and_can_be_promoted_manually(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
     second = growing.start("n2", "--join", first.client, "--learner")
     put(first, "k")
-    wait_until(lambda: held(second) == {b"k"}, "the key")
+    wait_until(lambda: local_keys(second) == {b"k"}, "the key")
     learner = next(m for m in view(first).members if m.name == "n2")
     assert learner.role == "learner"
 
@@ -222,7 +222,7 @@ def test_a_permanent_learner_follows_and_is_promoted_by_hand(growing: Growing) -
     wait_for_voters(first, 2)
 
 
-def test_a_snapshot_saved_by_etcdctls_call_holds_everything(tmp_path: Path) -> None:
+def test_the_snapshot_rpc_returns_a_valid_file_with_all_records(tmp_path: Path) -> None:
     with ChainFire(tmp_path) as cluster, cluster.client() as client:
         for n in range(100):
             client.put(f"k{n}", "v" * 100)

@@ -1,4 +1,4 @@
-"""When the leader promotes, removes and reports members on its own, and when it lets them be."""
+"""The policy by which the leader promotes, removes and reports members automatically."""
 
 from typing import Any, NamedTuple
 
@@ -69,12 +69,12 @@ def voter(member_id: int, *, silent_s: float = 0.0, started: bool = True) -> Mem
 
 
 def learner(member_id: int = 9, **fields: Any) -> MemberView:
-    """One that has caught up, unless ``fields`` say otherwise."""
+    """Return a learner that has caught up, unless ``fields`` say otherwise."""
     base = voter(member_id)
     return msgspec.structs.replace(base, **{"role": MemberRole.LEARNER, "promote": True, "started": False, **fields})
 
 
-def never_came(member_id: int = 9, **fields: Any) -> MemberView:
+def absent_learner(member_id: int = 9, **fields: Any) -> MemberView:
     return learner(member_id, **{"state": "probe", "match": 0, "last_contact_s": None, "active": False, **fields})
 
 
@@ -84,8 +84,8 @@ def view(*others: MemberView, **fields: Any) -> MembershipView:
     return msgspec.structs.replace(base, **fields)
 
 
-class Watch:
-    """The policy with a clock that is asked ten times a second."""
+class PolicyDriver:
+    """Runs the policy ten times per simulated second."""
 
     def __init__(self, **config: Any) -> None:
         self.policy = MembershipPolicy(PolicyConfig(**config))
@@ -96,7 +96,7 @@ class Watch:
         return self.policy.decide(seen, self.now)
 
     def run(self, seen: MembershipView, seconds: float, step_s: float = STEP_S) -> list[Decision]:
-        """All decisions of that time; each change is refused, so that it may come again."""
+        """Return all decisions of the period. Each change is refused, so that the policy may repeat it."""
         decisions: list[Decision] = []
         for _ in range(round(seconds / step_s)):
             decisions += self.once(seen, step_s)
@@ -108,30 +108,30 @@ class Watch:
 
 
 def test_a_learner_that_has_caught_up_is_promoted_after_three_rounds() -> None:
-    watch = Watch()
+    driver = PolicyDriver()
     seen = view(learner())
-    assert [watch.once(seen) for _ in range(4)] == [[], [], [], [Promote(9)]]
-    assert watch.policy.in_flight == Promote(9)
+    assert [driver.once(seen) for _ in range(4)] == [[], [], [], [Promote(9)]]
+    assert driver.policy.in_flight == Promote(9)
 
 
-def test_only_one_change_is_under_way() -> None:
-    watch = Watch()
+def test_only_one_membership_change_is_in_flight() -> None:
+    driver = PolicyDriver()
     seen = view(learner(8), learner(9))
-    decisions = [decision for _ in range(50) for decision in watch.once(seen)]
+    decisions = [decision for _ in range(50) for decision in driver.once(seen)]
     assert decisions == [Promote(8)]
     promoted = view(voter(8), learner(9))
-    assert watch.once(promoted) == [Promote(9)], "seen to be done: the next one's turn"
+    assert driver.once(promoted) == [Promote(9)], "the next promotion must start when the first is complete"
 
 
-def test_a_change_nobody_answers_is_given_up() -> None:
-    watch = Watch(change_timeout_s=5.0)
+def test_an_unanswered_change_is_retried_after_its_timeout() -> None:
+    driver = PolicyDriver(change_timeout_s=5.0)
     seen = view(learner())
-    decisions = [decision for _ in range(100) for decision in watch.once(seen)]
+    decisions = [decision for _ in range(100) for decision in driver.once(seen)]
     assert decisions == [Promote(9)] * 2
 
 
 def test_a_refused_change_is_not_repeated_at_once() -> None:
-    assert Watch(retry_s=5.0).run(view(learner()), 9.0) == [Promote(9)] * 2
+    assert PolicyDriver(retry_s=5.0).run(view(learner()), 9.0) == [Promote(9)] * 2
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_a_refused_change_is_not_repeated_at_once() -> None:
         ("probes", view(learner(state="probe"))),
         ("gets a snapshot", view(learner(state="snapshot", snapshot_percent=99))),
         ("is silent", view(learner(last_contact_s=4.0, active=False))),
-        ("was never heard", view(never_came())),
+        ("was never heard", view(absent_learner())),
         ("shall stay a learner", view(learner(promote=False))),
         ("waits for another change", view(learner(), change_pending=True)),
         ("waits for the end of a joint change", view(learner(), joint=True)),
@@ -152,135 +152,135 @@ def test_a_refused_change_is_not_repeated_at_once() -> None:
         ("is seen by nobody's follower", view(learner(), leader_id=0)),
     ],
 )
-def test_who_is_not_promoted(name: str, seen: MembershipView) -> None:
-    assert Watch().run(seen, 20.0) == [], name
+def test_an_ineligible_learner_is_not_promoted(name: str, seen: MembershipView) -> None:
+    assert PolicyDriver().run(seen, 20.0) == [], name
 
 
-def test_promotion_can_be_left_to_the_operator() -> None:
-    assert Watch(auto_promote=False).run(view(learner()), 20.0) == []
+def test_no_learner_is_promoted_when_auto_promote_is_off() -> None:
+    assert PolicyDriver(auto_promote=False).run(view(learner()), 20.0) == []
 
 
-def test_a_learner_that_is_always_the_same_bit_behind_keeps_up() -> None:
+def test_a_learner_with_a_constant_small_lag_is_promoted() -> None:
     """Under load the learner is never equal to the leader; what counts is how fast it finishes a round."""
-    watch = Watch()
+    driver = PolicyDriver()
     decisions: list[Decision] = []
     for n in range(20):
         last = LAST + 500 * n
-        decisions += watch.once(view(learner(match=last - 400), last_index=last))
+        decisions += driver.once(view(learner(match=last - 400), last_index=last))
     assert Promote(9) in decisions
 
 
 def test_a_learner_that_needs_long_rounds_is_not_promoted_however_small_its_lag() -> None:
-    watch = Watch()
+    driver = PolicyDriver()
     for n in range(200):
         last = LAST + 100 * n  # 100 entries per check, and the learner is 900 behind: 0.9 s for a round
-        assert watch.once(view(learner(match=last - 900), last_index=last)) == []
+        assert driver.once(view(learner(match=last - 900), last_index=last)) == []
 
 
-def test_rounds_must_follow_each_other() -> None:
-    watch = Watch()
+def test_promotion_requires_consecutive_successful_rounds() -> None:
+    driver = PolicyDriver()
     good, bad = view(learner()), view(learner(last_contact_s=2.0, active=False))
     for _ in range(20):
-        assert [watch.once(good), watch.once(good), watch.once(bad)] == [[], [], []]
+        assert [driver.once(good), driver.once(good), driver.once(bad)] == [[], [], []]
 
 
-def test_a_new_term_begins_from_nothing() -> None:
-    watch = Watch()
+def test_a_new_term_resets_the_catch_up_rounds() -> None:
+    driver = PolicyDriver()
     for term in range(3, 20):
-        assert [watch.once(view(learner(), term=term)) for _ in range(3)] == [[]] * 3
+        assert [driver.once(view(learner(), term=term)) for _ in range(3)] == [[]] * 3
 
 
-def test_the_member_it_replaces_does_not_count() -> None:
+def test_a_dead_voter_does_not_block_the_promotion_of_its_replacement() -> None:
     dead = voter(2, silent_s=100.0)
-    assert Watch().run(view(dead, voter(3), learner(replaces=2)), 1.0) == [Promote(9)]
+    assert PolicyDriver().run(view(dead, voter(3), learner(replaces=2)), 1.0) == [Promote(9)]
 
 
 # -- removal -------------------------------------------------------------------------------------------------------
 
 
-def test_a_learner_that_never_came_is_removed_after_the_deadline() -> None:
-    watch = Watch(learner_deadline_s=600.0)
-    seen = view(voter(2), never_came())
-    assert watch.run(seen, 599.0) == []
-    (decision,) = watch.run(seen, 2.0)
+def test_a_learner_that_never_connects_is_removed_after_the_deadline() -> None:
+    driver = PolicyDriver(learner_deadline_s=600.0)
+    seen = view(voter(2), absent_learner())
+    assert driver.run(seen, 599.0) == []
+    (decision,) = driver.run(seen, 2.0)
     assert decision == RemoveStaleLearner(9, "it has not received anything for 10m00s since it was added")
 
 
-def test_so_is_one_that_was_meant_to_stay_a_learner() -> None:
-    assert Watch(learner_deadline_s=60.0).run(view(never_came(promote=False)), 62.0) != []
+def test_a_permanent_learner_that_never_connects_is_also_removed() -> None:
+    assert PolicyDriver(learner_deadline_s=60.0).run(view(absent_learner(promote=False)), 62.0) != []
 
 
 @pytest.mark.parametrize(
     "moving", [{"match": 1}, {"match": 0, "state": "snapshot", "snapshot_percent": 1}, {"started": True}]
 )
-def test_who_has_received_anything_gets_more_time(moving: dict[str, Any]) -> None:
-    watch = Watch(learner_deadline_s=60.0, learner_stall_s=1800.0)
-    seen = view(never_came(**moving))
-    changes = [decision for decision in watch.run(seen, 1700.0) if not isinstance(decision, ReportDead)]
+def test_a_learner_that_received_data_is_removed_only_after_the_stall_timeout(moving: dict[str, Any]) -> None:
+    driver = PolicyDriver(learner_deadline_s=60.0, learner_stall_s=1800.0)
+    seen = view(absent_learner(**moving))
+    changes = [decision for decision in driver.run(seen, 1700.0) if not isinstance(decision, ReportDead)]
     assert changes == []
-    (decision,) = watch.run(seen, 101.0)
+    (decision,) = driver.run(seen, 101.0)
     assert isinstance(decision, RemoveStaleLearner)
     assert "no progress" in decision.why
 
 
-def test_progress_however_slow_keeps_a_learner() -> None:
-    watch = Watch(learner_deadline_s=60.0, learner_stall_s=60.0)
+def test_a_learner_that_progresses_slowly_is_not_removed() -> None:
+    driver = PolicyDriver(learner_deadline_s=60.0, learner_stall_s=60.0)
     for percent in range(100):
-        assert watch.run(view(learner(state="snapshot", match=0, snapshot_percent=percent)), 50.0, 1.0) == []
+        assert driver.run(view(learner(state="snapshot", match=0, snapshot_percent=percent)), 50.0, 1.0) == []
 
 
-def test_a_member_that_shall_stay_a_learner_is_not_removed_for_a_long_pause() -> None:
+def test_a_started_permanent_learner_is_reported_dead_but_not_removed() -> None:
     away = learner(promote=False, started=True, match=LAST - 5000, last_contact_s=1e6, active=False)
-    decisions = Watch(learner_stall_s=60.0).run(view(away), 4000.0, 1.0)
+    decisions = PolicyDriver(learner_stall_s=60.0).run(view(away), 4000.0, 1.0)
     assert decisions == [ReportDead(9, pytest.approx(300.0, abs=2.0))]
 
 
-def test_a_dead_member_is_reported_once_and_its_return_too() -> None:
-    watch = Watch(dead_after_s=300.0)
+def test_a_members_death_and_return_are_each_reported_once() -> None:
+    driver = PolicyDriver(dead_after_s=300.0)
     dead = view(voter(2), voter(3, silent_s=1e6))
-    assert watch.run(dead, 299.0) == []
-    assert watch.run(dead, 1000.0) == [ReportDead(3, pytest.approx(300.0, abs=1.0))]
-    assert watch.run(view(voter(2), voter(3)), 5.0) == [ReportBack(3)]
-    assert len(watch.run(dead, 1000.0)) == 1
+    assert driver.run(dead, 299.0) == []
+    assert driver.run(dead, 1000.0) == [ReportDead(3, pytest.approx(300.0, abs=1.0))]
+    assert driver.run(view(voter(2), voter(3)), 5.0) == [ReportBack(3)]
+    assert len(driver.run(dead, 1000.0)) == 1
 
 
-def test_a_short_silence_is_nothing() -> None:
-    watch = Watch(dead_after_s=300.0)
-    assert watch.run(view(voter(2), voter(3, silent_s=299.0)), 1000.0) == []
+def test_silence_below_the_dead_threshold_is_not_reported() -> None:
+    driver = PolicyDriver(dead_after_s=300.0)
+    assert driver.run(view(voter(2), voter(3, silent_s=299.0)), 1000.0) == []
 
 
-def test_a_dead_member_is_removed_where_the_operator_wants_it() -> None:
-    decisions = Watch(dead_policy=DeadPolicy.REMOVE).run(view(voter(2), voter(3, silent_s=1e6)), 301.0)
+def test_the_remove_policy_removes_a_dead_member() -> None:
+    decisions = PolicyDriver(dead_policy=DeadPolicy.REMOVE).run(view(voter(2), voter(3, silent_s=1e6)), 301.0)
     assert [type(decision) for decision in decisions] == [ReportDead, RemoveDead]
 
 
-def test_but_never_without_a_quorum_of_the_others() -> None:
-    watch = Watch(dead_policy=DeadPolicy.REMOVE)
-    decisions = watch.run(view(voter(2), *(voter(n, silent_s=1e6) for n in (3, 4, 5))), 1000.0, 1.0)
+def test_a_dead_member_is_removed_only_if_a_quorum_remains() -> None:
+    driver = PolicyDriver(dead_policy=DeadPolicy.REMOVE)
+    decisions = driver.run(view(voter(2), *(voter(n, silent_s=1e6) for n in (3, 4, 5))), 1000.0, 1.0)
     assert [type(decision) for decision in decisions] == [ReportDead] * 3, "2 of 4 would be left"
-    assert Watch(dead_policy=DeadPolicy.REMOVE).run(view(voter(2, silent_s=1e6)), 1000.0, 1.0)[1:] == [
+    assert PolicyDriver(dead_policy=DeadPolicy.REMOVE).run(view(voter(2, silent_s=1e6)), 1000.0, 1.0)[1:] == [
         RemoveDead(2, pytest.approx(300.0 + 5.0 * n, abs=2.0)) for n in range(140)
     ], "the leader alone is a quorum of itself"
 
 
-def test_time_in_which_nobody_asked_is_no_evidence() -> None:
-    watch = Watch(dead_policy=DeadPolicy.REMOVE, learner_deadline_s=60.0)
-    seen = view(voter(2), voter(3, silent_s=1e6), never_came())
-    watch.once(seen)
+def test_clock_jumps_do_not_count_towards_deadlines() -> None:
+    driver = PolicyDriver(dead_policy=DeadPolicy.REMOVE, learner_deadline_s=60.0)
+    seen = view(voter(2), voter(3, silent_s=1e6), absent_learner())
+    driver.once(seen)
     for _ in range(20):
-        assert watch.once(seen, step_s=3600.0) == []
-    assert watch.once(seen, step_s=-5.0) == []
+        assert driver.once(seen, step_s=3600.0) == []
+    assert driver.once(seen, step_s=-5.0) == []
 
 
-# -- what operators see --------------------------------------------------------------------------------------------
+# Progress reports
 
 
-def test_progress_tells_how_far_how_fast_and_how_long() -> None:
-    watch = Watch()
+def test_join_progress_reports_lag_rate_and_eta() -> None:
+    driver = PolicyDriver()
     for n in range(100):
         seen = view(learner(match=50 * n), entry_bytes=200.0)
-        watch.once(seen)
-    (progress,) = watch.policy.progress(seen).values()
+        driver.once(seen)
+    (progress,) = driver.policy.progress(seen).values()
     assert progress.percent == 49
     assert progress.lag_entries == LAST - 50 * 99
     assert progress.lag_bytes == progress.lag_entries * 200
@@ -289,11 +289,11 @@ def test_progress_tells_how_far_how_fast_and_how_long() -> None:
     assert progress.rounds_done == 0
 
 
-def test_progress_of_one_that_never_came_tells_when_it_goes() -> None:
-    watch = Watch(learner_deadline_s=600.0)
-    seen = view(never_came())
-    watch.run(seen, 100.0)
-    (progress,) = watch.policy.progress(seen).values()
+def test_join_progress_of_an_absent_learner_reports_its_expiry() -> None:
+    driver = PolicyDriver(learner_deadline_s=600.0)
+    seen = view(absent_learner())
+    driver.run(seen, 100.0)
+    (progress,) = driver.policy.progress(seen).values()
     assert progress.percent == 0
     assert progress.eta_s is None
     assert progress.expires_in_s == pytest.approx(500.0, abs=1.0)
@@ -315,14 +315,14 @@ def removal(member_id: int) -> tuple[int, bytes]:
     [
         (promotion(9), view(learner()), None),
         (promotion(9), view(learner(match=LAST // 2)), LEARNER_NOT_READY()),
-        (promotion(9), view(never_came()), LEARNER_NOT_READY()),
+        (promotion(9), view(absent_learner()), LEARNER_NOT_READY()),
         (promotion(9), view(learner(active=False)), LEARNER_NOT_READY()),
-        (promotion(77), view(learner()), None),  # the state machine knows better words
+        (promotion(77), view(learner()), None),  # The state machine gives a more precise error.
         (promotion(2), view(voter(2)), None),
         (promotion(9), view(voter(2, silent_s=9), voter(3, silent_s=9), voter(4), learner()), None),
         (promotion(9), view(voter(2, silent_s=9), voter(3, silent_s=9), learner()), UNHEALTHY()),
         (removal(77), view(voter(2)), None),
-        (removal(9), view(never_came()), None),
+        (removal(9), view(absent_learner()), None),
         (removal(2), view(voter(2), voter(3)), None),
         (removal(3), view(voter(2), voter(3, silent_s=9)), None),
         (removal(2), view(voter(2), voter(3, silent_s=9)), UNHEALTHY()),
@@ -333,7 +333,9 @@ def removal(member_id: int) -> tuple[int, bytes]:
         ((CommandKind.MEMBER_ADD, b""), view(), None),
     ],
 )
-def test_what_the_leader_refuses(command: tuple[int, bytes], seen: MembershipView, expected: RpcRefusal | None) -> None:
+def test_the_leader_refuses_unsafe_promotions_and_removals(
+    command: tuple[int, bytes], seen: MembershipView, expected: RpcRefusal | None
+) -> None:
     assert refuse(*command, seen) == expected
     kind, body = admit(*command, seen)
     if expected is None:
@@ -344,11 +346,11 @@ def test_what_the_leader_refuses(command: tuple[int, bytes], seen: MembershipVie
         assert (refused.code, refused.message) == (expected.code, expected.message)  # type: ignore[union-attr]
 
 
-# -- anything at all -----------------------------------------------------------------------------------------------
+# Random histories
 
 
 class Moment(NamedTuple):
-    """What may change from one look to the next."""
+    """The inputs that may change between two runs of the policy."""
 
     step_s: float
     term: int
@@ -407,7 +409,7 @@ def view_at(moment: Moment) -> MembershipView:
 @pytest.mark.extended
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.tuples(moments, st.integers(1, 30)), min_size=1, max_size=12), st.data())
-def test_no_decision_is_ever_dangerous(script: list[tuple[Moment, int]], data: st.DataObject) -> None:
+def test_every_policy_decision_preserves_a_quorum(script: list[tuple[Moment, int]], data: st.DataObject) -> None:
     policy = MembershipPolicy(PolicyConfig(dead_policy=DeadPolicy.REMOVE, dead_after_s=20.0, learner_deadline_s=30.0))
     now = 0.0
     for moment, times in script:
@@ -425,11 +427,11 @@ def test_no_decision_is_ever_dangerous(script: list[tuple[Moment, int]], data: s
 
 
 def check(seen: MembershipView, change: Any) -> None:
-    """What must hold for a change, in the plainest words."""
+    """Assert the safety conditions of a membership change."""
     assert seen.leader_id == seen.own_id
     assert not seen.change_pending
     member = next(m for m in seen.members if m.id == change.member_id)
-    assert member.id != seen.own_id, "the leader does nothing to itself"
+    assert member.id != seen.own_id, "the leader must not change its own membership"
     voters = [m for m in seen.members if m.role is MemberRole.VOTER]
     if isinstance(change, Promote):
         assert member.role is MemberRole.LEARNER
@@ -445,4 +447,4 @@ def check(seen: MembershipView, change: Any) -> None:
         assert not member.active
         voters = [m for m in voters if m is not member]
     if not isinstance(change, RemoveStaleLearner):
-        assert 2 * sum(m.active for m in voters) > len(voters), "what remains is a quorum without help"
+        assert 2 * sum(m.active for m in voters) > len(voters), "the remaining active voters must form a quorum"

@@ -1,4 +1,4 @@
-"""Who is recognised and who is refused: the memory of the others' lives, and its file."""
+"""Peers are accepted or refused by their recorded store ID and incarnations, which are kept in a file."""
 
 import asyncio
 import random
@@ -33,7 +33,7 @@ def claim(store_id: int, incarnation: int, *earlier: int, member_id: int = MEMBE
     return PeerClaim(member_id, store_id, incarnation, earlier)
 
 
-def remembering(*claims: PeerClaim) -> PeerIdentities:
+def identities_with(*claims: PeerClaim) -> PeerIdentities:
     memory = PeerIdentities()
     for each in claims:
         assert memory.judge(each) is None
@@ -53,51 +53,51 @@ def test_an_unknown_member_is_accepted() -> None:
 
 
 def test_later_incarnations_are_accepted_even_if_one_was_missed() -> None:
-    memory = remembering(claim(7, 100))
+    memory = identities_with(claim(7, 100))
     assert memory.judge(claim(7, 200, 100)) is None
     assert memory.judge(claim(7, 300, 200, 100)) is None
 
 
 def test_the_same_incarnation_may_reconnect() -> None:
-    memory = remembering(claim(7, 100), claim(7, 200, 100))
+    memory = identities_with(claim(7, 100), claim(7, 200, 100))
     assert memory.judge(claim(7, 200, 100)) is None
     assert not memory.note(claim(7, 200, 100))
 
 
-def test_another_store_id_means_a_replaced_directory() -> None:
-    refusal = remembering(claim(7, 100)).judge(claim(8, 200))
+def test_a_different_store_id_is_refused_as_a_replaced_directory() -> None:
+    refusal = identities_with(claim(7, 100)).judge(claim(8, 200))
     assert code(refusal) is RefusalCode.AMNESIA
     assert refusal is not None
     assert "was replaced" in refusal.reason
 
 
-def test_an_incarnation_that_follows_an_outdated_one_is_a_restored_copy() -> None:
-    memory = remembering(claim(7, 100), claim(7, 200, 100))
+def test_a_claim_that_omits_a_known_incarnation_is_refused_as_an_old_copy() -> None:
+    memory = identities_with(claim(7, 100), claim(7, 200, 100))
     refusal = memory.judge(claim(7, 300, 100))
     assert code(refusal) is RefusalCode.AMNESIA
     assert refusal is not None
     assert "old copy" in refusal.reason
-    assert memory.known(MEMBER) == KnownIdentity(7, 200), "who is refused changes nothing"
+    assert memory.known(MEMBER) == KnownIdentity(7, 200), "a refused claim must not be recorded"
 
 
 def test_a_restored_copy_does_not_pass_by_being_started_twice() -> None:
-    memory = remembering(claim(7, 100), claim(7, 200, 100))
+    memory = identities_with(claim(7, 100), claim(7, 200, 100))
     assert code(memory.judge(claim(7, 300, 100))) is RefusalCode.AMNESIA
     assert code(memory.judge(claim(7, 400, 300, 100))) is RefusalCode.AMNESIA
 
 
 def test_a_peer_that_missed_the_whole_incarnation_history_refuses_no_member() -> None:
-    memory = remembering(claim(7, 100))
+    memory = identities_with(claim(7, 100))
     lives = range(1000 + MAX_EARLIER, 1000, -1)
     assert memory.judge(claim(7, 9000, *lives)) is None
     assert code(memory.judge(claim(7, 9000, *lives[1:]))) is RefusalCode.AMNESIA
-    recent = remembering(claim(7, 1005))
+    recent = identities_with(claim(7, 1005))
     assert recent.judge(claim(7, 9000, *lives)) is None
     assert code(recent.judge(claim(7, 9000, *(life for life in lives if life != 1005), 99))) is RefusalCode.AMNESIA
 
 
-def test_a_late_greeting_of_a_dead_process_is_not_taken_for_its_successor() -> None:
-    memory = remembering(claim(7, 100), claim(7, 200, 100))
+def test_a_late_handshake_of_an_earlier_incarnation_is_refused() -> None:
+    memory = identities_with(claim(7, 100), claim(7, 200, 100))
     assert code(memory.judge(claim(7, 100))) is RefusalCode.AMNESIA
 
 
@@ -106,7 +106,7 @@ def test_an_incarnation_older_than_its_own_history_is_refused() -> None:
 
 
 def test_the_same_machine_under_a_new_member_id_is_a_new_member() -> None:
-    memory = remembering(claim(7, 100))
+    memory = identities_with(claim(7, 100))
     assert memory.judge(claim(8, 200, member_id=0xB)) is None
 
 
@@ -118,26 +118,26 @@ def test_the_replicated_state_replaces_a_lost_identity_file() -> None:
     assert PeerIdentities().judge(claim(7, 200, 100), known) is None
 
 
-def test_an_incarnation_without_a_store_id_proves_nothing() -> None:
-    """As after a backup was restored into new directories: the sessions are of the old ones."""
+def test_a_recorded_incarnation_without_a_store_id_causes_no_refusal() -> None:
+    """This happens after a backup is restored into new directories, because its sessions belong to the old ones."""
     assert PeerIdentities().judge(claim(7, 300), Evidence(KnownIdentity(0, 200))) is None
 
 
-def test_a_former_member_is_told_that_it_is_one() -> None:
+def test_a_departed_member_is_refused_as_removed() -> None:
     assert code(PeerIdentities().judge(claim(7, 100), Evidence(departed=True))) is RefusalCode.REMOVED
 
 
 def test_the_remembered_identities_are_bounded() -> None:
-    memory = remembering(*(claim(7, 100, member_id=n + 1) for n in range(MAX_REMEMBERED)))
+    memory = identities_with(*(claim(7, 100, member_id=n + 1) for n in range(MAX_REMEMBERED)))
     stranger = claim(7, 100, member_id=MAX_REMEMBERED + 1)
     assert memory.judge(stranger) is None
     assert not memory.note(stranger)
     assert len(memory) == MAX_REMEMBERED
-    assert memory.note(claim(7, 200, 100, member_id=1)), "who is remembered already stays so"
+    assert memory.note(claim(7, 200, 100, member_id=1)), "a known member must still be updated"
 
 
 @pytest.mark.parametrize("reason", [RefusalCode.AMNESIA, RefusalCode.REMOVED])
-def test_the_refused_member_says_what_happened_and_what_to_do(reason: RefusalCode) -> None:
+def test_the_rejection_error_names_the_peer_the_reason_and_the_remedy(reason: RefusalCode) -> None:
     error = rejection_error("n2", MEMBER, PeerRefusal(reason, "because"))
     assert error.exit_code == ExitCode.CONFIG
     assert "n2" in str(error)
@@ -147,11 +147,11 @@ def test_the_refused_member_says_what_happened_and_what_to_do(reason: RefusalCod
     assert ("member remove a`" in error.hint) == (reason is RefusalCode.AMNESIA)
 
 
-# Any history
+# Random histories
 
 
 class Started(NamedTuple):
-    """A life that began, with everything its disk knew then: itself and the lives it descends from."""
+    """An incarnation, with all the incarnations that its disk recorded when it started."""
 
     life: StoreIdentity
     descent: frozenset[StoreIdentity]
@@ -162,7 +162,7 @@ class Started(NamedTuple):
 
 
 class Disk(NamedTuple):
-    """What is on a member's disk: the last life, and whether there is a log."""
+    """A member's disk: its last incarnation, and whether it has a log."""
 
     last: Started | None = None
     has_log: bool = False
@@ -170,7 +170,7 @@ class Disk(NamedTuple):
 
 
 class Peer:
-    """Someone who judges, with the truth beside: the lives it has let in."""
+    """A peer's identity records, and for the oracle the incarnations that it has accepted."""
 
     def __init__(self) -> None:
         self.memory = PeerIdentities()
@@ -178,11 +178,11 @@ class Peer:
 
 
 class Histories(RuleBasedStateMachine):
-    """One member's disk is started, copied, set back, emptied; its lives meet peers in any order, also late or twice.
+    """Starts, copies, rolls back and wipes one member's disk. Its handshakes arrive in any order, late or twice.
 
-    The oracle: a peer refuses a life exactly when that life does not know of another one that the peer has met (or
-    that the replicated state tells of). So a healthy member, whose disk knows of every life, is refused by nobody, and
-    one that forgot a life is refused by everybody who met that life.
+    The oracle says that a peer refuses an incarnation exactly if its history lacks an incarnation that the peer has met
+    or that the replicated state records. A healthy member is therefore never refused, and a member that lost an
+    incarnation is refused by every peer that met that incarnation.
     """
 
     lives = Bundle("lives")
@@ -199,7 +199,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(target=lives, clock=st.integers(1, 10_000), speaks=st.booleans())
     def start(self, clock: int, speaks: bool) -> Started:
-        """The clock shows anything, but no nanosecond twice. A first life that dies at once leaves no log."""
+        """Start at an arbitrary but unique clock time. A first incarnation that crashes immediately leaves no log."""
         reading = clock * 10**9
         while reading in self.readings:
             reading += 1
@@ -235,7 +235,7 @@ class Histories(RuleBasedStateMachine):
     @rule(started=lives, which=st.integers(0, 2), up_to_date=st.booleans())
     def meet(self, started: Started, which: int, up_to_date: bool) -> None:
         if started.life not in self.began:
-            return  # it died before it could say a word
+            return  # The incarnation crashed before its first handshake.
         peer = self.peers[which]
         evidence = Evidence(self.published) if up_to_date else Evidence()
         witnessed = peer.met | (self.in_log if up_to_date else set())
@@ -249,7 +249,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(started=lives)
     def publish(self, started: Started) -> None:
-        """A life that the log's own witnesses do not contradict tells of itself in the log."""
+        """Record an incarnation in the replicated state, unless that state contradicts it."""
         if started.life in self.began and self.in_log <= started.descent:
             self.in_log.add(started.life)
             self.published = KnownIdentity(started.life.store_id, max(life.incarnation for life in self.in_log))
@@ -277,20 +277,20 @@ TestHistories = Histories.TestCase
 # The file
 
 
-def test_what_is_written_is_read_again() -> None:
-    memory = remembering(claim(2**64 - 1, 2**63, 5), claim(7, 100, member_id=2**64 - 1))
+def test_identities_round_trip_through_their_encoding() -> None:
+    memory = identities_with(claim(2**64 - 1, 2**63, 5), claim(7, 100, member_id=2**64 - 1))
     again = PeerIdentities.decode(memory.encode(CLUSTER), CLUSTER)
     assert again.known(MEMBER) == KnownIdentity(2**64 - 1, 2**63)
     assert again.known(2**64 - 1) == KnownIdentity(7, 100)
 
 
-def test_what_is_remembered_of_another_cluster_says_nothing_about_this_one() -> None:
-    """A forced new cluster has a new id, and its members may begin anew."""
-    assert len(PeerIdentities.decode(remembering(claim(7, 100)).encode(CLUSTER), CLUSTER + 1)) == 0
+def test_identities_recorded_for_another_cluster_are_ignored() -> None:
+    """A recovered cluster has a new ID, and its members may start with empty directories."""
+    assert len(PeerIdentities.decode(identities_with(claim(7, 100)).encode(CLUSTER), CLUSTER + 1)) == 0
 
 
 def test_any_flipped_bit_is_noticed_or_harmless() -> None:
-    memory = remembering(claim(7, 100), claim(8, 200, 100, member_id=0xB))
+    memory = identities_with(claim(7, 100), claim(8, 200, 100, member_id=0xB))
     data = memory.encode(CLUSTER)
     for at in range(len(data)):
         for bit in (0, 3, 6):
@@ -323,7 +323,7 @@ async def admitted(register: PeerRegistry, *claims: PeerClaim) -> None:
         await asyncio.wait_for(asyncio.shield(wait), DEADLINE_S)
 
 
-def test_a_member_is_let_in_when_it_is_remembered_durably(tmp_path: Path) -> None:
+def test_a_peer_is_admitted_only_after_its_identity_is_durable(tmp_path: Path) -> None:
     async def main() -> None:
         path = tmp_path / "peers.json"
         register = open_register(path, [])
@@ -377,7 +377,7 @@ def test_a_failed_write_of_the_identity_file_stops_the_member(tmp_path: Path) ->
             with pytest.raises(StorageError, match=r"peers\.json"):
                 await asyncio.wait_for(wait, DEADLINE_S)
         assert [type(error) for error in fatal] == [StorageError]
-        for late in (claim(7, 100), claim(7, 100, member_id=0xC)):  # while the member comes to its end
+        for late in (claim(7, 100), claim(7, 100, member_id=0xC)):  # These arrive during the shutdown.
             verdict = register.judge(late)
             assert isinstance(verdict, asyncio.Future)
             with pytest.raises(StorageError, match=r"peers\.json"):
@@ -388,11 +388,11 @@ def test_a_failed_write_of_the_identity_file_stops_the_member(tmp_path: Path) ->
 
 
 def test_identities_read_at_startup_survive_a_power_loss() -> None:
-    """The life before was killed between giving the file its name and syncing that."""
+    """The previous process was killed between renaming the file and syncing its directory."""
     disk, path = SimDisk(random.Random(1)), Path("/data/peers.json")
     disk.make_directory(path.parent)
     file = disk.create(path)
-    file.pwritev([remembering(claim(7, 100)).encode(CLUSTER)], 0)
+    file.pwritev([identities_with(claim(7, 100)).encode(CLUSTER)], 0)
     file.fsync()
     assert disk.durable_bytes(path) is None
     register = PeerRegistry.open(path, CLUSTER, evidence=lambda _: Evidence(), on_fatal=lambda _: None, disk=disk)

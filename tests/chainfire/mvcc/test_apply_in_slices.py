@@ -1,4 +1,4 @@
-"""Entries that change very many keys, in slices: the same in the end, bounded in between, never half seen."""
+"""Large entries are applied in bounded slices, with the same result, and readers never see a partial command."""
 
 from collections.abc import Iterator
 
@@ -53,7 +53,7 @@ class Member:
         return make_entry(1, self.machine.applied_index + 1, EntryKind.COMMANDS, data)
 
     def fill(self, keys: int, value: bytes = b"v") -> None:
-        """All in one entry."""
+        """Put all keys in one entry."""
         self.machine.apply_entry(self.entry(*(PutRequest(key=b"%06d" % n, value=value) for n in range(keys))))
 
     def slices(self, *requests: Request) -> Iterator[Results | None]:
@@ -94,7 +94,7 @@ def mixed() -> TxnRequest:
 
 
 @pytest.mark.parametrize("request_", [delete_all(), delete_all(prev_kv=True), mixed()], ids=["all", "prev_kv", "txn"])
-def test_an_entry_in_slices_ends_as_one_at_once(request_: Request) -> None:
+def test_sliced_and_unsliced_application_give_the_same_result(request_: Request) -> None:
     sliced, whole = Member(), Member(slice_keys=1_000_000)
     for member in (sliced, whole):
         member.fill(1000)
@@ -107,7 +107,7 @@ def test_an_entry_in_slices_ends_as_one_at_once(request_: Request) -> None:
     sliced.machine.store.index.check()
 
 
-def test_between_two_slices_no_more_changes_than_the_slice_allows() -> None:
+def test_the_number_of_changes_per_slice_is_bounded() -> None:
     member = Member()
     member.fill(5000)
     living = len(member.machine.store.index.live)
@@ -118,7 +118,7 @@ def test_between_two_slices_no_more_changes_than_the_slice_allows() -> None:
     assert living == 0
 
 
-def test_many_commands_in_one_entry_are_sliced_too_and_each_is_seen_when_it_is_done() -> None:
+def test_an_entry_with_many_commands_is_sliced_and_each_becomes_visible_when_done() -> None:
     member = Member()
     seen = [0]
     for _ in member.slices(*(PutRequest(key=b"%d" % n) for n in range(1000))):
@@ -129,7 +129,7 @@ def test_many_commands_in_one_entry_are_sliced_too_and_each_is_seen_when_it_is_d
 
 
 @pytest.mark.parametrize("request_", [delete_all(), mixed()], ids=["delete", "txn"])
-def test_a_reader_sees_none_of_it_or_all_of_it(request_: Request) -> None:
+def test_readers_never_see_a_partly_applied_command(request_: Request) -> None:
     member = Member()
     member.fill(1000)
     store, revision = member.machine.store, member.machine.store.revision
@@ -155,7 +155,7 @@ def test_a_reader_sees_none_of_it_or_all_of_it(request_: Request) -> None:
         assert (txn.header.revision, txn.responses[0].response_range.count) == (revision, 1000)
         assert (StateHash(store).revision, store.state_hash()) == before
     assert halves > 5
-    assert RangeResponse.FromString(slow.run()).count == 1000, "what was begun before reads on in the past"
+    assert RangeResponse.FromString(slow.run()).count == 1000, "an earlier query must keep reading its own revision"
     assert member.count() == ((201, revision + 1) if isinstance(request_, TxnRequest) else (0, revision + 1))
     assert not TxnResponse.FromString(store.read_txn(reading)).succeeded
 
@@ -175,7 +175,7 @@ def test_a_refused_transaction_changes_nothing_even_when_that_takes_many_slices_
     assert (member.count(), member.machine.store.change_crc) == before
 
 
-def test_no_checkpoint_and_no_other_entry_in_the_middle() -> None:
+def test_checkpoints_and_other_entries_are_rejected_while_an_entry_is_partly_applied() -> None:
     member = Member()
     member.fill(1000)
     slices = member.slices(delete_all())
@@ -190,7 +190,7 @@ def test_no_checkpoint_and_no_other_entry_in_the_middle() -> None:
     machine.take_checkpoint()
 
 
-def test_a_checkpoint_that_was_taken_before_may_finish_in_the_middle() -> None:
+def test_an_earlier_checkpoint_can_finish_while_an_entry_is_partly_applied() -> None:
     disk = DictStore()
     member = Member(disk)
     member.fill(1000)
@@ -206,7 +206,7 @@ def test_a_checkpoint_that_was_taken_before_may_finish_in_the_middle() -> None:
     assert len(DeleteRangeResponse.FromString(applied.body).prev_kvs) == 1000
 
 
-def test_a_compaction_goes_on_in_the_middle() -> None:
+def test_compaction_can_continue_while_an_entry_is_partly_applied() -> None:
     plain, compacted = Member(), Member()
     for member in (plain, compacted):
         member.fill(1000)
@@ -224,7 +224,7 @@ def test_a_compaction_goes_on_in_the_middle() -> None:
 
 
 @pytest.mark.parametrize("done", [1, 3, 7])
-def test_a_member_that_ends_in_the_middle_begins_the_entry_again(done: int) -> None:
+def test_a_partly_applied_entry_is_replayed_after_a_crash(done: int) -> None:
     disk = DictStore()
     member = Member(disk)
     member.fill(1000)

@@ -1,4 +1,4 @@
-"""The data of command entries: what is encoded comes back, and garbage is recognised."""
+"""Command batches round-trip through their encoding, and malformed data is rejected."""
 
 import pytest
 from hypothesis import given
@@ -17,12 +17,12 @@ def encode(items: list[CommandBatch]) -> bytes:
 
 
 @given(items=batches)
-def test_batches_survive(items: list[CommandBatch]) -> None:
+def test_batches_round_trip(items: list[CommandBatch]) -> None:
     assert decode(encode(items)) == items
 
 
 @given(items=batches, cut=st.integers(1, 40))
-def test_a_cut_entry_is_noticed(items: list[CommandBatch], cut: int) -> None:
+def test_a_truncated_entry_is_rejected(items: list[CommandBatch], cut: int) -> None:
     data = encode(items)
     whole = {len(encode(items[:n])) for n in range(len(items) + 1)}
     if 0 < cut <= len(data) and len(data) - cut not in whole:
@@ -31,12 +31,12 @@ def test_a_cut_entry_is_noticed(items: list[CommandBatch], cut: int) -> None:
 
 
 @given(data=st.binary(max_size=200))
-def test_garbage_raises_nothing_else(data: bytes) -> None:
+def test_arbitrary_bytes_round_trip_or_raise_command_error(data: bytes) -> None:
     try:
         found = decode(data)
     except CommandError:
         return
-    assert encode(found) == data, "what is accepted means what it says"
+    assert encode(found) == data, "accepted data must round-trip"
 
 
 @pytest.mark.parametrize(
@@ -50,12 +50,12 @@ def test_garbage_raises_nothing_else(data: bytes) -> None:
         encode_batch(1, 1, 1, [(1, b"abc")])[:-1],
     ],
 )
-def test_impossible_batches(data: bytes) -> None:
+def test_invalid_batches_are_rejected(data: bytes) -> None:
     with pytest.raises(CommandError):
         decode(data)
 
 
-def test_a_forwarded_batch_is_exactly_one() -> None:
+def test_forwarded_data_must_contain_exactly_one_batch() -> None:
     one = encode_batch(1, 2, 3, [(CommandKind.PUT, b"x")])
     check_batch(one)
     for data in (b"", one + one, one[:-1]):

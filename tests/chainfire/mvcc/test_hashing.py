@@ -1,4 +1,4 @@
-"""What the hash behind HashKV tells apart."""
+"""The hash behind HashKV distinguishes different states."""
 
 from dict_store import DictStore
 
@@ -14,6 +14,6 @@ def hash_without(gone: bytes) -> bytes:
     return store.state_hash()
 
 
-def test_stores_that_have_deleted_different_keys_are_different() -> None:
+def test_deleting_different_keys_gives_different_hashes() -> None:
     assert hash_without(b"a") == hash_without(b"a")
     assert hash_without(b"a") != hash_without(b"b")

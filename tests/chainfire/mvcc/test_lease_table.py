@@ -1,4 +1,4 @@
-"""What belongs to a lease and goes with it: by example, and against a dictionary that knows no better."""
+"""Attaching keys to leases and revoking them, by example and against a dictionary model."""
 
 from collections.abc import Callable
 
@@ -54,7 +54,7 @@ def attached(store: MvccStore, lease: int = 7) -> set[bytes]:
     return found.keys
 
 
-def living(store: MvccStore, revision: int = 0) -> list[bytes]:
+def live_keys(store: MvccStore, revision: int = 0) -> list[bytes]:
     reply = RangeResponse.FromString(store.range(RangeRequest(key=b"\0", range_end=b"\0", revision=revision)))
     return [kv.key for kv in reply.kvs]
 
@@ -78,7 +78,7 @@ def test_a_deleted_key_belongs_to_no_lease(store: MvccStore) -> None:
     assert attached(store) == {b"b"}
     put(store, b"a")
     finish(store.revoke_work(store.leases.get(7)))
-    assert living(store) == [b"a"]
+    assert live_keys(store) == [b"a"]
 
 
 def test_the_keys_of_a_lease_are_deleted_in_one_revision_in_their_order(store: MvccStore) -> None:
@@ -88,31 +88,31 @@ def test_the_keys_of_a_lease_are_deleted_in_one_revision_in_their_order(store: M
     before = store.revision
     finish(store.revoke_work(store.leases.get(7)))
     assert store.revision == before + 1
-    assert living(store) == [b"stays"]
-    assert living(store, before) == [b"a", b"b", b"c", b"stays"]
+    assert live_keys(store) == [b"stays"]
+    assert live_keys(store, before) == [b"a", b"b", b"c", b"stays"]
     assert store.index.tombstones[b"a"] < store.index.tombstones[b"b"] < store.index.tombstones[b"c"]
     assert 7 not in store.leases
 
 
-def test_the_end_of_a_lease_without_keys_is_no_revision(store: MvccStore) -> None:
+def test_revoking_a_lease_without_keys_keeps_the_revision(store: MvccStore) -> None:
     before = store.revision
     finish(store.revoke_work(store.leases.get(7)))
     assert store.revision == before
 
 
-def test_while_a_lease_is_revoked_in_slices_it_is_seen_whole(store: MvccStore) -> None:
+def test_readers_see_all_keys_of_a_lease_until_its_sliced_revocation_ends(store: MvccStore) -> None:
     store.chunk_keys = 1
     for key in (b"a", b"b"):
         put(store, key, 7)
     work = store.revoke_work(store.leases.get(7))
     next(work)
-    assert living(store) == [b"a", b"b"]
+    assert live_keys(store) == [b"a", b"b"]
     assert attached(store) == {b"a", b"b"}
     finish(work)
-    assert living(store) == []
+    assert live_keys(store) == []
 
 
-def test_a_lease_exists_once(store: MvccStore) -> None:
+def test_duplicate_grants_and_unknown_leases_are_refused(store: MvccStore) -> None:
     for refused, act in (
         (LEASE_EXISTS, lambda: grant(store, 7)),
         (LEASE_NOT_FOUND, lambda: grant(store, 0)),
@@ -136,8 +136,8 @@ def execute(machine: StateMachine, kind: CommandKind, body: bytes, *, term: int 
     return applied
 
 
-def test_a_leader_ends_a_lease_only_in_the_term_in_which_it_judged() -> None:
-    """The next one has given it its full time anew, and knows renewals that the judgement did not."""
+def test_an_expiry_decided_in_an_earlier_term_is_refused() -> None:
+    """The next leader has restarted the TTL, and may have confirmed later renewals."""
     machine = new_machine()
     execute(machine, CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60).SerializeToString())
     (lease,) = machine.store.leases
@@ -148,7 +148,7 @@ def test_a_leader_ends_a_lease_only_in_the_term_in_which_it_judged() -> None:
     assert 7 not in machine.store.leases
 
 
-def test_what_was_judged_of_a_lease_does_not_count_for_the_next_one_of_that_id() -> None:
+def test_a_stale_expiry_does_not_revoke_a_new_lease_with_the_same_id() -> None:
     machine = new_machine()
     body = LeaseGrantRequest(ID=7, TTL=60).SerializeToString()
     execute(machine, CommandKind.LEASE_GRANT, body)
@@ -159,7 +159,7 @@ def test_what_was_judged_of_a_lease_does_not_count_for_the_next_one_of_that_id()
     assert 7 in machine.store.leases
 
 
-def test_a_cluster_founded_by_the_first_release_has_no_leases() -> None:
+def test_cluster_version_1_refuses_lease_grants() -> None:
     machine = new_machine(version=cluster_version.FIRST)
     refused = execute(machine, CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60).SerializeToString())
     assert refused.error == cluster_version.NO_LEASES_YET
@@ -245,7 +245,7 @@ class LeasesAgainstDictionary(RuleBasedStateMachine):
         assert store.leases.of_key == {key: lease for key, lease in self.held.items() if lease}
         for lease in store.leases:
             assert lease.keys == {key for key, holder in self.held.items() if holder == lease.id}
-        assert living(store) == sorted(self.held)
+        assert live_keys(store) == sorted(self.held)
 
 
 LeasesAgainstDictionary.TestCase.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)

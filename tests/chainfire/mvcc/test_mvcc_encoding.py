@@ -1,4 +1,4 @@
-"""The hand-made encoder against the protobuf runtime."""
+"""The specialized encoder is compared with the protobuf runtime."""
 
 import pytest
 from hypothesis import example, given
@@ -41,7 +41,9 @@ def test_a_record_is_the_canonical_encoding(
     lease=st.sampled_from([0, 0, 7]),
     prev_kv=st.booleans(),
 )
-def test_a_put_of_key_and_value_is_plain(key: bytes, value: bytes, lease: int, prev_kv: bool) -> None:
+def test_only_a_put_with_just_a_short_key_and_value_takes_the_fast_path(
+    key: bytes, value: bytes, lease: int, prev_kv: bool
+) -> None:
     body = PutRequest(key=key, value=value, lease=lease, prev_kv=prev_kv).SerializeToString()
     plain = 0 < len(key) < 128 and 0 < len(value) < 1 << 14 and not lease and not prev_kv
     assert encoding.plain_put(body) == (len(key) + 2 if plain else 0)
@@ -56,7 +58,7 @@ scraps = st.sampled_from(
 @given(body=st.one_of(st.binary(max_size=12), st.lists(scraps, max_size=9).map(b"".join)))
 @example(body=b"\n\x01k\x12\x81\x00v")  # a length that is not in its shortest form
 @example(body=b"\n\x01k\x12\x01v\x12\x01w")
-def test_what_is_taken_for_a_plain_put_is_one(body: bytes) -> None:
+def test_a_put_accepted_by_the_fast_path_parses_the_same_with_protobuf(body: bytes) -> None:
     value_at = encoding.plain_put(body)
     if value_at:
         request = PutRequest.FromString(body)
@@ -73,7 +75,9 @@ def test_a_tombstone_has_key_and_revision(key: bytes, mod: int) -> None:
 
 
 @given(cluster=ids, member=ids, steps=st.lists(st.tuples(numbers, st.integers(0, 1 << 40)), min_size=1))
-def test_headers_are_right_whatever_came_before(cluster: int, member: int, steps: list[tuple[int, int]]) -> None:
+def test_cached_headers_match_protobuf_after_any_term_and_revision(
+    cluster: int, member: int, steps: list[tuple[int, int]]
+) -> None:
     encoder = encoding.HeaderEncoder(cluster, member)
     for start, term in steps:
         encoder.set_term(term)
@@ -84,18 +88,18 @@ def test_headers_are_right_whatever_came_before(cluster: int, member: int, steps
 
 
 @given(revision=numbers)
-def test_the_header_inside_a_transaction(revision: int) -> None:
+def test_a_nested_transaction_header_contains_only_the_revision(revision: int) -> None:
     assert encoding.bare_header(revision) == TxnResponse(header=ResponseHeader(revision=revision)).SerializeToString()
 
 
 @given(values=st.lists(contents, max_size=20))
-def test_joined_records_are_the_kvs_of_a_reply(values: list[bytes]) -> None:
+def test_joined_records_match_a_serialized_range_response(values: list[bytes]) -> None:
     kvs = [KeyValue(key=b"k", value=value) for value in values]
     joined = encoding.join_kvs([kv.SerializeToString() for kv in kvs])
     assert joined == RangeResponse(kvs=kvs).SerializeToString()
 
 
 @pytest.mark.parametrize("n", [0, 127, 128, (1 << 14) - 1, 1 << 14, (1 << 28) - 1, 1 << 28, (1 << 64) - 1])
-def test_varints_at_the_edges_of_the_tables(n: int) -> None:
+def test_varints_round_trip_at_the_lookup_table_boundaries(n: int) -> None:
     assert encoding.read_varint(b"?" + encoding.varint(n), 1) == (n, 1 + len(encoding.varint(n)))
     assert ResponseHeader.FromString(b"\x08" + encoding.varint(n)).cluster_id == n

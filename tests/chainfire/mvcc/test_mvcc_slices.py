@@ -22,7 +22,7 @@ def filled(keys: int) -> MvccStore:
 @pytest.mark.parametrize("order", [RangeRequest.NONE, RangeRequest.DESCEND])
 @pytest.mark.parametrize("target", [RangeRequest.KEY, RangeRequest.VALUE])
 @pytest.mark.parametrize("limit", [0, 3])
-def test_a_range_in_slices_answers_what_it_was_asked_whatever_happens_meanwhile(
+def test_a_sliced_range_is_isolated_from_concurrent_writes_and_compactions(
     limit: int, target: RangeRequest.SortTarget, order: RangeRequest.SortOrder, count_only: bool
 ) -> None:
     store = filled(300)
@@ -48,7 +48,7 @@ def test_a_range_in_slices_answers_what_it_was_asked_whatever_happens_meanwhile(
         store.index.check()
 
 
-def test_a_range_does_no_more_than_its_budget() -> None:
+def test_each_range_step_stays_within_its_budget() -> None:
     store = filled(2000)
     query = store.open_range(EVERYTHING)
     steps = 1
@@ -62,7 +62,7 @@ def test_a_range_does_no_more_than_its_budget() -> None:
     assert not query.step(40), "long values cost more than short ones"
 
 
-def test_small_ranges_are_answered_at_once() -> None:
+def test_small_ranges_are_answered_without_slicing() -> None:
     store = filled(3000)
     assert isinstance(store.begin_range(RangeRequest(key=b"0", range_end=b"9", limit=100)), bytes)
     assert isinstance(store.begin_range(RangeRequest(key=b"0", range_end=b"9", count_only=True)), bytes)
@@ -71,7 +71,7 @@ def test_small_ranges_are_answered_at_once() -> None:
     assert RangeResponse.FromString(query.run()).count == 3000
 
 
-def test_a_query_begun_after_the_compaction_does_not_hold_it_back() -> None:
+def test_a_query_started_after_a_compaction_does_not_block_it() -> None:
     store = filled(300)
     store.put(PutRequest(key=b"00000"))
     store.compact(CompactionRequest(revision=store.revision))
@@ -81,7 +81,7 @@ def test_a_query_begun_after_the_compaction_does_not_hold_it_back() -> None:
     assert len(RangeResponse.FromString(query.run()).kvs) == 300
 
 
-def test_an_abandoned_query_lets_the_compaction_go_on() -> None:
+def test_closing_a_query_unblocks_the_compaction() -> None:
     store = filled(300)
     query = store.open_range(EVERYTHING)
     assert not query.step(1)
@@ -93,8 +93,8 @@ def test_an_abandoned_query_lets_the_compaction_go_on() -> None:
     assert store.compact_step()
 
 
-def test_a_dead_key_that_is_revived_during_a_compaction_is_not_forgotten_by_it() -> None:
-    """It moves from the dead keys, which come last, to the living ones, which are done."""
+def test_a_deleted_key_that_is_recreated_during_a_compaction_is_still_compacted() -> None:
+    """The key moves from the tombstones, which are compacted last, to the live keys, which are already done."""
     store = new_machine().store
     for key in (b"a", b"b"):
         store.put(PutRequest(key=key))
@@ -121,7 +121,7 @@ def test_a_later_compaction_replaces_an_unfinished_one() -> None:
     assert len(store.records.active) == 11
 
 
-def test_a_long_history_is_searched_and_cut_like_a_short_one() -> None:
+def test_a_long_key_history_supports_lookup_and_compaction() -> None:
     index = KeyIndex()
     ids = [index.put(b"hot", main, 0)[0] for main in range(2, 2002)]
     assert isinstance(index.history[b"hot"], bytearray)
@@ -133,7 +133,7 @@ def test_a_long_history_is_searched_and_cut_like_a_short_one() -> None:
     index.check()
 
 
-def test_compaction_of_a_key_by_example() -> None:
+def test_compaction_keeps_the_versions_needed_from_its_revision_on() -> None:
     """Puts at 2 and 3, deleted at 4, put at 5, deleted at 7; compacted at each revision."""
     kept = {2: [2, 3, 4, 5, 7], 3: [3, 4, 5, 7], 4: [4, 5, 7], 5: [5, 7], 6: [5, 7], 7: [7], 8: []}
     for revision, expected in kept.items():

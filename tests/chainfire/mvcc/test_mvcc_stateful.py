@@ -60,18 +60,18 @@ class StoreAgainstOracle(RuleBasedStateMachine):
         return machine
 
     def apply(self, machine: StateMachine, data: bytes) -> Results:
-        """One entry, with a look at what others see of it before it is complete."""
+        """Apply one entry, and check what readers see before it is complete."""
         entry = make_entry(1, machine.applied_index + 1, EntryKind.COMMANDS, data)
         results = machine.begin(entry, local_origin=(1, 1))
         while results is None:
             assert not machine.is_whole
             assert machine.applied_index == entry.index - 1
-            self.nobody_sees_a_half(machine)
+            self.assert_no_partial_state(machine)
             results = machine.resume()
         assert machine.applied_index == entry.index
         return results
 
-    def nobody_sees_a_half(self, machine: StateMachine) -> None:
+    def assert_no_partial_state(self, machine: StateMachine) -> None:
         store = machine.store
         for revision in {0, max(1, self.oracle.revision - 1)}:
             for limit in (0, 1):
@@ -186,7 +186,7 @@ class StoreAgainstOracle(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """A clean one: everything applied is saved, then another machine takes over."""
+        """Restart cleanly: save everything that was applied, and open a new state machine."""
         if self.saving:
             self.machine.checkpoint_done()
         self.disk.commit(self.machine.take_checkpoint())
@@ -226,8 +226,8 @@ class StoreAgainstOracle(RuleBasedStateMachine):
 
     @precondition(lambda self: self.open)
     @rule(finish=st.booleans())
-    def go_on_reading(self, finish: bool) -> None:
-        """Whatever was written or compacted meanwhile: the answer is that of the moment it was asked."""
+    def continue_slow_read(self, finish: bool) -> None:
+        """The reply must reflect the revision at which the read began, despite later writes and compactions."""
         query, _, expected = self.open[0]
         if not query.step(1) and not finish:
             return
@@ -240,7 +240,7 @@ class StoreAgainstOracle(RuleBasedStateMachine):
 
     @precondition(lambda self: self.open)
     @rule()
-    def give_up_reading(self) -> None:
+    def cancel_slow_read(self) -> None:
         query, _, _ = self.open.pop()
         query.close()
 
@@ -257,7 +257,7 @@ class StoreAgainstOracle(RuleBasedStateMachine):
             assert self.machine.state_hash() == self.twin.state_hash()
 
     def teardown(self) -> None:
-        """After everything, no record is left that nothing needs."""
+        """Check that no unneeded record remains."""
         if not hasattr(self, "machine"):
             return
         for query, _, _ in self.open:

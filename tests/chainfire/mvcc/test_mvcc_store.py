@@ -1,4 +1,4 @@
-"""What the store means, by example. The differential tests prove that etcd means the same."""
+"""Examples of the store's semantics. The differential tests check that etcd has the same semantics."""
 
 from typing import Any
 
@@ -63,7 +63,7 @@ def test_an_empty_store_is_at_revision_one_and_the_first_write_makes_two(store: 
     assert delete(store, b"nothing").header.revision == 2, "a delete of nothing changes nothing"
 
 
-def test_a_key_has_lives_each_with_its_own_versions(store: MvccStore) -> None:
+def test_a_recreated_key_gets_a_new_create_revision_and_version(store: MvccStore) -> None:
     put(store, b"a", b"1")
     put(store, b"a", b"2")
     delete(store, b"a")
@@ -78,7 +78,7 @@ def test_a_key_has_lives_each_with_its_own_versions(store: MvccStore) -> None:
     ]
 
 
-def test_ranges(store: MvccStore) -> None:
+def test_a_range_is_half_open_and_sorted_by_key(store: MvccStore) -> None:
     for key in (b"b", b"a", b"c", b"ab"):
         put(store, key)
     assert keys(get(store, b"a", b"b")) == [b"a", b"ab"]
@@ -88,7 +88,7 @@ def test_ranges(store: MvccStore) -> None:
     assert keys(get(store, b"a", b"a")) == []
 
 
-def test_count_ignores_the_limit_and_more_tells_that_it_cut(store: MvccStore) -> None:
+def test_count_ignores_the_limit_and_more_reports_truncation(store: MvccStore) -> None:
     for n in range(300):
         put(store, b"%03d" % n)
     for limit, more in ((0, False), (-1, False), (1, True), (128, True), (299, True), (300, False), (301, False)):
@@ -110,7 +110,7 @@ def test_filters_come_before_the_limit_and_do_not_change_the_count(store: MvccSt
     assert keys(get(store, b"0", b"9", min_create_revision=7)) == [b"5"]
 
 
-def test_sorting(store: MvccStore) -> None:
+def test_a_range_is_sorted_by_the_requested_target_and_order(store: MvccStore) -> None:
     for key, value in ((b"a", b"3"), (b"b", b"1"), (b"c", b"2"), (b"a", b"3")):
         put(store, key, value)
     ascend, descend = RangeRequest.ASCEND, RangeRequest.DESCEND
@@ -119,7 +119,7 @@ def test_sorting(store: MvccStore) -> None:
     assert keys(get(store, b"a", b"z", sort_order=ascend, sort_target=RangeRequest.VALUE)) == [b"b", b"c", b"a"]
     assert keys(get(store, b"a", b"z", sort_order=descend, sort_target=RangeRequest.MOD, limit=2)) == [b"a", b"c"]
     by_version = get(store, b"a", b"z", sort_order=descend, sort_target=RangeRequest.VERSION)
-    assert keys(by_version) == [b"a", b"b", b"c"], "equals in the order of their keys"
+    assert keys(by_version) == [b"a", b"b", b"c"], "ties must be in key order"
 
 
 def test_a_sort_target_without_order_sorts_only_the_first_keys(store: MvccStore) -> None:
@@ -129,7 +129,7 @@ def test_a_sort_target_without_order_sorts_only_the_first_keys(store: MvccStore)
     assert (keys(reply), reply.more, reply.count) == ([b"b"], True, 3)
 
 
-def test_previous_values_and_what_is_kept(store: MvccStore) -> None:
+def test_prev_kv_returns_the_old_value_and_ignore_value_keeps_it(store: MvccStore) -> None:
     assert not put(store, b"a", b"1", prev_kv=True).HasField("prev_kv")
     assert put(store, b"a", b"2", prev_kv=True).prev_kv.value == b"1"
     put(store, b"a", b"", ignore_value=True)
@@ -170,7 +170,7 @@ def test_a_transaction_is_one_revision_and_sees_its_own_writes(store: MvccStore)
     assert reply.header.revision == store.revision == 3
 
 
-def test_a_transaction_that_only_reads_or_deletes_nothing_is_no_revision(store: MvccStore) -> None:
+def test_a_transaction_without_changes_keeps_the_revision(store: MvccStore) -> None:
     reply = txn(store, RangeRequest(key=b"a"), DeleteRangeRequest(key=b"a"), TxnRequest())
     assert reply.header.revision == store.revision == 1
 
@@ -197,7 +197,7 @@ def test_comparisons_of_nested_transactions_see_the_state_before_all_of_them(sto
         (Compare(key=b"a", target=Compare.VALUE, result=Compare.GREATER, value=b"u"), True),
     ],
 )
-def test_comparisons(store: MvccStore, compare: Compare, holds: bool) -> None:
+def test_a_comparison_selects_the_expected_transaction_branch(store: MvccStore, compare: Compare, holds: bool) -> None:
     put(store, b"a")
     put(store, b"b")
     assert txn(store, compare=(compare,)).succeeded is holds
@@ -225,7 +225,7 @@ def test_a_refused_transaction_changes_nothing(store: MvccStore) -> None:
         assert store.tip == store.revision == 2
 
 
-def test_compaction_forgets_what_nobody_may_read(store: MvccStore) -> None:
+def test_compaction_drops_old_versions_and_refuses_reads_of_them(store: MvccStore) -> None:
     put(store, b"a", b"1")
     put(store, b"a", b"2")
     put(store, b"b")
@@ -242,14 +242,14 @@ def test_compaction_forgets_what_nobody_may_read(store: MvccStore) -> None:
     assert store.index.ids(b"a") == [store.index.newest(b"a")]
     assert store.index.ids(b"b") == []
     assert len(store.records.active) == 2
-    assert get(store, b"a").kvs[0].version == 2, "the version goes on counting"
+    assert get(store, b"a").kvs[0].version == 2, "compaction must not reset the version"
     for revision, refusal in ((6, errors.COMPACTED()), (7, errors.FUTURE_REVISION())):
         with pytest.raises(RpcRefusal) as caught:
             store.compact(CompactionRequest(revision=revision))
         assert caught.value == refusal
 
 
-def test_a_compaction_that_is_followed_by_others_all_the_time_reaches_the_last_keys(store: MvccStore) -> None:
+def test_frequent_compactions_do_not_starve_the_last_keys(store: MvccStore) -> None:
     keys = [b"%05d" % number for number in range(1000)]
     for key in keys:
         put(store, key)
@@ -265,7 +265,7 @@ def test_a_compaction_that_is_followed_by_others_all_the_time_reaches_the_last_k
     assert store.compaction is None
 
 
-def test_a_key_deleted_twice_in_different_lives_keeps_its_past_until_compaction(store: MvccStore) -> None:
+def test_a_repeatedly_deleted_key_keeps_its_history_until_compaction(store: MvccStore) -> None:
     for _ in range(3):
         put(store, b"a")
         delete(store, b"a")
@@ -282,8 +282,8 @@ def test_a_key_deleted_twice_in_different_lives_keeps_its_past_until_compaction(
     store.index.check()
 
 
-def test_a_plain_put_does_what_any_put_does(store: MvccStore) -> None:
-    """Also on a tombstone that a compaction is about to clear away."""
+def test_the_put_fast_path_gives_the_same_state_as_the_general_path(store: MvccStore) -> None:
+    """This includes a put on a tombstone that a compaction is about to remove."""
     other = new_machine().store
     for each, plain in ((store, True), (other, False)):
         for step in range(60):

@@ -1,4 +1,4 @@
-"""A page of an earlier revision has the count of its whole range, without a walk over all of that."""
+"""A limited range at a past revision reports the total count without scanning the whole range."""
 
 import random
 
@@ -20,7 +20,7 @@ def filled(keys):
     return store
 
 
-def test_its_cost_is_that_of_the_page_and_the_changes():
+def test_a_page_at_a_past_revision_is_counted_without_a_full_scan():
     store = filled(5000)
     query = store.open_range(RangeRequest(key=b"\0", range_end=b"\0", limit=10, revision=store.revision - 20))
     assert query.step(100)
@@ -28,7 +28,7 @@ def test_its_cost_is_that_of_the_page_and_the_changes():
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_it_is_what_it_was_while_writes_and_compactions_go_on(seed):
+def test_a_page_at_a_past_revision_is_isolated_from_writes_and_compactions(seed):
     def writes():
         while True:
             first = rng.randrange(450)

@@ -1,4 +1,4 @@
-"""The short way of common transactions leads where the long one does."""
+"""The fast path for common transactions gives the same results as the general path."""
 
 from typing import Any
 from unittest import mock
@@ -56,7 +56,7 @@ requests = simple_requests | st.builds(
 
 
 @given(st.lists(requests, max_size=8))
-def test_both_ways_lead_to_the_same_state_and_the_same_answers(history: list[TxnRequest]) -> None:
+def test_fast_and_general_paths_give_the_same_state_and_replies(history: list[TxnRequest]) -> None:
     short, long, follower = new_machine(), new_machine(), new_machine()
     for index, request in enumerate(history, 1):
         batch = encode_batch(1, 1, index, [(int(CommandKind.TXN), request.SerializeToString())])
@@ -73,7 +73,7 @@ def test_both_ways_lead_to_the_same_state_and_the_same_answers(history: list[Txn
 
 
 @pytest.mark.parametrize("read", [False, True])
-def test_what_clients_send_goes_the_short_way(read: bool) -> None:
+def test_a_typical_compare_and_put_takes_the_fast_path(read: bool) -> None:
     request = compare_and_put(b"leader", Compare.MOD, Compare.EQUAL, 70_000, b"me", read=read)
     found = plain_txn(request.SerializeToString())
     put = PutRequest(key=b"leader", value=b"me").SerializeToString()
@@ -82,8 +82,8 @@ def test_what_clients_send_goes_the_short_way(read: bool) -> None:
     assert plain_txn(first.SerializeToString()) is not None
 
 
-def others() -> list[TxnRequest]:
-    """Almost the same, and not for the short way."""
+def near_misses() -> list[TxnRequest]:
+    """Return transactions that narrowly fail to qualify for the fast path."""
 
     def changed(**fields: Any) -> TxnRequest:
         request = compare_and_put(b"k", Compare.MOD, Compare.EQUAL, 1, b"v")
@@ -114,15 +114,15 @@ def others() -> list[TxnRequest]:
     ]
 
 
-@pytest.mark.parametrize("request_", others())
-def test_everything_else_goes_the_long_way(request_: TxnRequest) -> None:
+@pytest.mark.parametrize("request_", near_misses())
+def test_other_transactions_take_the_general_path(request_: TxnRequest) -> None:
     assert plain_txn(request_.SerializeToString()) is None
 
 
 @given(requests.map(lambda request: request.SerializeToString()), st.integers(0, 1 << 16), st.integers(0, 255))
 @example(b"\x0a" * 20, 0, 10)
-def test_what_was_taken_apart_is_what_protobuf_reads(body: bytes, at: int, byte: int) -> None:
-    """Also when a byte of it is another one."""
+def test_the_fast_path_parser_agrees_with_protobuf(body: bytes, at: int, byte: int) -> None:
+    """This also holds if the request is truncated or one byte is changed."""
     at %= len(body)
     for changed in (body, body[:at], body[:at] + bytes((byte,)) + body[at + 1 :]):
         found = plain_txn(changed)

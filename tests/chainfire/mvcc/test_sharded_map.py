@@ -10,7 +10,7 @@ STEPS = st.lists(st.tuples(st.sampled_from(["set", "pop", "get", "in"]), KEYS, s
 
 
 @given(STEPS)
-def test_it_is_one_mapping(steps: list[tuple[str, bytes, bytes]]) -> None:
+def test_a_sharded_map_behaves_like_a_dict(steps: list[tuple[str, bytes, bytes]]) -> None:
     model: dict[bytes, bytes] = {}
     sharded: ShardedMap[bytes] = ShardedMap()
     for what, key, value in steps:

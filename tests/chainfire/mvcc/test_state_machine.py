@@ -1,4 +1,4 @@
-"""Sessions, checkpoints and replay: each command counts once, and every member ends with the same state."""
+"""Sessions, checkpoints and replay: each command is executed once, and all members reach the same state."""
 
 from pathlib import Path
 
@@ -51,7 +51,7 @@ def version(machine: StateMachine, key: bytes) -> int:
     return kvs[0].version if kvs else 0
 
 
-def test_results_are_for_the_member_that_asked() -> None:
+def test_results_are_returned_only_for_local_commands() -> None:
     machine = new_machine()
     results = machine.apply(1, 3, batch(1, b"a", origin=2) + batch(1, b"b", b"c"), local_origin=ME)
     assert [seq for seq, _ in results] == [1, 2]
@@ -83,17 +83,17 @@ def test_a_batch_behind_a_gap_waits_for_its_predecessor() -> None:
     assert apply(machine, batch(2, b"b"), batch(3, b"c")) == [2, 3]
 
 
-def test_a_new_incarnation_begins_again_and_ends_the_old_one() -> None:
+def test_a_new_incarnation_restarts_the_sequence_and_fences_the_old_one() -> None:
     machine = new_machine()
     apply(machine, batch(1, b"a"))
     assert apply(machine, batch(2, b"late", incarnation=2)) == []
-    assert apply(machine, batch(2, b"old")) == [], "the old life ended with the first sign of the new one"
+    assert apply(machine, batch(2, b"old")) == [], "the first batch of a new incarnation must end the old session"
     apply(machine, batch(1, b"new", incarnation=2))
     assert [version(machine, key) for key in (b"late", b"old", b"new")] == [0, 0, 1]
     assert machine.sessions[1] == (2, 1)
 
 
-def test_bad_requests_become_results() -> None:
+def test_invalid_requests_yield_error_results_and_consume_sequence_numbers() -> None:
     machine = new_machine()
     bad = [
         (CommandKind.PUT, b"\xff"),
@@ -111,14 +111,14 @@ def test_bad_requests_become_results() -> None:
     assert machine.store.revision == 1
 
 
-def test_an_entry_that_nobody_can_have_proposed_stops_the_member_before_it_changes_anything() -> None:
+def test_a_malformed_entry_raises_before_any_change() -> None:
     machine = new_machine()
     with pytest.raises(CommandError):
         machine.apply(1, 1, batch(1, b"a") + b"garbage")
     assert (machine.applied_index, machine.store.revision, machine.sessions) == (0, 1, {})
 
 
-def test_entries_of_the_past_are_skipped_and_holes_are_not_accepted() -> None:
+def test_applied_entries_are_skipped_and_index_gaps_are_rejected() -> None:
     machine = new_machine()
     apply(machine, batch(1, b"a"))
     assert machine.apply(1, 1, batch(2, b"b"), local_origin=ME) == []
@@ -130,7 +130,7 @@ def test_entries_of_the_past_are_skipped_and_holes_are_not_accepted() -> None:
     assert version(machine, b"b") == 0
 
 
-def test_entries_of_every_kind() -> None:
+def test_every_entry_kind_advances_the_applied_index() -> None:
     machine = new_machine()
     assert machine.apply_entry(make_entry(1, 1, EntryKind.EMPTY, b"")) == []
     assert len(machine.apply_entry(make_entry(1, 2, EntryKind.COMMANDS, batch(1, b"a")), local_origin=ME)) == 1
@@ -138,7 +138,7 @@ def test_entries_of_every_kind() -> None:
     assert machine.applied_index == 3
 
 
-def test_a_checkpoint_is_a_moment_and_holds_everything() -> None:
+def test_a_checkpoint_restores_the_state_at_the_time_it_was_taken() -> None:
     disk = DictStore()
     machine = new_machine(disk)
     machine.cluster = ClusterState(5, [FOUNDER])
@@ -161,7 +161,7 @@ def test_a_checkpoint_is_a_moment_and_holds_everything() -> None:
     assert machine.unsaved_bytes == sum(len(record) for record in machine.store.records.active.values()) > 0
 
 
-def test_checkpoints_in_the_real_state_store(tmp_path: Path) -> None:
+def test_checkpoints_round_trip_through_the_real_state_store(tmp_path: Path) -> None:
     disk = StateStore.open(tmp_path)
     machine = StateMachine.restore(disk, cluster_id=5, member_id=6)
     compact = (CommandKind.COMPACT, CompactionRequest(revision=4).SerializeToString())
@@ -187,7 +187,7 @@ def test_checkpoints_in_the_real_state_store(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_only_one_checkpoint_at_a_time() -> None:
+def test_overlapping_checkpoints_are_rejected() -> None:
     machine = new_machine()
     machine.take_checkpoint()
     with pytest.raises(AssertionError, match="still being committed"):
@@ -197,7 +197,7 @@ def test_only_one_checkpoint_at_a_time() -> None:
         machine.checkpoint_done()
 
 
-def test_an_interrupted_compaction_goes_on_after_the_restart() -> None:
+def test_an_interrupted_compaction_resumes_after_a_restart() -> None:
     disk = DictStore()
     machine = new_machine(disk)
     apply(machine, batch(1, b"a", b"a", b"a", b"b", b"b"))
@@ -263,7 +263,7 @@ def test_a_member_without_waiting_clients_reaches_the_same_state() -> None:
     assert TxnResponse.FromString(applied.body).responses[1].response_range.count == 2
 
 
-def test_the_hash_tells_different_states_apart() -> None:
+def test_different_states_have_different_hashes() -> None:
     seen = set()
     for keys in ((b"a",), (b"b",), (b"a", b"a"), (b"a", b"b")):
         machine = StateMachine.restore(EmptyRecordStore(), cluster_id=1, member_id=1)
@@ -279,10 +279,10 @@ def test_the_hash_tells_different_states_apart() -> None:
         st.tuples(st.integers(1, 12), st.integers(1, 4), st.integers(1, 2), st.sampled_from([1, 1, 1, 2])), max_size=30
     )
 )
-def test_whatever_arrives_in_whatever_order_each_command_is_executed_once_and_in_order(
+def test_duplicated_and_reordered_batches_execute_each_command_once_in_order(
     steps: list[tuple[int, int, int, int]],
 ) -> None:
-    """Batches (first number, count, origin, incarnation) with duplicates, gaps, overlaps and old lives."""
+    """The batches (first number, count, origin, incarnation) have duplicates, gaps, overlaps and old incarnations."""
     machine = new_machine()
     executed: dict[tuple[int, int], list[int]] = {}
     for first, count, origin, incarnation in steps:

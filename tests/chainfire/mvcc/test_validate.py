@@ -1,4 +1,4 @@
-"""What is refused before it is proposed. The differential tests compare the texts with etcd's."""
+"""Request validation before a proposal. The differential tests compare the error texts with etcd's."""
 
 from collections.abc import Callable
 
@@ -53,7 +53,7 @@ def refusal_of(ops: Ops) -> RpcRefusal | None:
         [nest([delete(b"a")]), nest([put(b"a")])],
     ],
 )
-def test_a_key_may_not_be_written_twice(ops: Ops) -> None:
+def test_a_transaction_that_writes_a_key_twice_is_refused(ops: Ops) -> None:
     assert refusal_of(ops) == errors.DUPLICATE_KEY()
 
 
@@ -69,7 +69,7 @@ def test_a_key_may_not_be_written_twice(ops: Ops) -> None:
         [],
     ],
 )
-def test_what_is_no_overlap_for_etcd(ops: Ops) -> None:
+def test_operations_that_etcd_does_not_treat_as_overlapping_are_accepted(ops: Ops) -> None:
     assert refusal_of(ops) is None
 
 
@@ -85,7 +85,7 @@ def test_what_is_no_overlap_for_etcd(ops: Ops) -> None:
         ([nest([read(b"a")] * 127), read(b"a")], errors.TOO_MANY_OPS()),
     ],
 )
-def test_operations_of_a_transaction(ops: Ops, refusal: RpcRefusal | None) -> None:
+def test_each_operation_of_a_transaction_is_validated(ops: Ops, refusal: RpcRefusal | None) -> None:
     assert refusal_of(ops) == refusal
 
 
@@ -99,7 +99,7 @@ def test_operations_of_a_transaction(ops: Ops, refusal: RpcRefusal | None) -> No
         (PutRequest(key=b"a", value=bytes(validate.MAX_REQUEST_BYTES - 100)), None),
     ],
 )
-def test_puts(request_: PutRequest, refusal: RpcRefusal | None) -> None:
+def test_valid_puts_pass_and_invalid_puts_are_refused(request_: PutRequest, refusal: RpcRefusal | None) -> None:
     body = request_.SerializeToString()
     if refusal is None:
         assert validate.validate_write(CommandKind.PUT, body) == request_
@@ -111,7 +111,7 @@ def test_puts(request_: PutRequest, refusal: RpcRefusal | None) -> None:
 
 
 @pytest.mark.parametrize(("order", "target"), [(3, 0), (-1, 0), (1, 5), (0, -1)])
-def test_sort_options_that_do_not_exist(order: int, target: int) -> None:
+def test_unknown_sort_options_are_refused(order: int, target: int) -> None:
     body = RangeRequest(key=b"a", sort_order=order, sort_target=target).SerializeToString()  # type: ignore[arg-type]
     with pytest.raises(RpcRefusal) as caught:
         validate.validate_range(body)
@@ -138,7 +138,7 @@ def test_only_plain_reads_bypass_the_log() -> None:
     ],
 )
 @given(body=st.binary(max_size=60))
-def test_any_bytes_are_a_request_or_a_refusal(parse: Callable[[bytes], object], body: bytes) -> None:
+def test_arbitrary_bytes_are_parsed_or_refused(parse: Callable[[bytes], object], body: bytes) -> None:
     codes = {StatusCode.OK}
     try:
         parse(body)

@@ -1,4 +1,4 @@
-"""What readers get, whatever their pace: whole revisions, in order, each once."""
+"""Watchers receive whole revisions, in order and exactly once, however slowly they read."""
 
 import pytest
 from dict_store import DictStore, new_machine
@@ -30,7 +30,7 @@ def compact(store: MvccStore, revision: int) -> None:
         pass
 
 
-def test_a_watch_hears_what_changes_from_now_on() -> None:
+def test_a_watch_receives_only_later_changes_in_its_range() -> None:
     store, written = new_store()
     written.write((b"jobs/1", b"before"))
     reader = Reader(store, JOBS)
@@ -58,7 +58,7 @@ def test_a_watch_may_begin_in_the_past_or_in_the_future() -> None:
     ]
 
 
-def test_all_watches_of_a_prefix_share_what_is_encoded() -> None:
+def test_watches_of_the_same_prefix_share_one_encoded_batch() -> None:
     store, written = new_store()
     readers = [Reader(store, JOBS) for _ in range(1000)]
     written.write((b"jobs/1", b"x"))
@@ -69,8 +69,8 @@ def test_all_watches_of_a_prefix_share_what_is_encoded() -> None:
     assert hub.take() is None
 
 
-def test_progress_does_not_count_what_is_still_to_be_told() -> None:
-    """The slice ends in the middle of revision 3, and revision 2 is told together with that."""
+def test_progress_excludes_undelivered_revisions() -> None:
+    """The slice ends in the middle of revision 3, and revision 2 is delivered together with revision 3."""
     store, written = new_store()
     reader = Reader(store, JOBS)
     hub = store.watches
@@ -98,7 +98,7 @@ def test_a_reader_that_lags_gets_larger_batches() -> None:
     assert len(events_of(hub.read(ready(hub)))) == 100
 
 
-def test_a_full_batch_ends_with_a_revision() -> None:
+def test_a_full_batch_ends_at_a_revision_boundary() -> None:
     store, written = new_store()
     for _ in range(5):
         written.write(*((b"jobs/%d" % number, b"x" * 10_000) for number in range(3)))
@@ -112,7 +112,7 @@ def test_a_full_batch_ends_with_a_revision() -> None:
     assert hub.progress(reader.watch) == 6
 
 
-def test_a_very_large_revision_comes_in_parts_and_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_revision_is_read_in_slices_and_delivered_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchHub, "part_bytes", 50_000)
     store, written = new_store()
     reader = Reader(store, JOBS)
@@ -120,7 +120,7 @@ def test_a_very_large_revision_comes_in_parts_and_in_slices(monkeypatch: pytest.
     hub = store.watches
     slices = 1
     while not hub.advance():
-        assert hub.take() is None, "half of a revision was told"
+        assert hub.take() is None, "a partial revision was delivered"
         slices += 1
     reads = 1
     while (batch := hub.read(ready(hub))) is None:
@@ -133,7 +133,7 @@ def test_a_very_large_revision_comes_in_parts_and_in_slices(monkeypatch: pytest.
     assert reader.heard == written.expected(JOBS, 2)
 
 
-def test_a_past_that_is_compacted_ends_the_watch_and_says_where_there_is_one() -> None:
+def test_a_watch_behind_the_compaction_ends_with_the_compact_revision() -> None:
     store, written = new_store()
     for number in range(5):
         written.write((b"jobs/%d" % number, b""))
@@ -145,18 +145,18 @@ def test_a_past_that_is_compacted_ends_the_watch_and_says_where_there_is_one() -
     early, exact = Reader(store, JOBS, 6), Reader(store, JOBS, 7)
     serve(store, [slow, early, exact])
     assert (slow.compacted, early.compacted, exact.compacted) == (7, 7, 0)
-    assert exact.heard == written.expected(JOBS, 7), "a deletion at the compacted revision is an event as any other"
+    assert exact.heard == written.expected(JOBS, 7), "a deletion at the compact revision must be delivered"
     assert slow.watch.feed is None
 
 
-def test_a_compaction_does_not_concern_who_has_everything() -> None:
+def test_compaction_does_not_cancel_an_up_to_date_watch() -> None:
     store, written = new_store()
     reader = Reader(store, JOBS)
     for number in range(5):
         written.write((b"other", b"%d" % number))
     written.write((b"jobs/1", b"x"))
     store.compact(CompactionRequest(revision=7))
-    assert not store.compact_step(), "nothing is removed before it had its turn"
+    assert not store.compact_step(), "the compaction must wait until the events are dispatched"
     serve(store, [reader])
     assert not reader.compacted
     assert len(reader.heard) == 1
@@ -164,8 +164,8 @@ def test_a_compaction_does_not_concern_who_has_everything() -> None:
         pass
 
 
-def test_a_compaction_does_not_concern_who_has_everything_when_many_changes_follow() -> None:
-    """More than are known by their ids: they are looked up, and not from where the watch heard something last."""
+def test_compaction_does_not_cancel_an_up_to_date_watch_when_many_changes_follow() -> None:
+    """The changes overflow the cache of recent IDs. Their lookup must not start at the watch's last event."""
     store, written = new_store()
     store.watches.recent_changes = 1
     reader = Reader(store, JOBS)
@@ -180,7 +180,7 @@ def test_a_compaction_does_not_concern_who_has_everything_when_many_changes_foll
     assert reader.heard == written.expected(JOBS, 2)
 
 
-def test_what_was_there_before_is_told_unless_it_is_compacted() -> None:
+def test_prev_kv_is_delivered_unless_it_was_compacted() -> None:
     store, written = new_store()
     for value in (b"1", b"2", b"3"):
         written.write((b"jobs/1", value))
@@ -190,7 +190,7 @@ def test_what_was_there_before_is_told_unless_it_is_compacted() -> None:
     assert [event.prev_kv.value for event in reader.heard] == [b"", b"2"]
 
 
-def test_nobody_watches_and_nothing_is_remembered() -> None:
+def test_closing_the_last_watch_frees_all_hub_state() -> None:
     store, written = new_store()
     reader = Reader(store, JOBS)
     written.write((b"jobs/1", b"x"))

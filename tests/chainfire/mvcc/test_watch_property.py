@@ -1,4 +1,4 @@
-"""Watches against a list of all that ever happened, with slow readers, compactions and checkpoints at any point."""
+"""Watches are compared with a list of all events, under slow readers, compactions and checkpoints."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -26,7 +26,7 @@ CHANGES = st.dictionaries(st.sampled_from(KEYS), st.sampled_from([None, b"", b"x
 
 @pytest.fixture(autouse=True, scope="module")
 def small_sizes() -> Iterator[None]:
-    """So that batches are full, and what is remembered forgotten, within a few changes."""
+    """Shrink the limits, so that a few changes fill the batches and overflow the caches."""
     with pytest.MonkeyPatch.context() as patch:
         for name, size in (("SLICE_CHANGES", 4), ("CHUNK_CHANGES", 2)):
             patch.setattr(watch_hub, name, size)
@@ -98,7 +98,7 @@ class WatchesAgainstList(RuleBasedStateMachine):
         elif whole:
             assert not rest
         elif heard and rest:
-            assert rest[0].kv.mod_revision > heard[-1].kv.mod_revision, "half of a revision was told"
+            assert rest[0].kv.mod_revision > heard[-1].kv.mod_revision, "a partial revision was delivered"
 
     def teardown(self) -> None:
         if not hasattr(self, "store"):

@@ -1,4 +1,4 @@
-"""What watches have to hear, by the simplest means: all events ever, in a list."""
+"""An oracle for watches that keeps all events in a list."""
 
 from plasmacloud.chainfire.mvcc.events import Selection
 from plasmacloud.chainfire.mvcc.feed import EventBatch
@@ -13,7 +13,7 @@ def events_of(batch: EventBatch | None) -> list[Event]:
 
 
 class WrittenStore:
-    """Writes to a store, and keeps a list of what that has to tell watchers."""
+    """Writes to a store, and records the events that watchers must receive."""
 
     def __init__(self, store: MvccStore) -> None:
         self.store = store
@@ -43,7 +43,7 @@ class WrittenStore:
         self.store.txn(TxnRequest(success=ops))
 
     def expected(self, selection: Selection, start: int) -> list[Event]:
-        """What a watch of these keys hears from a revision on."""
+        """Return the events that a watch of these keys must receive from a revision on."""
         found = []
         for event in self.events:
             wanted = selection.deletes if event.type == Event.DELETE else selection.puts
@@ -56,7 +56,7 @@ class WrittenStore:
 
 
 class Reader:
-    """A watch, and everything it was told."""
+    """A watch and the events that it has received."""
 
     def __init__(self, store: MvccStore, selection: Selection, start: int = 0) -> None:
         self.watch = Watch(selection, start)
@@ -75,7 +75,7 @@ class Reader:
 
 
 def serve(store: MvccStore, readers: list[Reader], turns: int = 1_000_000) -> None:
-    """Let the hub work: until there is nothing to do, or for so many turns."""
+    """Run the hub until it is idle, or for at most ``turns`` steps."""
     hub = store.watches
     by_watch = {reader.watch: reader for reader in readers}
     is_all = False

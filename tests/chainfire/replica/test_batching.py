@@ -1,4 +1,4 @@
-"""The next entry waits for clients that come back at once, and for nobody else."""
+"""The leader delays the next entry only for clients that send again right after their reply."""
 
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -19,9 +19,9 @@ TOOK_S = 0.0008
 
 
 def drive(batching: Batching, now: float, *, count: int, arrivals: list[float], waiting: int = 0) -> tuple[float, int]:
-    """One round: made, answered, and then new commands, so many seconds after the answers.
+    """Simulate one round: propose an entry, reply, and receive new commands at the given delays.
 
-    Returns when the next entry is made (after the answers), and how many commands it holds.
+    Return the delay between the replies and the next entry, and that entry's number of commands.
     """
     batching.made(now)
     now += TOOK_S
@@ -42,7 +42,7 @@ def drive(batching: Batching, now: float, *, count: int, arrivals: list[float], 
             at = times[0]
 
 
-def test_an_entry_is_made_when_everybody_is_back() -> None:
+def test_an_entry_is_proposed_once_all_answered_clients_have_sent_again() -> None:
     batching = Batching(LIMIT_S)
     for number in range(100):
         arrivals = [0.00005 + 0.00001 * n for n in range(16)]
@@ -50,7 +50,7 @@ def test_an_entry_is_made_when_everybody_is_back() -> None:
         assert (at, size) == (arrivals[-1], 16)
 
 
-def test_two_groups_become_one() -> None:
+def test_waiting_and_returning_clients_share_one_entry() -> None:
     batching = Batching(LIMIT_S)
     at, size = drive(batching, 0.0, count=10, waiting=6, arrivals=[0.0001] * 10)
     assert (at, size) == (0.0001, 16)
@@ -63,7 +63,7 @@ def test_a_single_client_never_waits() -> None:
         assert drive(batching, float(number), count=1, arrivals=[arrival]) == (arrival, 1)
 
 
-def test_who_does_not_come_back_is_waited_for_briefly_and_then_no_more() -> None:
+def test_the_batch_delay_stops_when_clients_do_not_send_again() -> None:
     batching = Batching(LIMIT_S)
     waits = []
     for number in range(64):
@@ -75,7 +75,7 @@ def test_who_does_not_come_back_is_waited_for_briefly_and_then_no_more() -> None
     assert all(wait == 0 for wait in waits[3:15])
 
 
-def test_a_leader_that_gave_it_up_tries_again_and_learns() -> None:
+def test_the_batch_delay_resumes_when_a_probe_shows_a_benefit() -> None:
     batching = Batching(LIMIT_S)
     for number in range(30):
         drive(batching, float(number), count=8, waiting=2, arrivals=[])
@@ -86,8 +86,8 @@ def test_a_leader_that_gave_it_up_tries_again_and_learns() -> None:
     assert batching.worthwhile
 
 
-def test_arrivals_at_random_are_not_worth_waiting_for() -> None:
-    """As many come in the wait as always do: that is no coming back."""
+def test_open_loop_arrivals_disable_the_batch_delay() -> None:
+    """Commands arrive at the usual rate during the delay, so they are not reactions to the replies."""
     batching = Batching(LIMIT_S)
     waited = 0
     for number in range(160):
@@ -97,21 +97,21 @@ def test_arrivals_at_random_are_not_worth_waiting_for() -> None:
     assert waited <= 5 + 160 // 16
 
 
-def test_late_ones_keep_nobody_waiting_longer_than_the_limit() -> None:
+def test_the_batch_delay_never_exceeds_its_limit() -> None:
     batching = Batching(LIMIT_S)
     at, size = drive(batching, 0.0, count=100, waiting=1, arrivals=[0.00009 * n for n in range(1, 100)])
     assert at <= min(LIMIT_S, TOOK_S / 2) + 1e-9
     assert 1 < size < 100
 
 
-def test_who_comes_back_much_later_does_not_count_as_back() -> None:
+def test_clients_that_send_again_much_later_disable_the_batch_delay() -> None:
     batching = Batching(LIMIT_S)
     for number in range(15):
         assert drive(batching, float(number), count=8, arrivals=[0.01] * 8) == (0.01, 8)
     assert not batching.worthwhile
 
 
-def test_slow_entries_are_not_waited_for() -> None:
+def test_slow_commits_disable_the_batch_delay() -> None:
     batching = Batching(LIMIT_S)
     batching.made(0.0)
     batching.answered(8, 2, 20 * LIMIT_S)
@@ -119,7 +119,7 @@ def test_slow_entries_are_not_waited_for() -> None:
     assert batching.wait_s(2, 20 * LIMIT_S) == 0.0
 
 
-def test_zero_means_never() -> None:
+def test_a_zero_limit_disables_the_batch_delay() -> None:
     batching = Batching(0.0)
     assert not batching.worthwhile
     batching.made(0.0)
@@ -127,7 +127,7 @@ def test_zero_means_never() -> None:
     assert batching.wait_s(2, 0.0004) == 0.0
 
 
-class Bell:
+class FakeAlarm:
     """An alarm that rings when the test says so."""
 
     def __init__(self, ring: Callable[[], None]) -> None:
@@ -174,14 +174,14 @@ class Leader:
             writes=writes,
             changes=changes,
             tuning=Tuning(),
-            alarms=self._bell,
+            alarms=self._make_alarm,
             stopwatch=lambda: self.now,
         )
         self._next = 1
 
-    def _bell(self, ring: Callable[[], None]) -> Bell:
-        self.bell = Bell(ring)
-        return self.bell
+    def _make_alarm(self, ring: Callable[[], None]) -> FakeAlarm:
+        self.alarm = FakeAlarm(ring)
+        return self.alarm
 
     def wake(self) -> None:
         self.woken += 1
@@ -191,7 +191,7 @@ class Leader:
         self.last_index += 1
 
     def arrive(self, count: int, size: int = 100) -> None:
-        """Commands of this member's clients, and a turn of the pump."""
+        """Submit commands from local clients, and run the proposer once."""
         for _ in range(count):
             self.session_queues[0].queue.submit(CommandKind.PUT, bytes(size), Answer(), self.now + 5)
         self.proposer.send()
@@ -206,15 +206,15 @@ class Leader:
         self.proposer.applied(count)
 
 
-def on_a_leader(play: Callable[[Leader], None]) -> None:
+def on_a_leader(scenario: Callable[[Leader], None]) -> None:
     async def main() -> None:
-        play(Leader())
+        scenario(Leader())
 
     run(main)
 
 
-def test_who_comes_while_an_entry_is_under_way_shares_the_next_with_those_it_answers() -> None:
-    def play(leader: Leader) -> None:
+def test_commands_queued_behind_an_entry_are_batched_with_its_returning_clients() -> None:
+    def scenario(leader: Leader) -> None:
         leader.arrive(3)
         leader.now += 0.0005
         leader.arrive(5)
@@ -224,36 +224,36 @@ def test_who_comes_while_an_entry_is_under_way_shares_the_next_with_those_it_ans
         assert leader.woken == 1
         leader.proposer.send()
         assert leader.entries == [3]
-        assert leader.bell.delay_s == pytest.approx(0.4 * LIMIT_S)
+        assert leader.alarm.delay_s == pytest.approx(0.4 * LIMIT_S)
         leader.now += 0.0001
         leader.arrive(3)
         assert leader.entries == [3, 8]
-        assert leader.bell.delay_s is None
+        assert leader.alarm.delay_s is None
 
-    on_a_leader(play)
+    on_a_leader(scenario)
 
 
-def test_when_the_alarm_rings_the_entry_is_made_of_those_who_are_there() -> None:
-    def play(leader: Leader) -> None:
+def test_queued_commands_are_proposed_when_the_batch_timer_fires() -> None:
+    def scenario(leader: Leader) -> None:
         leader.arrive(3)
         leader.arrive(5)
         leader.now += 0.001
         leader.answer(3)
         leader.proposer.send()
-        assert leader.bell.delay_s is not None
-        leader.now += leader.bell.delay_s
+        assert leader.alarm.delay_s is not None
+        leader.now += leader.alarm.delay_s
         leader.woken = 0
-        leader.bell.ring()
+        leader.alarm.ring()
         assert leader.woken == 1
         leader.proposer.send()
         assert leader.entries == [3, 5]
 
-    on_a_leader(play)
+    on_a_leader(scenario)
 
 
 @pytest.mark.parametrize("change", ["large", "half applied", "due again", "another term", "nobody of ours waits"])
-def test_nobody_waits(change: str) -> None:
-    def play(leader: Leader) -> None:
+def test_commands_are_proposed_immediately_when_batching_does_not_apply(change: str) -> None:
+    def scenario(leader: Leader) -> None:
         leader.arrive(3)
         if change == "half applied":
             leader.machine.is_whole = False
@@ -269,11 +269,11 @@ def test_nobody_waits(change: str) -> None:
         leader.arrive(2, MAX_BYTES if change == "large" else 100)
         assert leader.entries == [3, 2]
 
-    on_a_leader(play)
+    on_a_leader(scenario)
 
 
-def test_what_others_forward_waits_no_longer_than_the_rest() -> None:
-    def play(leader: Leader) -> None:
+def test_forwarded_commands_get_the_same_batch_delay_as_local_ones() -> None:
+    def scenario(leader: Leader) -> None:
         leader.arrive(3)
         leader.notify_commit_now = lambda member: None  # type: ignore[attr-defined]
         leader.proposer.forwarded(7, encode_batch(7, 1, 1, [(CommandKind.PUT, b"x")]))
@@ -284,18 +284,18 @@ def test_what_others_forward_waits_no_longer_than_the_rest() -> None:
         assert leader.woken == 1
         leader.proposer.send()
         assert leader.entries == [3]
-        assert leader.bell.delay_s is not None
-        leader.now += leader.bell.delay_s
-        leader.bell.ring()
+        assert leader.alarm.delay_s is not None
+        leader.now += leader.alarm.delay_s
+        leader.alarm.ring()
         leader.proposer.send()
         assert leader.entries == [3, 1]
 
-    on_a_leader(play)
+    on_a_leader(scenario)
 
 
-def test_the_alarm_ends_with_the_proposer() -> None:
-    def play(leader: Leader) -> None:
+def test_closing_the_proposer_closes_its_timer() -> None:
+    def scenario(leader: Leader) -> None:
         leader.proposer.close()
-        assert leader.bell.closed
+        assert leader.alarm.closed
 
-    on_a_leader(play)
+    on_a_leader(scenario)

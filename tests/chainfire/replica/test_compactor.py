@@ -1,4 +1,4 @@
-"""What a member keeps of the past: bounded by the writes between two compactions, whatever the load."""
+"""A member's history is bounded by the writes between two compactions, under any load."""
 
 import pytest
 from dict_store import DictStore, new_machine
@@ -11,7 +11,7 @@ KEYS = [b"key/%04d" % number for number in range(3000)]
 
 
 def overwrite(store: MvccStore, first: int, count: int) -> None:
-    """``count`` changes of a bounded set of keys, going around; now and then one dies and comes back."""
+    """Make ``count`` changes to a fixed set of keys in rotation, and occasionally delete a key."""
     for number in range(first, first + count):
         key = KEYS[number * 7 % len(KEYS)]
         if number % 50 == 49 and key in store.index.live:
@@ -26,8 +26,8 @@ def past_ids(store: MvccStore) -> int:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("a_turn", [1, 700, 3000])
-def test_overwriting_the_same_keys_for_ever_keeps_a_bounded_past(a_turn: int) -> None:
-    """However many writes come in one turn of the loop: for those a fixed slice was too small."""
+def test_history_stays_bounded_while_the_same_keys_are_overwritten(a_turn: int) -> None:
+    """The compaction slice must grow with the number of writes per iteration of the event loop."""
     disk = DictStore()
     machine = new_machine(disk)
     store = machine.store
@@ -45,10 +45,10 @@ def test_overwriting_the_same_keys_for_ever_keeps_a_bounded_past(a_turn: int) ->
         disk.commit(machine.take_checkpoint())
         machine.checkpoint_done()
         assert store.records.kept_count == past_ids(store) + len(store.index.live) + len(store.index.tombstones)
-        assert len(disk.kv) == store.records.kept_count, "nothing is forgotten in memory and kept on disk"
+        assert len(disk.kv) == store.records.kept_count, "records dropped from memory must also be deleted from disk"
         kept.append(store.records.kept_count)
     assert max(kept) <= len(KEYS) + 2 * between
-    assert max(kept[-5:]) <= max(kept[5:10]) * 1.1, "and does not grow"
+    assert max(kept[-5:]) <= max(kept[5:10]) * 1.1, "the history must not grow"
     while compactor.step():
         pass
     left = store.records.kept_count - len(store.index.live)
@@ -58,7 +58,7 @@ def test_overwriting_the_same_keys_for_ever_keeps_a_bounded_past(a_turn: int) ->
     store.index.check()
 
 
-def test_a_slice_is_no_larger_than_the_loop_can_bear() -> None:
+def test_the_slice_size_follows_the_write_rate_within_fixed_bounds() -> None:
     store = new_machine().store
     budgets: list[int] = []
     compactor = Compactor(store)
@@ -72,7 +72,7 @@ def test_a_slice_is_no_larger_than_the_loop_can_bear() -> None:
     assert budgets == [LARGEST_SLICE, SLICE, PACE * 1000]
 
 
-def test_a_reader_of_the_past_holds_up_the_removal_and_nothing_else() -> None:
+def test_an_open_query_of_an_old_revision_delays_physical_compaction() -> None:
     store = new_machine().store
     compactor = Compactor(store)
     overwrite(store, 0, 6000)
@@ -80,7 +80,7 @@ def test_a_reader_of_the_past_holds_up_the_removal_and_nothing_else() -> None:
     store.compact(CompactionRequest(revision=5000))
     query.step()
     before = past_ids(store)
-    assert not compactor.step(), "look again later"
+    assert not compactor.step(), "the compaction must wait for the query"
     assert past_ids(store) == before
     query.close()
     while compactor.step():
@@ -89,8 +89,8 @@ def test_a_reader_of_the_past_holds_up_the_removal_and_nothing_else() -> None:
     assert past_ids(store) < before
 
 
-def test_a_compaction_counts_as_done_although_others_follow_it() -> None:
-    """Else who waits for one would wait for ever where compactions follow each other without a pause."""
+def test_a_compaction_completes_even_if_a_later_one_is_pending() -> None:
+    """Otherwise, back-to-back compactions would make a caller wait forever."""
     store = new_machine().store
     overwrite(store, 0, 3000)
     store.compact(CompactionRequest(revision=1000))
@@ -98,7 +98,7 @@ def test_a_compaction_counts_as_done_although_others_follow_it() -> None:
     store.compact(CompactionRequest(revision=2000))
     assert not store.has_removed(1000)
     assert not store.has_removed(2000)
-    assert not store.has_removed(2500), "nobody asked for it"
+    assert not store.has_removed(2500), "this compaction was never requested"
     while store.compaction is not None and store.compaction.revision == 1000:
         store.compact_step(100)
     assert store.has_removed(1000)
@@ -108,7 +108,7 @@ def test_a_compaction_counts_as_done_although_others_follow_it() -> None:
     assert store.has_removed(2000)
 
 
-def test_what_is_kept_is_counted_across_a_restart() -> None:
+def test_the_record_count_is_restored_after_a_restart() -> None:
     disk = DictStore()
     machine = new_machine(disk)
     overwrite(machine.store, 0, 5000)

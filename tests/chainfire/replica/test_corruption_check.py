@@ -1,4 +1,4 @@
-"""A member whose data was altered behind its back is named, serves nobody, and is rebuilt with one command."""
+"""A member with silently corrupted data is identified, refuses clients, and is rebuilt with one command."""
 
 import shlex
 from pathlib import Path
@@ -13,11 +13,11 @@ from support.cli import invoke
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 
-_OFTEN = ["--corrupt-check-time", "1s"]
+_FREQUENT_CHECKS = ["--corrupt-check-time", "1s"]
 
 
 def alter(node: Node) -> None:
-    """Another value in the state of a member that does not run, with a right checksum: as a defect would leave it."""
+    """Change a value in a stopped member's state and keep the checksum valid, as a software bug would."""
     store = StateStore.open(node.data_dir / "state")
     try:
         for identity, record in list(store.scan()):
@@ -59,7 +59,7 @@ def wait_for_alarm(cluster: ChainFire, member_id: int) -> None:
 
 @pytest.mark.extended
 def test_a_corrupt_member_is_named_and_rebuilt_with_the_printed_command(tmp_path: Path) -> None:
-    with ChainFire(tmp_path, members=3, flags=_OFTEN) as cluster, cluster.client() as client:
+    with ChainFire(tmp_path, members=3, flags=_FREQUENT_CHECKS) as cluster, cluster.client() as client:
         fill(cluster)
         wrong = cluster.leader()
         restart_altered(cluster, wrong)
@@ -98,7 +98,7 @@ def test_a_corrupt_member_is_named_and_rebuilt_with_the_printed_command(tmp_path
 
 @pytest.mark.extended
 def test_the_operator_chooses_which_of_two_diverged_members_to_rebuild(tmp_path: Path) -> None:
-    with ChainFire(tmp_path, members=2, flags=_OFTEN) as cluster, cluster.client() as client:
+    with ChainFire(tmp_path, members=2, flags=_FREQUENT_CHECKS) as cluster, cluster.client() as client:
         fill(cluster)
         wrong = cluster.followers()[0]
         restart_altered(cluster, wrong)
@@ -112,8 +112,8 @@ def test_the_operator_chooses_which_of_two_diverged_members_to_rebuild(tmp_path:
         assert cluster.wait_converged()[b"k5"][0] == b"v5"
 
 
-def test_healthy_members_stay_so_across_restarts_and_compactions(tmp_path: Path) -> None:
-    with ChainFire(tmp_path, members=3, flags=_OFTEN) as cluster, cluster.client() as client:
+def test_restarts_and_compactions_raise_no_false_corruption_alarm(tmp_path: Path) -> None:
+    with ChainFire(tmp_path, members=3, flags=_FREQUENT_CHECKS) as cluster, cluster.client() as client:
         for node in cluster.nodes:
             fill(cluster)
             client.compact(client.get("k5").header.revision)

@@ -1,4 +1,4 @@
-"""Election timeouts that follow the network and the disk, and nothing else."""
+"""The election timeout adapts to network and disk latency, but not to process pauses."""
 
 import random
 from collections.abc import Callable
@@ -13,10 +13,10 @@ BEAT_S = 0.1
 MS = 0.001
 
 
-class Site:
-    """This member with two others, tick by tick: pings leave evenly, answers come when the network lets them.
+class TimingModel:
+    """Simulates a member that pings its peers at regular intervals.
 
-    Who stands still answers, or takes notice, only afterwards, all at once.
+    A paused process sends or reads all of its pending replies when it resumes.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Site:
         for _, sent, member in arrived:
             self.timing.round_trip(member, self.now, self.now - sent)
 
-    def stand_still(self, seconds: float) -> None:
+    def pause_locally(self, seconds: float) -> None:
         """SIGSTOP and SIGCONT of this member: pings left before wait in the socket, a sync does not return."""
         self.now += seconds
         self._sync_seconds += seconds
@@ -90,148 +90,148 @@ class Site:
         self.factors.append(factor)
 
 
-def test_in_a_machine_room_nothing_is_raised() -> None:
-    site = Site()
-    site.run(60)
-    assert set(site.factors) == {1.0}
+def test_lan_latency_does_not_raise_the_timeout() -> None:
+    model = TimingModel()
+    model.run(60)
+    assert set(model.factors) == {1.0}
 
 
-def test_a_slow_network_raises_the_timeout_within_seconds_and_to_what_it_asks_for() -> None:
-    site = Site(trip=lambda _: 80 * MS, sync_s=1 * MS)
-    assert site.run(5) > 1.0
-    factor = site.run(10)
+def test_a_slow_network_raises_the_timeout_to_the_needed_value_within_seconds() -> None:
+    model = TimingModel(trip=lambda _: 80 * MS, sync_s=1 * MS)
+    assert model.run(5) > 1.0
+    factor = model.run(10)
     assert 0.3 * factor >= ROUND_TRIPS * 0.08
     assert 0.3 * (factor - STEP) < ROUND_TRIPS * 0.09 + SYNCS * 0.001, "answers are seen up to a tick later"
-    assert site.run(30) in (factor, factor + STEP), "and stays there"
+    assert model.run(30) in (factor, factor + STEP), "the timeout must then stay stable"
 
 
 def test_a_slow_disk_raises_the_timeout() -> None:
-    site = Site(sync_s=200 * MS)
-    assert 0.3 * site.run(10) >= SYNCS * 0.2
+    model = TimingModel(sync_s=200 * MS)
+    assert 0.3 * model.run(10) >= SYNCS * 0.2
 
 
-def test_one_hanging_sync_raises_nothing() -> None:
-    site = Site()
-    site.run(10)
-    site._sync_seconds += 3.0
-    site.run(20)
-    assert set(site.factors) == {1.0}
+def test_a_single_slow_sync_does_not_raise_the_timeout() -> None:
+    model = TimingModel()
+    model.run(10)
+    model._sync_seconds += 3.0
+    model.run(20)
+    assert set(model.factors) == {1.0}
 
 
-def test_a_leader_that_was_frozen_is_no_slow_network() -> None:
-    """The case that had this taken out once: it was frozen, came back, and its late answers were averaged for ever."""
-    site = Site()
-    site.run(10)
+def test_a_paused_leader_does_not_raise_the_timeout() -> None:
+    """The late replies of a resumed leader must not count as network latency."""
+    model = TimingModel()
+    model.run(10)
     for _ in range(20):
-        site.run(0.9, frozen=(2,))
-        site.run(3)
-    assert set(site.factors) == {1.0}
+        model.run(0.9, frozen=(2,))
+        model.run(3)
+    assert set(model.factors) == {1.0}
 
 
-def test_frozen_for_a_moment_again_and_again_is_no_slow_network_either() -> None:
-    """Each time too short to be seen as a silence: it is the median that does not mind."""
-    site = Site()
-    site.run(10)
+def test_repeated_short_peer_pauses_do_not_raise_the_timeout() -> None:
+    """The pauses are too short to be detected, so the median has to filter them out."""
+    model = TimingModel()
+    model.run(10)
     for _ in range(40):
-        site.run(0.3, frozen=(2, 3))
-        site.run(0.7)
-    assert set(site.factors) == {1.0}
+        model.run(0.3, frozen=(2, 3))
+        model.run(0.7)
+    assert set(model.factors) == {1.0}
 
 
-def test_a_frozen_member_that_stays_frozen_raises_nothing() -> None:
-    site = Site()
-    site.run(10)
-    site.run(30, frozen=(2,))
-    site.run(10)
-    assert set(site.factors) == {1.0}
+def test_a_long_peer_pause_does_not_raise_the_timeout() -> None:
+    model = TimingModel()
+    model.run(10)
+    model.run(30, frozen=(2,))
+    model.run(10)
+    assert set(model.factors) == {1.0}
 
 
 @given(st.lists(st.tuples(st.floats(0.05, 20), st.floats(0.3, 5)), min_size=1, max_size=12))
-def test_standing_still_oneself_is_no_slow_network_and_no_slow_disk(naps: list[tuple[float, float]]) -> None:
-    site = Site()
-    site.run(5)
+def test_local_pauses_do_not_raise_the_timeout(naps: list[tuple[float, float]]) -> None:
+    model = TimingModel()
+    model.run(5)
     for asleep_s, awake_s in naps:
-        site.stand_still(asleep_s)
-        site.run(awake_s)
-    assert set(site.factors) == {1.0}
+        model.pause_locally(asleep_s)
+        model.run(awake_s)
+    assert set(model.factors) == {1.0}
 
 
 @given(st.lists(st.tuples(st.floats(0.05, 5), st.floats(1.5, 5), st.sets(st.sampled_from([2, 3]))), max_size=8))
-def test_whoever_is_frozen_for_however_long_nothing_is_raised(freezes: list[tuple[float, float, set[int]]]) -> None:
-    site = Site()
-    site.run(3)
+def test_arbitrary_peer_pauses_do_not_raise_the_timeout(freezes: list[tuple[float, float, set[int]]]) -> None:
+    model = TimingModel()
+    model.run(3)
     for frozen_s, between_s, who in freezes:
-        site.run(frozen_s, frozen=tuple(who))
-        site.run(between_s)
-    assert set(site.factors) == {1.0}
+        model.run(frozen_s, frozen=tuple(who))
+        model.run(between_s)
+    assert set(model.factors) == {1.0}
 
 
-def test_a_frozen_leader_does_not_undo_what_a_slow_network_needs() -> None:
-    site = Site(trip=lambda _: 60 * MS)
-    raised = site.run(6)
+def test_a_leader_pause_keeps_the_timeout_that_a_slow_network_raised() -> None:
+    model = TimingModel(trip=lambda _: 60 * MS)
+    raised = model.run(6)
     assert raised > 1
-    site.run(1.0, frozen=(2,))
-    assert site.run(4) == raised
+    model.run(1.0, frozen=(2,))
+    assert model.run(4) == raised
 
 
-def test_it_comes_down_again_slowly_and_completely() -> None:
-    site = Site(trip=lambda _: 100 * MS)
-    raised = site.run(10)
-    site.trip = lambda _: 0.5 * MS
-    began = len(site.factors)
-    assert site.run(5) >= raised - 1, "slowly"
-    assert site.run(90) == 1.0
-    assert site.factors[began:] == sorted(site.factors[began:], reverse=True)
+def test_the_timeout_returns_gradually_to_its_configured_value() -> None:
+    model = TimingModel(trip=lambda _: 100 * MS)
+    raised = model.run(10)
+    model.trip = lambda _: 0.5 * MS
+    began = len(model.factors)
+    assert model.run(5) >= raised - 1, "the timeout must fall gradually"
+    assert model.run(90) == 1.0
+    assert model.factors[began:] == sorted(model.factors[began:], reverse=True)
 
 
-def test_it_does_not_waver() -> None:
+def test_jitter_does_not_make_the_timeout_oscillate() -> None:
     rng = random.Random(5)
-    site = Site(trip=lambda _: rng.uniform(30, 60) * MS)
-    site.run(10)
-    began = len(site.factors)
-    site.run(120)
-    changes = sum(a != b for a, b in zip(site.factors[began:], site.factors[began + 1 :], strict=False))
+    model = TimingModel(trip=lambda _: rng.uniform(30, 60) * MS)
+    model.run(10)
+    began = len(model.factors)
+    model.run(120)
+    changes = sum(a != b for a, b in zip(model.factors[began:], model.factors[began + 1 :], strict=False))
     assert changes <= 4
 
 
-def test_there_is_an_end_to_patience() -> None:
-    site = Site(0.15, trip=lambda _: 1.5, sync_s=5.0)
-    assert site.run(20) == MAX_FACTOR
+def test_the_timeout_factor_is_capped() -> None:
+    model = TimingModel(0.15, trip=lambda _: 1.5, sync_s=5.0)
+    assert model.run(20) == MAX_FACTOR
 
 
-def test_one_member_far_away_concerns_only_those_that_need_it() -> None:
+def test_only_latency_to_the_leader_or_a_quorum_raises_the_timeout() -> None:
     distances = {2: 0.5 * MS, 3: 0.5 * MS, 4: 0.5 * MS, 5: 120 * MS}
-    near = Site(trip=distances.__getitem__, members=5, leader=2)
+    near = TimingModel(trip=distances.__getitem__, members=5, leader=2)
     assert near.run(10) == 1.0, "a quorum is near, and so is the leader"
     near.leader = 5
     assert near.run(1) > 1.0, "the leader is far away"
-    far = Site(trip=lambda _: 120 * MS, members=5, leader=2)
+    far = TimingModel(trip=lambda _: 120 * MS, members=5, leader=2)
     assert far.run(10) > 1.0, "all the others are far away"
 
 
-def test_alone_only_the_disk_counts() -> None:
-    site = Site(members=1, leader=1)
-    assert site.run(10) == 1.0
-    site.sync_s = 0.3
-    assert site.run(10) > 1.0
+def test_a_single_members_timeout_depends_only_on_disk_latency() -> None:
+    model = TimingModel(members=1, leader=1)
+    assert model.run(10) == 1.0
+    model.sync_s = 0.3
+    assert model.run(10) > 1.0
 
 
 @given(
     st.floats(0.05, 10), st.floats(0, 2), st.floats(0, 2), st.integers(2, 7), st.integers(0, 3), st.integers(0, 2**32)
 )
-def test_the_timeout_covers_what_is_measured_and_is_never_below_the_configured(
+def test_the_timeout_covers_the_measured_latency_within_its_bounds(
     election_timeout_s: float, trip_s: float, sync_s: float, members: int, leader: int, seed: int
 ) -> None:
     rng = random.Random(seed)
-    jitter_s = min(0.2 * trip_s, 0.5 * KEEPALIVE_S)  # more would look like a member that stands still now and then
-    site = Site(
+    jitter_s = min(0.2 * trip_s, 0.5 * KEEPALIVE_S)  # More jitter would look like process pauses.
+    model = TimingModel(
         election_timeout_s,
         trip=lambda _: trip_s + rng.uniform(-jitter_s, jitter_s),
         sync_s=sync_s,
         members=members,
         leader=leader,
     )
-    factor = site.run(15)
+    factor = model.run(15)
     need_s = ROUND_TRIPS * (trip_s - jitter_s) + SYNCS * sync_s
     assert factor == MAX_FACTOR or factor * election_timeout_s >= need_s * (1 - 1e-6)
-    assert all(1.0 <= each <= MAX_FACTOR and each / STEP == round(each / STEP) for each in site.factors)
+    assert all(1.0 <= each <= MAX_FACTOR and each / STEP == round(each / STEP) for each in model.factors)

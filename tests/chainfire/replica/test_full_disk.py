@@ -41,7 +41,7 @@ def cluster(tmp_path: Path, timers: tuple[str, ...]) -> Iterator[ChainFire]:
 
 
 def fill(node: Node) -> None:
-    """Something else takes the rest of the volume, as soon as the log has reserved what it needs."""
+    """Fill the rest of the volume once the log has preallocated its next segment."""
     wait_until(lambda: list((node.data_dir / "wal").glob("*.tmp")), f"{node.name} has its next segment")
     wait_until(lambda: _allocated(node) >= 64 << 20, "it is whole")
     free = shutil.disk_usage(node.data_dir).free
@@ -55,7 +55,7 @@ def _allocated(node: Node) -> int:
 
 
 def write_until_refused(client: SyncClient) -> tuple[list[str], RequestRefused]:
-    """What was acknowledged, and the refusal."""
+    """Return the acknowledged keys and the refusal."""
     acknowledged: list[str] = []
     for number in range(1000):
         try:
@@ -96,14 +96,14 @@ def test_writes_are_refused_on_full_disks_and_resume_when_space_is_freed(cluster
 
         for node in cluster.nodes:
             (node.data_dir / "ballast").unlink()
-        wait_until(lambda: _is_taken(client), "writes go on")
+        wait_until(lambda: _accepts_write(client), "writes go on")
         assert {kv.key.decode() for kv in client.get("k", prefix=True)} == {*acknowledged, "k"}
     wait_until(lambda: all(health(node)["health"] == "true" for node in cluster.nodes), "nobody complains")
     assert all(node.process is not None and node.process.running for node in cluster.nodes)
     assert cluster.terminate(cluster.nodes[0], signal.SIGTERM) == 0
 
 
-def _is_taken(client: SyncClient) -> bool:
+def _accepts_write(client: SyncClient) -> bool:
     try:
         client.put("k", "v")
     except RequestRefused:

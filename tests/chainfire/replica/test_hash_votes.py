@@ -1,4 +1,4 @@
-"""Who is found to hold other data than the rest, and who never is."""
+"""Members compare digests to find the one whose data differs, without false alarms."""
 
 from itertools import permutations
 
@@ -34,23 +34,25 @@ def records(digest: bytes, number: int = 1) -> HashReport:
         ({1: RIGHT, 2: WRONG, 3: OTHER}, Verdict(disputed=THREE)),
     ],
 )
-def test_a_majority_of_the_voters_is_right(digests: dict[int, bytes], verdict: Verdict | None) -> None:
+def test_a_member_that_differs_from_the_voter_majority_is_corrupt(
+    digests: dict[int, bytes], verdict: Verdict | None
+) -> None:
     assert judge(digests, THREE) == verdict
 
 
-def test_two_that_differ_accuse_nobody() -> None:
+def test_two_differing_members_are_disputed_but_not_corrupt() -> None:
     assert judge({1: RIGHT, 2: WRONG}, {1, 2}) == Verdict(disputed=frozenset({1, 2}))
 
 
 @pytest.mark.parametrize("order", list(permutations([1, 2, 3])))
-def test_in_whatever_order_they_speak(order: tuple[int, ...]) -> None:
+def test_the_verdict_does_not_depend_on_the_order_of_reports(order: tuple[int, ...]) -> None:
     votes = HashVotes()
     for member in order:
         votes.record(member, summary(WRONG if member == 2 else RIGHT), THREE)
     assert (votes.corrupt, votes.disputed) == ({2}, frozenset())
 
 
-def test_who_has_noted_nothing_at_a_place_is_not_judged_there() -> None:
+def test_digests_from_different_checks_are_not_compared() -> None:
     votes = HashVotes()
     votes.record(3, summary(WRONG, 1), THREE)
     for member in (1, 2):
@@ -58,7 +60,7 @@ def test_who_has_noted_nothing_at_a_place_is_not_judged_there() -> None:
     assert not votes.corrupt | votes.disputed
 
 
-def test_a_record_that_was_lost_is_remembered_while_the_summaries_agree() -> None:
+def test_a_record_digest_mismatch_persists_when_later_summaries_agree() -> None:
     votes = HashVotes()
     for member in THREE:
         votes.record(member, records(WRONG if member == 1 else RIGHT), THREE)
@@ -67,7 +69,7 @@ def test_a_record_that_was_lost_is_remembered_while_the_summaries_agree() -> Non
     assert votes.corrupt == {1}
 
 
-def test_who_has_confessed_is_corrupt_until_it_has_other_data() -> None:
+def test_a_member_that_reports_itself_corrupt_stays_so_until_it_is_rebuilt() -> None:
     votes = HashVotes()
     for member in THREE:
         votes.record(member, records(WRONG if member == 1 else RIGHT), THREE)
@@ -77,7 +79,7 @@ def test_who_has_confessed_is_corrupt_until_it_has_other_data() -> None:
     assert not votes.corrupt | votes.disputed
 
 
-def test_a_dispute_ends_when_one_side_has_other_data() -> None:
+def test_a_dispute_ends_when_later_digests_agree() -> None:
     votes = HashVotes()
     for member, digest in ((1, RIGHT), (2, WRONG)):
         votes.record(member, records(digest), {1, 2})
@@ -91,8 +93,8 @@ def test_a_dispute_ends_when_one_side_has_other_data() -> None:
     st.lists(st.tuples(st.integers(1, 5), st.integers(1, 30), st.booleans()), max_size=200),
     st.integers(1, 5),
 )
-def test_nobody_is_accused_while_all_hold_the_same(said: list[tuple[int, int, bool]], voters: int) -> None:
-    """Whatever is lost, late or said again."""
+def test_equal_digests_never_raise_an_alarm(said: list[tuple[int, int, bool]], voters: int) -> None:
+    """This holds even if reports are lost, delayed or repeated."""
     votes = HashVotes()
     for member, number, is_summary in said:
         digest = b"%16d" % number
@@ -100,9 +102,9 @@ def test_nobody_is_accused_while_all_hold_the_same(said: list[tuple[int, int, bo
         assert not votes.corrupt | votes.disputed
 
 
-def test_a_word_survives_the_wire_and_others_are_ignored() -> None:
-    word = HashReport(True, HashId(7, 3), RIGHT, HashId(6, 1), WRONG)
-    data = word.encode()
-    assert decode_report(data) == word
+def test_a_hash_report_round_trips_and_malformed_reports_are_ignored() -> None:
+    report = HashReport(True, HashId(7, 3), RIGHT, HashId(6, 1), WRONG)
+    data = report.encode()
+    assert decode_report(data) == report
     assert decode_report(b"\x09" + data[1:]) is None
     assert decode_report(data[:-1]) is None

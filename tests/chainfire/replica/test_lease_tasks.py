@@ -1,4 +1,4 @@
-"""A leader's answers about leases, step by step: no cluster, no clock, a replica that only says who leads."""
+"""A leader's replies to lease queries, tested step by step with a fake replica."""
 
 import asyncio
 from collections.abc import Callable
@@ -20,8 +20,8 @@ ME, OTHER = 6, 7
 TTL_S = 60
 
 
-class Scene:
-    """Member `ME` leads term 3; `OTHER` passes questions on."""
+class FakeLeader:
+    """Member `ME` leads term 3, and `OTHER` forwards queries to it."""
 
     def __init__(self) -> None:
         self.machine = new_machine(member_id=ME)
@@ -37,10 +37,10 @@ class Scene:
         self.commands: list[tuple[bytes, Waiter]] = []
         self.sent: list[LeaseAnswer] = []
         self.now = asyncio.get_running_loop().time()
-        self.care = LeaseTasks(self, first_number=1, tick_s=1000.0)  # type: ignore[arg-type]
+        self.lease_tasks = LeaseTasks(self, first_number=1, tick_s=1000.0)  # type: ignore[arg-type]
 
     def wake(self) -> None:
-        """The next turn comes when the test says so."""
+        """Do nothing, because the test drives each step."""
 
     def confirm(self, waiter: ReadWaiter) -> None:
         self.rounds.append(waiter)
@@ -55,7 +55,7 @@ class Scene:
         return True
 
     def ask(self, number: int, *, renew: bool = True, lease: int = 1) -> None:
-        self.care.on_queries(OTHER, encode_queries([LeaseQuery(number, renew, lease)]))
+        self.lease_tasks.on_queries(OTHER, encode_queries([LeaseQuery(number, renew, lease)]))
 
     def confirm_all(self) -> None:
         rounds, self.rounds = self.rounds, []
@@ -63,35 +63,35 @@ class Scene:
             each.run()
 
     def expire(self) -> Waiter:
-        """The time of the lease passes, and it is being ended."""
-        self.care.poll(self.now)
+        """Let the TTL pass, so that the expiry is proposed."""
+        self.lease_tasks.poll(self.now)
         self.now += 2 * TTL_S
-        self.care.poll(self.now)
+        self.lease_tasks.poll(self.now)
         ((body, waiter),) = self.commands
         assert body == encode_expiry(3, self.lease)
         return waiter
 
 
-def scene(play: Callable[[Scene], None]) -> None:
+def scene(scenario: Callable[[FakeLeader], None]) -> None:
     async def main() -> None:
-        play(Scene())
+        scenario(FakeLeader())
 
     asyncio.run(main())
 
 
 def test_a_renewal_is_answered_when_a_quorum_has_confirmed_the_leader() -> None:
-    def play(scene: Scene) -> None:
+    def scenario(scene: FakeLeader) -> None:
         scene.ask(10)
         scene.ask(11, lease=2)
         assert not scene.sent
         scene.confirm_all()
         assert [answer[:2] for answer in scene.sent] == [(10, TTL_S), (11, 0)]
 
-    scene(play)
+    scene(scenario)
 
 
-def test_who_has_lost_the_lead_meanwhile_answers_nothing_even_when_it_leads_again() -> None:
-    def play(scene: Scene) -> None:
+def test_pending_renewals_are_not_answered_after_a_change_of_leadership() -> None:
+    def scenario(scene: FakeLeader) -> None:
         scene.ask(10)
         scene.raft.term = 5
         scene.confirm_all()
@@ -100,80 +100,80 @@ def test_who_has_lost_the_lead_meanwhile_answers_nothing_even_when_it_leads_agai
         scene.confirm_all()
         assert not scene.sent
 
-    scene(play)
+    scene(scenario)
 
 
-def test_a_renewal_of_a_lease_that_is_being_ended_waits_until_it_is_gone() -> None:
-    def play(scene: Scene) -> None:
+def test_a_renewal_waits_for_a_pending_expiry_and_then_reports_the_lease_gone() -> None:
+    def scenario(scene: FakeLeader) -> None:
         ending = scene.expire()
         scene.ask(10)
         scene.confirm_all()
-        scene.care.settle()
+        scene.lease_tasks.settle()
         assert not scene.sent
         finish(scene.machine.store.revoke_work(scene.lease))
         ending.reply(b"")
-        scene.care.settle()
+        scene.lease_tasks.settle()
         assert scene.sent == [LeaseAnswer(10, 0, 0)]
 
-    scene(play)
+    scene(scenario)
 
 
-def test_while_nobody_knows_whether_a_lease_was_ended_it_is_not_renewed() -> None:
-    """The command may still be on its way."""
+def test_a_lease_is_not_renewed_while_its_expiry_has_an_unknown_outcome() -> None:
+    """The expiry command may still be committed."""
 
-    def play(scene: Scene) -> None:
+    def scenario(scene: FakeLeader) -> None:
         ending = scene.expire()
         ending.fail(StatusCode.UNAVAILABLE, TIMED_OUT)
         scene.ask(10)
         scene.confirm_all()
-        scene.care.settle()
+        scene.lease_tasks.settle()
         assert not scene.sent
 
-    scene(play)
+    scene(scenario)
 
 
-def test_a_lease_that_could_not_be_ended_is_renewed_after_all() -> None:
-    def play(scene: Scene) -> None:
+def test_a_renewal_succeeds_if_the_pending_expiry_was_not_executed() -> None:
+    def scenario(scene: FakeLeader) -> None:
         ending = scene.expire()
         scene.ask(10)
         scene.confirm_all()
         ending.fail(StatusCode.UNAVAILABLE, NO_LEADER)
-        scene.care.settle()
+        scene.lease_tasks.settle()
         assert [answer[:2] for answer in scene.sent] == [(10, TTL_S)]
 
-    scene(play)
+    scene(scenario)
 
 
-def test_what_waits_for_a_judgement_is_dropped_with_the_lead() -> None:
-    """The next leader is asked, and this one must not confirm what it cannot know any more."""
+def test_renewals_waiting_for_an_expiry_are_dropped_when_leadership_is_lost() -> None:
+    """The query is resent to the next leader. The old leader no longer knows the lease's state."""
 
-    def play(scene: Scene) -> None:
+    def scenario(scene: FakeLeader) -> None:
         scene.expire()
         scene.ask(10)
         scene.confirm_all()
         scene.is_leader = False
-        scene.care.settle()
+        scene.lease_tasks.settle()
         scene.is_leader, scene.raft.term = True, 5
-        scene.care.settle()
+        scene.lease_tasks.settle()
         assert not scene.sent
 
-    scene(play)
+    scene(scenario)
 
 
-def test_clients_of_the_leader_are_answered_in_the_same_way_and_without_a_leader_at_once() -> None:
+def test_a_local_renewal_waits_for_a_quorum_and_fails_fast_without_a_leader() -> None:
     told: list[Any] = []
     client = SimpleNamespace(
         answer=lambda ttl_s, remaining_s: told.append((ttl_s, round(remaining_s))),
         fail=lambda code, message: told.append((code, message)),
     )
 
-    def play(scene: Scene) -> None:
-        scene.care.ask(1, client, renew=True)  # type: ignore[arg-type]
-        scene.care.send()
+    def scenario(scene: FakeLeader) -> None:
+        scene.lease_tasks.ask(1, client, renew=True)  # type: ignore[arg-type]
+        scene.lease_tasks.send()
         assert not told
         scene.confirm_all()
         scene.leaderless = True
-        scene.care.ask(1, client, renew=True)  # type: ignore[arg-type]
+        scene.lease_tasks.ask(1, client, renew=True)  # type: ignore[arg-type]
         assert told == [(TTL_S, TTL_S), (StatusCode.UNAVAILABLE, NO_LEADER)]
 
-    scene(play)
+    scene(scenario)

@@ -1,4 +1,4 @@
-"""Whom a member dials."""
+"""The peer addresses that a member connects to."""
 
 from pathlib import Path
 
@@ -23,8 +23,8 @@ from plasmacloud.rpc.peer.options import PeerState
 FOUNDERS = "n1=127.0.0.1:11,n2=127.0.0.1:12,n3=127.0.0.1:13"
 
 
-class Dialled:
-    """Stands in for the transport: whom it was told to dial."""
+class FakeTransport:
+    """A fake transport that records the addresses to dial."""
 
     def __init__(self) -> None:
         self.addresses: dict[int, str] = {}
@@ -58,8 +58,8 @@ def member_n1() -> ServerConfig:
     )
 
 
-def start() -> tuple[PeerAddresses, Dialled, ClusterState]:
-    config, transport = member_n1(), Dialled()
+def start() -> tuple[PeerAddresses, FakeTransport, ClusterState]:
+    config, transport = member_n1(), FakeTransport()
     cluster = ClusterState.founded(config.cluster)
     peer_addresses = PeerAddresses(config, transport)  # type: ignore[arg-type]
     peer_addresses.follow(cluster)
@@ -77,7 +77,7 @@ def test_the_other_members_are_dialled() -> None:
     assert own_address(member_n1(), ClusterState(1)) == Address("127.0.0.1", 11)
 
 
-def test_a_stranger_that_was_let_in_is_dialled_until_the_log_knows_it() -> None:
+def test_an_unknown_peer_is_dialled_at_its_own_address_until_the_membership_lists_it() -> None:
     peer_addresses, transport, cluster = start()
     later = ClusterState.decode(cluster.encode())
     fourth = add(later, Address("127.0.0.1", 14))
@@ -85,15 +85,15 @@ def test_a_stranger_that_was_let_in_is_dialled_until_the_log_knows_it() -> None:
     peer_addresses.follow(cluster)  # something else about the membership was applied
     assert transport.addresses[fourth] == "localhost:14"
     peer_addresses.follow(later)
-    assert transport.addresses[fourth] == "127.0.0.1:14", "as the cluster has it"
+    assert transport.addresses[fourth] == "127.0.0.1:14", "the address in the membership must take precedence"
     later.apply(CommandKind.MEMBER_REMOVE, encode_member_command(RemoveMember(fourth)), 10)
     peer_addresses.follow(later)
     assert fourth not in transport.addresses
     peer_addresses.welcome(fourth, "127.0.0.1:14", later)
-    assert fourth not in transport.addresses, "who has left is no guest"
+    assert fourth not in transport.addresses, "a removed member must not be dialled again"
 
 
-def test_a_guest_that_has_left_meanwhile_is_dialled_no_more() -> None:
+def test_an_unknown_peer_that_turns_out_to_be_removed_is_no_longer_dialled() -> None:
     peer_addresses, transport, cluster = start()
     fourth = add(cluster, Address("127.0.0.1", 14))
     peer_addresses.welcome(fourth, "127.0.0.1:14", ClusterState.founded(member_n1().cluster))
@@ -102,7 +102,7 @@ def test_a_guest_that_has_left_meanwhile_is_dialled_no_more() -> None:
     assert fourth not in transport.addresses
 
 
-def test_nonsense_and_too_many_strangers_are_not_dialled() -> None:
+def test_invalid_addresses_and_excess_unknown_peers_are_not_dialled() -> None:
     peer_addresses, transport, cluster = start()
     for address in ("", "host", "host:99999", "a b:c"):
         peer_addresses.welcome(99, address, cluster)
@@ -112,7 +112,7 @@ def test_nonsense_and_too_many_strangers_are_not_dialled() -> None:
     assert len(transport.addresses) == 2 + MAX_MEMBERS
 
 
-def test_a_member_that_calls_from_another_address_is_looked_for_there_too() -> None:
+def test_a_moved_member_is_dialled_at_its_recorded_and_reported_addresses_in_turn() -> None:
     peer_addresses, transport, cluster = start()
     n2 = next(member.id for member in cluster.members if member.name == "n2")
     peer_addresses.on_address(n2, b"127.0.0.1:99")
@@ -121,17 +121,17 @@ def test_a_member_that_calls_from_another_address_is_looked_for_there_too() -> N
         transport.calling = {n2} if now >= 20 else set()
         peer_addresses.poll(cluster, float(now))
         seen.append(transport.addresses[n2])
-    assert set(seen[:13]) == {"127.0.0.1:12"}, "as long as it does not call, and a while longer"
-    assert {"127.0.0.1:99", "127.0.0.1:12"} == set(seen[13:]), "in turn, for either may be right"
+    assert set(seen[:13]) == {"127.0.0.1:12"}, "the recorded address is used until shortly after the peer connects"
+    assert {"127.0.0.1:99", "127.0.0.1:12"} == set(seen[13:]), "both addresses must be tried"
     transport.addresses[n2] = "127.0.0.1:99"
     moved = encode_member_command(UpdateMember(n2, (Address("127.0.0.1", 98),)))
     cluster.apply(CommandKind.MEMBER_UPDATE, moved, 9)
     peer_addresses.follow(cluster)
-    assert transport.addresses[n2] == "127.0.0.1:98", "the cluster has been told"
+    assert transport.addresses[n2] == "127.0.0.1:98", "an updated membership must take precedence"
 
 
-def test_who_listens_elsewhere_says_so() -> None:
-    config, transport = member_n1(), Dialled()
+def test_a_member_announces_a_listen_address_that_differs_from_its_recorded_one() -> None:
+    config, transport = member_n1(), FakeTransport()
     cluster = ClusterState.founded(config.cluster, LEASES)
     PeerAddresses(config, transport).introduce(7, cluster)  # type: ignore[arg-type]
     for listen in ("0.0.0.0", "127.0.0.1"):
@@ -141,7 +141,7 @@ def test_who_listens_elsewhere_says_so() -> None:
 
 
 def test_a_new_member_dials_its_contacts_first() -> None:
-    config, transport = member_n1(), Dialled()
+    config, transport = member_n1(), FakeTransport()
     joined = msgspec.structs.replace(
         config, cluster=ClusterIdentity(cluster_id=5, members=()), contacts=config.cluster.members[1:]
     )

@@ -1,4 +1,4 @@
-"""The proposal queue: at most once, in order, and honest about what is known."""
+"""The proposal queue executes commands at most once and in order, and reports unknown outcomes as such."""
 
 import random
 
@@ -66,7 +66,7 @@ def test_a_sent_command_that_expires_leaves_its_outcome_unknown_and_its_number_i
     assert q.executed(1) is None
 
 
-def test_a_snapshot_settles_commands_without_their_results() -> None:
+def test_a_snapshot_completes_the_commands_it_covers_without_results() -> None:
     q = queue()
     for body in (b"a", b"b", b"c"):
         q.submit(PUT, body, body.decode(), 5.0)
@@ -76,7 +76,7 @@ def test_a_snapshot_settles_commands_without_their_results() -> None:
 
 
 @pytest.mark.parametrize("limits", [{"max_commands": 1}, {"max_bytes": 3}])
-def test_a_full_queue_refuses_and_keeps_what_it_has(limits: dict[str, int]) -> None:
+def test_a_full_queue_refuses_new_commands_and_keeps_queued_ones(limits: dict[str, int]) -> None:
     q = queue(**limits)
     q.submit(PUT, b"abc", "a", 5.0)
     with pytest.raises(Overloaded):
@@ -84,7 +84,7 @@ def test_a_full_queue_refuses_and_keeps_what_it_has(limits: dict[str, int]) -> N
     assert q.take(1000) == ProposalBatch(1, [(PUT, b"abc")])
 
 
-def test_room_is_freed_by_execution() -> None:
+def test_executing_a_command_frees_queue_capacity() -> None:
     q = queue(max_commands=1)
     q.submit(PUT, b"a", "a", 5.0)
     q.take(1000)
@@ -93,7 +93,7 @@ def test_room_is_freed_by_execution() -> None:
     assert len(q) == 1
 
 
-def test_a_command_whose_client_has_left_is_not_sent_at_all() -> None:
+def test_an_unsent_command_is_dropped_when_its_client_leaves() -> None:
     gone: set[str] = set()
     q: ProposalQueue[str] = ProposalQueue(max_commands=10, max_bytes=100, is_gone=gone.__contains__)
     q.submit(PUT, b"a", "a", 5.0)
@@ -108,7 +108,7 @@ def test_a_command_whose_client_has_left_is_not_sent_at_all() -> None:
     assert q.size_bytes == 1
 
 
-def test_commands_executed_out_of_order_are_a_bug() -> None:
+def test_out_of_order_execution_fails_an_assertion() -> None:
     q = queue()
     q.submit(PUT, b"a", "a", 5.0)
     q.submit(PUT, b"b", "b", 5.0)
@@ -117,7 +117,7 @@ def test_commands_executed_out_of_order_are_a_bug() -> None:
         q.executed(2)
 
 
-def test_stopping_tells_apart_what_was_sent() -> None:
+def test_shutdown_distinguishes_sent_from_unsent_commands() -> None:
     q = queue()
     q.submit(PUT, b"a", "sent", 5.0)
     q.take(1000)
@@ -127,7 +127,7 @@ def test_stopping_tells_apart_what_was_sent() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_over_leaders_that_lose_batches_each_command_is_executed_at_most_once_and_in_order(seed: int) -> None:
+def test_lost_and_repeated_batches_execute_each_command_at_most_once_in_order(seed: int) -> None:
     """A log that drops, repeats and delays batches, and the state machine's rule for numbers."""
     rng = random.Random(seed)
     q = queue(max_commands=10_000, max_bytes=1_000_000)

@@ -1,4 +1,4 @@
-"""What a leader proposes, and what it need not propose again."""
+"""A leader does not propose duplicate batches."""
 
 import asyncio
 import time
@@ -74,7 +74,7 @@ def with_leader(check: Callable[[Any, FakeRaft, dict[int, Session]], None]) -> N
     asyncio.run(run())
 
 
-def test_what_is_in_the_log_of_this_term_is_not_proposed_again() -> None:
+def test_a_batch_is_proposed_only_once_per_term() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         assert arrive(batch(1, 3), batch(4, 4)) == [(1, 3), (4, 4)]
         assert arrive(batch(1, 3), batch(4, 4)) == []
@@ -85,7 +85,7 @@ def test_what_is_in_the_log_of_this_term_is_not_proposed_again() -> None:
     with_leader(check)
 
 
-def test_what_was_executed_is_not_proposed_again_but_by_another_life() -> None:
+def test_executed_sequence_numbers_are_proposed_again_only_for_a_new_incarnation() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         sessions[OTHER] = Session(7, 5)
         assert arrive(batch(4, 5)) == []
@@ -95,7 +95,7 @@ def test_what_was_executed_is_not_proposed_again_but_by_another_life() -> None:
     with_leader(check)
 
 
-def test_behind_a_gap_everything_may_come_again() -> None:
+def test_a_batch_after_a_sequence_gap_can_be_proposed_again() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         assert arrive(batch(1, 1), batch(3, 4)) == [(1, 1), (3, 4)]
         assert arrive(batch(2, 2), batch(3, 4)) == [(2, 2), (3, 4)]
@@ -104,7 +104,7 @@ def test_behind_a_gap_everything_may_come_again() -> None:
     with_leader(check)
 
 
-def test_a_refused_proposal_may_come_again() -> None:
+def test_a_refused_batch_can_be_proposed_again() -> None:
     def check(arrive: Any, raft: FakeRaft, sessions: dict[int, Session]) -> None:
         raft.refuses = True
         assert arrive(batch(1, 2)) == []

@@ -1,4 +1,4 @@
-"""Members whose state outgrows its quota: writes are refused while a majority has that alarm, and go on again."""
+"""Writes are refused while a majority of the members exceeds the backend quota, and resume afterwards."""
 
 import urllib.request
 from pathlib import Path
@@ -16,7 +16,7 @@ _MIB = 1 << 20
 _VALUE = bytes(100_000)
 
 
-def test_a_quota_counts_what_is_stored_and_what_will_be() -> None:
+def test_the_quota_counts_stored_and_pending_bytes() -> None:
     quota = Quota(1000)
     quota.stored_bytes = 900
     assert not quota.check(100)
@@ -44,12 +44,12 @@ def test_a_quota_of_zero_is_unlimited() -> None:
 def fill(client: SyncClient) -> int:
     """Put keys until that is refused; returns how many there are."""
     for number in range(400):
-        if not is_taken(client, f"k{number:03}", _VALUE):
+        if not accepts_write(client, f"k{number:03}", _VALUE):
             return number
     raise AssertionError("40 MB within a quota of 8 MiB")
 
 
-def is_taken(client: SyncClient, key: str = "again", value: bytes = b"v") -> bool:
+def accepts_write(client: SyncClient, key: str = "again", value: bytes = b"v") -> bool:
     try:
         client.put(key, value)
     except RequestRefused as refusal:
@@ -79,12 +79,12 @@ def test_deleting_and_compacting_clears_the_quota_alarm(tmp_path: Path) -> None:
 
         wait_until(lambda: client.status(node.client).db_size > 4 * _MIB, "the keys have reached the file")
         client.delete("k", prefix=True)
-        assert not is_taken(client), "what was deleted is there until a compaction"
+        assert not accepts_write(client), "deleted keys must count until a compaction"
         client.compact(client.get("k").header.revision)
-        wait_until(lambda: is_taken(client), "writes are taken again")
+        wait_until(lambda: accepts_write(client), "writes are taken again")
         assert client.alarms() == ()
         wait_until(lambda: client.status(node.client).db_size_in_use < _MIB, "the compaction is through")
-        assert client.status(node.client).db_size > 4 * _MIB, "the file keeps its size, for what comes next"
+        assert client.status(node.client).db_size > 4 * _MIB, "the file keeps its size for reuse"
         assert fill(client) * len(_VALUE) > 4 * _MIB, "at least half of the quota is free again"
 
 
@@ -109,7 +109,7 @@ def test_one_member_over_its_quota_does_not_stop_writes(tmp_path: Path) -> None:
     ("text", "limit"),
     [("none", 0), ("-1", 0), ("0", 8 << 30), ("8589934592", 8 << 30), ("64MiB", 64 << 20)],
 )
-def test_the_flag_takes_what_etcd_takes_and_sizes(text: str, limit: int) -> None:
+def test_the_quota_flag_accepts_etcd_values_and_size_suffixes(text: str, limit: int) -> None:
     assert QuotaSize().convert(text, None, None) == limit
 
 

@@ -12,7 +12,7 @@ def test_reads_that_wait_together_share_a_round() -> None:
     context = reads.start_round(0.0)
     assert not reads.has_waiting
     reads.confirmed(context, 7)
-    assert reads.take_ready(6) == [], "the state is older than the question"
+    assert reads.take_ready(6) == [], "the read index has not been applied yet"
     assert reads.take_ready(7) == ["a", "b"]
     assert len(reads) == 0
 
@@ -42,7 +42,7 @@ def test_a_later_round_may_be_answered_before_an_earlier_one() -> None:
     assert reads.take_ready(3) == ["first"]
 
 
-def test_rounds_under_way_are_bounded() -> None:
+def test_the_number_of_rounds_in_flight_is_bounded() -> None:
     reads: ReadQueue[int] = ReadQueue()
     for n in range(MAX_ROUNDS):
         reads.submit(n, 10.0)
@@ -51,8 +51,8 @@ def test_rounds_under_way_are_bounded() -> None:
     assert not reads.has_waiting
 
 
-def test_a_round_without_an_answer_is_asked_again_and_any_answer_to_it_counts() -> None:
-    """The way to the leader and back may be longer than the first wait."""
+def test_an_unanswered_round_is_retried_with_the_same_context() -> None:
+    """The round trip to the leader may be longer than the first retry interval, so a late reply must count."""
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("a", 10.0)
     context = reads.start_round(1.0)
@@ -63,7 +63,7 @@ def test_a_round_without_an_answer_is_asked_again_and_any_answer_to_it_counts() 
     assert reads.due_for_retry(100.0) == []
 
 
-def test_who_arrived_later_is_not_answered_by_an_earlier_question() -> None:
+def test_a_retried_round_does_not_serve_reads_that_arrived_later() -> None:
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("early", 10.0)
     first = reads.start_round(1.0)
@@ -74,7 +74,7 @@ def test_who_arrived_later_is_not_answered_by_an_earlier_question() -> None:
     assert reads.has_waiting
 
 
-def test_the_waits_grow_and_a_new_leader_is_asked_at_once() -> None:
+def test_retries_back_off_and_restart_immediately_for_a_new_leader() -> None:
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("a", 100.0)
     context = reads.start_round(0.0)
@@ -84,10 +84,10 @@ def test_the_waits_grow_and_a_new_leader_is_asked_at_once() -> None:
     assert waits[-1] <= LONGEST_WAIT_S + 0.011
     assert len(asked) < 10
     assert reads.due_for_retry(10.0, all_of_them=True) == [context]
-    assert reads.due_for_retry(10.0 + FIRST_WAIT_S) == [context], "and then as if it were new"
+    assert reads.due_for_retry(10.0 + FIRST_WAIT_S) == [context], "the backoff must be reset"
 
 
-def test_a_confirmed_round_is_not_asked_again() -> None:
+def test_a_confirmed_round_is_not_retried() -> None:
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("a", 10.0)
     reads.confirmed(reads.start_round(0.0), 9)
@@ -95,7 +95,7 @@ def test_a_confirmed_round_is_not_asked_again() -> None:
     assert reads.take_ready(9) == ["a"]
 
 
-def test_a_round_whose_readers_have_all_gone_makes_room() -> None:
+def test_a_round_whose_reads_all_expired_frees_its_slot() -> None:
     reads: ReadQueue[int] = ReadQueue()
     for n in range(MAX_ROUNDS):
         reads.submit(n, 1.0)
@@ -106,7 +106,7 @@ def test_a_round_whose_readers_have_all_gone_makes_room() -> None:
     assert reads.has_waiting
 
 
-def test_expired_reads_leave_the_queue_wherever_they_are() -> None:
+def test_both_waiting_and_in_flight_reads_expire() -> None:
     reads: ReadQueue[str] = ReadQueue()
     reads.submit("old", 1.0)
     reads.submit("young", 5.0)

@@ -15,6 +15,6 @@ def test_a_slow_disk_that_finishes_its_writes_keeps_the_leadership():
         stall.write_finished()
 
 
-def test_nothing_moves_while_the_followers_are_no_faster():
+def test_leadership_is_not_transferred_unless_the_followers_are_ahead():
     stall = StalledLog(poll_s=0.25, election_timeout_s=0.2)
     assert not any(stall.must_transfer(is_overtaken=False) for _ in range(100))

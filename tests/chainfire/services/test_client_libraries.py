@@ -36,7 +36,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def etcd3gw(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the package and what it needs, as the file of hashes says."""
+    """Install etcd3gw and its dependencies with pinned hashes, and return the directory."""
     directory = tmp_path_factory.mktemp("etcd3gw")
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
     command += ["--require-hashes", "--target", str(directory), "-r", str(HERE / "etcd3gw.txt")]
@@ -58,11 +58,11 @@ def passed(argv: list[str], **environment: str) -> list[str]:
     return done.stdout.split()
 
 
-def test_etcd3_for_node(endpoints: list[str], node: Path) -> None:
+def test_the_node_etcd3_client_passes_its_checks(endpoints: list[str], node: Path) -> None:
     assert len(passed(["node", str(node / "etcd3.js"), *endpoints])) == 6
 
 
-def test_etcd3gw(endpoints: list[str], etcd3gw: Path) -> None:
+def test_the_etcd3gw_client_passes_its_checks(endpoints: list[str], etcd3gw: Path) -> None:
     host, _, port = endpoints[0].rpartition(":")
     program = [sys.executable, str(HERE / "etcd3gw_program.py"), host, port]
     assert len(passed(program, PYTHONPATH=str(etcd3gw))) == 5

@@ -1,4 +1,4 @@
-"""The store against a real etcd: thousands of random requests, every answer compared in meaning."""
+"""Differential test of the store: thousands of random requests must get the same replies as from etcd."""
 
 import random
 from collections.abc import Iterator
@@ -42,7 +42,7 @@ def etcd(tmp_path: Path) -> Iterator[GrpcExecutor]:
         yield executor
 
 
-class RestlessMember:
+class RestartingMember:
     """A member that now and then compacts a little, saves a checkpoint, or starts again from its last one."""
 
     def __init__(self, seed: int) -> None:
@@ -79,7 +79,7 @@ class RestlessMember:
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.release("third-party")) for seed in (1, 2))]
 )
 def test_random_requests_are_answered_as_etcd_answers_them(etcd: GrpcExecutor, seed: int) -> None:
-    member = RestlessMember(seed)
+    member = RestartingMember(seed)
     seen = run(member, etcd, RequestSource(seed), 4000)
     for outcome in ("Put ok", "Range ok", "DeleteRange ok", "Txn ok", "Compact ok", "LeaseGrant ok", "LeaseRevoke ok"):
         assert seen.get(outcome), f"the run proves nothing about {outcome!r}: {seen}"
@@ -113,7 +113,7 @@ def nested(depth: int) -> TxnRequest:
 
 
 def corner_cases() -> list[tuple[str, object]]:
-    """Requests that random ones rarely hit, each after those before it."""
+    """Return a sequence of requests that the random generator rarely produces."""
     largest = validate.MAX_REQUEST_BYTES
     txns = [
         TxnRequest(),
@@ -161,7 +161,7 @@ def corner_cases() -> list[tuple[str, object]]:
     ]
 
 
-def test_corner_cases(etcd: GrpcExecutor) -> None:
+def test_corner_cases_are_answered_as_by_etcd(etcd: GrpcExecutor) -> None:
     machine = new_machine()
     machine.skip(1, 2)
     ours = StateMachineExecutor(machine)

@@ -25,12 +25,12 @@ def facts(messages: Iterable[Any], enums: Iterable[Any], prefix: str = "") -> It
         yield from facts(message.nested_type, message.enum_type, f"{prefix}{message.name}.")
 
 
-def test_status_has_the_numbers_of_etcd_3_6() -> None:
+def test_status_response_has_the_field_numbers_of_etcd_3_6() -> None:
     fields = rpc_pb2.StatusResponse.DESCRIPTOR.fields_by_number
     assert [fields[number].name for number in (11, 12, 13)] == ["storageVersion", "dbSizeQuota", "downgradeInfo"]
 
 
-def test_every_field_is_as_kubernetes_knows_it() -> None:
+def test_every_field_matches_the_descriptors_in_kube_apiserver() -> None:
     program = find_api_server() or pytest.skip(f"no kube-apiserver: {INSTALL_HINT}")
     theirs = {}
     with program.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as data:

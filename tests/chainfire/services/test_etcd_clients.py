@@ -1,4 +1,4 @@
-"""Clients that are not ours, against a cluster of ours: etcdctl, stock grpcio, and etcd itself as the oracle."""
+"""etcdctl and grpcio work against a ChainFire cluster, and its replies match etcd's."""
 
 import json
 import os
@@ -59,7 +59,7 @@ class Etcdctl:
         return json.loads(self(*arguments, "-w", "json", **more))
 
 
-def test_put_get_delete(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
+def test_etcdctl_puts_gets_and_deletes_keys(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     assert etcdctl("put", "a", "1") == "OK\n"
     assert etcdctl("put", "a", "2", "--prev-kv") == "OK\na\n1\n"
     assert etcdctl("get", "a") == "a\n2\n"
@@ -75,7 +75,7 @@ def test_put_get_delete(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     assert etcdctl("del", "list/", "--prefix") == "5\n"
 
 
-def test_old_revisions_and_compaction(etcdctl: Etcdctl) -> None:
+def test_etcdctl_reads_old_revisions_until_they_are_compacted(etcdctl: Etcdctl) -> None:
     revision = etcdctl.json("put", "a", "old")["header"]["revision"]
     etcdctl("put", "a", "new")
     assert etcdctl("get", "a", "--rev", str(revision)) == "a\nold\n"
@@ -85,7 +85,7 @@ def test_old_revisions_and_compaction(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "a") == "a\nnew\n"
 
 
-def test_a_transaction(etcdctl: Etcdctl) -> None:
+def test_etcdctl_txn_runs_the_branch_that_the_comparison_selects(etcdctl: Etcdctl) -> None:
     etcdctl("put", "owner", "me")
     text = 'value("owner") = "me"\nversion("owner") > "0"\n\nput taken yes\nget owner\n\nput taken no\n\n'
     assert etcdctl("txn", stdin=text).split() == ["SUCCESS", "OK", "owner", "me"]
@@ -93,8 +93,8 @@ def test_a_transaction(etcdctl: Etcdctl) -> None:
     assert "duplicate key" in etcdctl("txn", stdin="\nput a 1\nput a 2\n\n\n", status=1)
 
 
-def test_leases(etcdctl: Etcdctl) -> None:
-    """``keep-alive`` is a stream that goes on until the lease is over."""
+def test_etcdctl_grants_renews_and_revokes_a_lease(etcdctl: Etcdctl) -> None:
+    """``keep-alive`` streams renewals until the lease ends."""
     lease = etcdctl("lease", "grant", "6").split()[1]
     etcdctl("put", "held", "v", "--lease", lease)
     with subprocess.Popen(
@@ -122,7 +122,7 @@ def test_leases(etcdctl: Etcdctl) -> None:
 def in_background(
     etcdctl: Etcdctl, *arguments: str, endpoints: list[str] | None = None
 ) -> Iterator["subprocess.Popen[str]"]:
-    """A command that ends when it is told to; what it prints is read line by line."""
+    """Run a long-lived etcdctl command whose output is read line by line."""
     where = ",".join(endpoints or etcdctl.endpoints)
     with subprocess.Popen(
         [etcdctl.path, "--endpoints", where, *arguments],
@@ -141,7 +141,7 @@ def lines(process: "subprocess.Popen[str]", count: int) -> list[str]:
     return [process.stdout.readline().rstrip("\n") for _ in range(count)]
 
 
-def test_watch(etcdctl: Etcdctl) -> None:
+def test_etcdctl_watch_prints_past_and_new_events(etcdctl: Etcdctl) -> None:
     revision = etcdctl.json("put", "w/a", "1")["header"]["revision"]
     with in_background(etcdctl, "watch", "w/", "--prefix", "--rev", str(revision), "--prev-kv") as watch:
         assert lines(watch, 3) == ["PUT", "w/a", "1"]
@@ -156,7 +156,7 @@ def test_watch(etcdctl: Etcdctl) -> None:
         assert lines(watch, 3) == ["PUT", "w/b", "now"]
 
 
-def test_lock_runs_a_command(etcdctl: Etcdctl) -> None:
+def test_etcdctl_lock_runs_its_command_once_the_lock_is_free(etcdctl: Etcdctl) -> None:
     with in_background(etcdctl, "lock", "l") as holder:
         [key] = lines(holder, 1)
         assert key.startswith("l/")
@@ -168,7 +168,7 @@ def test_lock_runs_a_command(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "l/", "--prefix") == ""
 
 
-def test_elect(etcdctl: Etcdctl) -> None:
+def test_etcdctl_elect_passes_leadership_to_the_next_candidate(etcdctl: Etcdctl) -> None:
     with in_background(etcdctl, "elect", "e", "first") as first, in_background(etcdctl, "elect", "e", "-l") as listener:
         key, value = lines(first, 2)
         assert (key[:2], value) == ("e/", "first")
@@ -180,7 +180,9 @@ def test_elect(etcdctl: Etcdctl) -> None:
             assert lines(listener, 2)[1] == "second"
 
 
-def test_make_mirror_from_etcd_and_to_it(etcdctl: Etcdctl, calm_cluster: ChainFire, tmp_path: Path) -> None:
+def test_etcdctl_make_mirror_copies_keys_to_and_from_etcd(
+    etcdctl: Etcdctl, calm_cluster: ChainFire, tmp_path: Path
+) -> None:
     """One etcdctl copies our keys to etcd, another one copies them back under another name."""
     etcdctl("put", "m/before", "1")
     with running_etcd(tmp_path) as etcd:
@@ -194,7 +196,7 @@ def test_make_mirror_from_etcd_and_to_it(etcdctl: Etcdctl, calm_cluster: ChainFi
             wait_until(lambda: etcdctl("get", "back/after") == "", "its deletion, too")
 
 
-def test_cluster_commands(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
+def test_etcdctl_reports_members_status_and_health(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     calm_cluster.wait_serving()
     members = etcdctl.json("member", "list")["members"]
     assert sorted(m["name"] for m in members) == ["n1", "n2", "n3"]
@@ -206,7 +208,7 @@ def test_cluster_commands(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     assert [h["health"] for h in healths] == [True] * 3
 
 
-def test_move_leader(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
+def test_etcdctl_move_leader_transfers_leadership(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     states = etcdctl.json("endpoint", "status")
     leader = states[0]["Status"]["leader"]
     at_leader = [s["Endpoint"] for s in states if s["Status"]["header"]["member_id"] == leader]
@@ -217,8 +219,8 @@ def test_move_leader(etcdctl: Etcdctl, calm_cluster: ChainFire) -> None:
     assert etcdctl("put", "after", "move") == "OK\n"
 
 
-def test_maintenance_commands(etcdctl: Etcdctl) -> None:
-    """None of them has anything to do; all of them work."""
+def test_etcdctl_defrag_alarm_and_compaction_succeed(etcdctl: Etcdctl) -> None:
+    """The commands must succeed even if they have nothing to do."""
     assert "Finished defragmenting etcd member" in etcdctl("defrag")
     assert etcdctl("alarm", "list") == ""
     assert etcdctl("alarm", "disarm") == ""
@@ -229,7 +231,7 @@ def test_maintenance_commands(etcdctl: Etcdctl) -> None:
     assert "compacted" in etcdctl("get", "k", f"--rev={revision - 1}", status=1)
 
 
-def test_grpcio_health_and_unknown_methods(calm_cluster: ChainFire) -> None:
+def test_grpcio_sees_a_serving_member_and_unimplemented_for_unknown_methods(calm_cluster: ChainFire) -> None:
     with grpc.insecure_channel(calm_cluster.endpoints[0]) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",
@@ -244,7 +246,7 @@ def test_grpcio_health_and_unknown_methods(calm_cluster: ChainFire) -> None:
         assert unknown.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_grpcio_many_calls_at_once_through_every_member(calm_cluster: ChainFire) -> None:
+def test_concurrent_grpcio_puts_through_all_members_get_distinct_revisions(calm_cluster: ChainFire) -> None:
     channels = [grpc.insecure_channel(endpoint) for endpoint in calm_cluster.endpoints]
     try:
         puts = [
@@ -265,7 +267,7 @@ def test_grpcio_many_calls_at_once_through_every_member(calm_cluster: ChainFire)
 
 
 @pytest.mark.extended
-def test_a_large_range_is_answered_while_the_cluster_goes_on(calm_cluster: ChainFire) -> None:
+def test_large_ranges_are_answered_without_causing_an_election(calm_cluster: ChainFire) -> None:
     options = [("grpc.max_receive_message_length", -1)]
     with grpc.insecure_channel(calm_cluster.leader().client, options=options) as channel:
         txn = channel.unary_unary("/etcdserverpb.KV/Txn", rpc_pb2.TxnRequest.SerializeToString)
@@ -288,7 +290,7 @@ def test_a_large_range_is_answered_while_the_cluster_goes_on(calm_cluster: Chain
 def test_random_requests_are_answered_as_etcd_answers_them(
     cluster: ChainFire, tmp_path: Path, through: str, count: int
 ) -> None:
-    """The whole way: HTTP/2, forwarding, the log, three members; every answer compared with a real etcd's."""
+    """This covers the whole path: HTTP/2, forwarding, the log and three members."""
     node = cluster.leader() if through == "leader" else cluster.followers()[0]
     ours = GrpcExecutor(node.client)
     try:

@@ -1,4 +1,4 @@
-"""What clients and proxies of etcd rely on without asking, beside real etcd where it can be asked."""
+"""Implicit etcd behaviour that clients and proxies rely on, compared with a real etcd where possible."""
 
 import http.client
 import json
@@ -47,7 +47,7 @@ def test_versions_are_numbers_that_clients_can_parse(member: str) -> None:
     assert status.plasmacloud_version == __version__
 
 
-def test_a_new_member_was_never_compacted(member: str, tmp_path: Path) -> None:
+def test_a_new_member_reports_compact_revision_minus_one(member: str, tmp_path: Path) -> None:
     def compacted(address: str) -> list[int]:
         with SyncClient([address], timeout=DEADLINE_S) as client:
             client.put("a", "1")
@@ -57,7 +57,7 @@ def test_a_new_member_was_never_compacted(member: str, tmp_path: Path) -> None:
         assert compacted(member) == compacted(etcd.address) == [-1, -1, -1]
 
 
-def test_a_request_above_the_limit_of_grpc_is_refused_and_not_in_doubt(member: str) -> None:
+def test_an_oversized_request_is_refused_with_a_known_outcome(member: str) -> None:
     with SyncClient([member], timeout=DEADLINE_S) as client:
         for size in (1_700_000, 3_000_000):
             with pytest.raises(RequestRefused):
@@ -72,7 +72,7 @@ def test_every_get_route_supports_head(member: str) -> None:
         assert same["content-type"] == headers["content-type"]
 
 
-def test_clients_with_a_password_are_told_that_they_need_none(member: str, tmp_path: Path) -> None:
+def test_auth_calls_are_answered_as_by_etcd_while_auth_is_disabled(member: str, tmp_path: Path) -> None:
     def answers(address: str) -> list[tuple[int, object]]:
         found = []
         for path in ("status", "authenticate"):
@@ -86,7 +86,7 @@ def test_clients_with_a_password_are_told_that_they_need_none(member: str, tmp_p
         assert answers(member) == [(status, as_upstream(answer)) for status, answer in answers(etcd.address)]
 
 
-def test_calls_are_counted_as_etcd_counts_them(member: str, tmp_path: Path) -> None:
+def test_grpc_metrics_count_calls_as_etcd_does(member: str, tmp_path: Path) -> None:
     def counted(address: str) -> dict[tuple[str, ...], float]:
         with SyncClient(address, timeout=DEADLINE_S) as client:
             client.put("a", "1")
@@ -123,7 +123,7 @@ def test_calls_are_counted_as_etcd_counts_them(member: str, tmp_path: Path) -> N
         assert after[name] - before[name] == grown, name
 
 
-# -- one of three members: it serves what it can alone, unless the client wants a leader to be there -----------------
+# A member without a quorum serves these calls, unless the client requires a leader.
 
 CALLS = (
     ("KV/Range", rpc_pb2.RangeRequest(key=b"x", serializable=True)),
@@ -133,7 +133,7 @@ CALLS = (
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def leaderless_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a member without a leader."""
     cluster = ChainFire(tmp_path_factory.mktemp("alone"), members=3)
     first = cluster.nodes[0]
@@ -147,8 +147,8 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(("path", "request_"), CALLS, ids=[path for path, _ in CALLS])
-def test_hasleader_holds_for_every_call(alone: str, path: str, request_: Message) -> None:
-    with grpc.insecure_channel(alone) as channel:
+def test_unary_calls_with_hasleader_fail_without_a_leader(leaderless_member: str, path: str, request_: Message) -> None:
+    with grpc.insecure_channel(leaderless_member) as channel:
         method = channel.unary_unary(f"/etcdserverpb.{path}")
         assert method(request_.SerializeToString(), timeout=DEADLINE_S)
         with pytest.raises(grpc.RpcError) as refused:
@@ -158,8 +158,8 @@ def test_hasleader_holds_for_every_call(alone: str, path: str, request_: Message
 
 
 @pytest.mark.parametrize("path", ["Watch/Watch", "Lease/LeaseKeepAlive"])
-def test_hasleader_holds_for_streams(alone: str, path: str) -> None:
-    with grpc.insecure_channel(alone) as channel:
+def test_streams_with_hasleader_fail_without_a_leader(leaderless_member: str, path: str) -> None:
+    with grpc.insecure_channel(leaderless_member) as channel:
         answers = channel.stream_stream(f"/etcdserverpb.{path}")(
             iter([b""]), timeout=DEADLINE_S, metadata=LEADER_REQUIRED
         )
@@ -168,6 +168,6 @@ def test_hasleader_holds_for_streams(alone: str, path: str) -> None:
     assert refused.value.details() == "etcdserver: no leader"
 
 
-def test_without_a_leader_a_member_is_alive_and_not_ready(alone: str) -> None:
+def test_without_a_leader_a_member_is_alive_and_not_ready(leaderless_member: str) -> None:
     pages = ("/livez", "/health?serializable=true", "/readyz", "/health")
-    assert [ask(alone, "GET", path)[0] for path in pages] == [200, 200, 503, 503]
+    assert [ask(leaderless_member, "GET", path)[0] for path in pages] == [200, 200, 503, 503]

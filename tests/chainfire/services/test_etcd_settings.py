@@ -118,7 +118,7 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
         yield started
 
 
-def test_the_limits_of_requests_are_those_of_the_flags(member: Member) -> None:
+def test_request_limits_follow_the_flags(member: Member) -> None:
     with member.connect() as client:
         client.txn(Txn().then(*(put(f"many/{number}", "") for number in range(1024))))
         client.put("large", bytes(4_000_000))
@@ -182,7 +182,7 @@ def test_old_tls_versions_and_revoked_clients_are_refused(member: Member) -> Non
     assert admitted("client", TlsPolicy())
 
 
-def test_a_revocation_list_must_not_smuggle_in_an_authority(tmp_path: Path) -> None:
+def test_a_revocation_list_file_that_contains_a_certificate_is_refused(tmp_path: Path) -> None:
     pki = make_pki(tmp_path)
     with pytest.raises(ConfigError, match="revocation lists and nothing else"):
         ServerTls(TlsFiles.of(pki, "n1"), require_client=True, policy=TlsPolicy(revoked=pki / "n2.crt"))
@@ -280,7 +280,7 @@ def test_urls_and_cipher_suites_are_translated() -> None:
     assert offered == ["ECDHE-RSA-AES256-GCM-SHA384", "ECDHE-ECDSA-CHACHA20-POLY1305"]
 
 
-def test_retention_never_compacts_what_it_has_to_keep() -> None:
+def test_compaction_targets_respect_the_retention() -> None:
     by_age, by_count, never = map(HistoryRetention, (Retention(seconds=100), Retention(revisions=50), Retention()))
     for now in range(1000):  # one revision per second
         assert max(0, now - 110) <= by_age.compaction_target(now, now) <= max(0, now - 100)

@@ -1,4 +1,4 @@
-"""Plain HTTP on a member's client port, beside real etcd: the same requests to both, and the answers compared."""
+"""The HTTP endpoints on the client port answer as etcd's do."""
 
 import http.client
 import json
@@ -119,13 +119,13 @@ def test_deeply_nested_json_is_refused(pair: Pair, depth: int) -> None:
     ("method", "path"),
     [("GET", "/"), ("POST", "/v3alpha/kv/range"), ("PUT", "/health"), ("GET", "/v3/kv/range"), ("GET", "/health")],
 )
-def test_paths_and_methods(pair: Pair, method: str, path: str) -> None:
+def test_http_paths_and_methods_get_the_same_status_as_from_etcd(pair: Pair, method: str, path: str) -> None:
     ours, theirs = ask(pair.chainfire, method, path), ask(pair.etcd, method, path)
     assert ours[0] == (405 if theirs[0] == 501 else theirs[0])  # Debian's build answers a wrong method with 501
     assert ours[2] == theirs[2] or ours[0] == 405
 
 
-def test_members_status_and_version_have_etcds_form(pair: Pair) -> None:
+def test_member_list_status_and_version_have_etcds_json_fields(pair: Pair) -> None:
     for path in ("/v3/cluster/member/list", "/v3/maintenance/status", "/v3/maintenance/hash"):
         (status, kind, ours), (_, _, theirs) = (
             ask(address, "POST", path, "{}") for address in (pair.chainfire, pair.etcd)
@@ -154,7 +154,7 @@ def test_members_status_and_version_have_etcds_form(pair: Pair) -> None:
     assert ours["etcdcluster"] == theirs["etcdcluster"]
 
 
-def test_writes_by_json_are_read_by_grpc_and_counted(pair: Pair) -> None:
+def test_a_json_write_is_visible_over_grpc_and_in_the_metrics(pair: Pair) -> None:
     def metrics() -> dict[str, float]:
         _, kind, text = ask(pair.chainfire, "GET", "/metrics")
         assert kind == "text/plain"
@@ -180,11 +180,11 @@ def test_writes_by_json_are_read_by_grpc_and_counted(pair: Pair) -> None:
         for name in after
         if name.startswith("etcd_") and not {name, re.sub(r"_(bucket|sum|count)$", "", name)} & named
     }
-    assert not unknown, "names that look like etcd's are etcd's"
+    assert not unknown, "metrics with etcd's prefix must exist in etcd"
 
 
 @pytest.mark.parametrize("version", ["--http1.1", "--http2-prior-knowledge"])
-def test_curl(pair: Pair, version: str) -> None:
+def test_curl_reads_health_pages_and_writes_a_large_value(pair: Pair, version: str) -> None:
     if shutil.which("curl") is None:
         pytest.skip("curl is not installed")
 
@@ -200,7 +200,7 @@ def test_curl(pair: Pair, version: str) -> None:
         *(f"[+]{name} ok" for name in ("linearizable_read", "data_corruption", "non_learner")),
         "ok",
     ]
-    large = "QUJD" * 100_000  # beyond every window, and beyond where curl asks before it sends
+    large = "QUJD" * 100_000  # This exceeds the flow control windows and curl's threshold for Expect: 100-continue.
     body = json.dumps({"key": "Y3VybA==", "value": large})
     command = ["curl", "-sS", "--max-time", "20", version, "-X", "POST", f"{base}/v3/kv/put", "-d", "@-"]
     done = subprocess.run(command, input=body, capture_output=True, text=True, check=True, timeout=DEADLINE_S)

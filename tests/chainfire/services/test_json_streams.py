@@ -1,4 +1,4 @@
-"""The streams of etcd's JSON gateway, beside real etcd: the way in which Patroni and others watch and renew leases."""
+"""The JSON gateway's streams, which Patroni uses for watches and lease renewals, are compared with etcd's."""
 
 import http.client
 import json
@@ -28,7 +28,7 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def both(member: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
+def addresses(member: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
     with running_etcd(tmp_path_factory.mktemp("etcd")) as etcd:
         yield member, etcd.address
 
@@ -56,9 +56,9 @@ def post(address: str, path: str, body: Document) -> Document:
         return found
 
 
-def test_a_watch_reports_the_same_events_as_on_etcd(both: tuple[str, str]) -> None:
-    told = []
-    for address in both:
+def test_a_watch_reports_the_same_events_as_on_etcd(addresses: tuple[str, str]) -> None:
+    transcripts = []
+    for address in addresses:
         first = post(address, "/v3/kv/put", {"key": "d2F0Y2hlZA==", "value": "MQ=="})["header"]["revision"]
         request = {"create_request": {"key": "d2F0Y2hlZA==", "start_revision": first, "prev_kv": True}}
         with stream(address, "/v3/watch", json.dumps(request)) as answer:
@@ -69,16 +69,16 @@ def test_a_watch_reports_the_same_events_as_on_etcd(both: tuple[str, str]) -> No
             lines.append(answer.readline())
         seen = [plain(line) for line in lines]
         text = json.dumps(seen)
-        for offset in range(3):  # the two are at other revisions
+        for offset in range(3):  # The two stores have different revisions.
             text = text.replace(f'"{int(first) + offset}"', f'"+{offset}"')
-        told.append(json.loads(text))
-    assert told[0] == told[1]
-    assert told[0][2]["result"]["events"][0]["type"] == "DELETE"
+        transcripts.append(json.loads(text))
+    assert transcripts[0] == transcripts[1]
+    assert transcripts[0][2]["result"]["events"][0]["type"] == "DELETE"
 
 
-def test_leases_are_renewed_as_in_etcd(both: tuple[str, str]) -> None:
-    told = []
-    for address in both:
+def test_leases_are_renewed_as_in_etcd(addresses: tuple[str, str]) -> None:
+    transcripts = []
+    for address in addresses:
         post(address, "/v3/lease/grant", {"ID": "78", "TTL": "60"})
         answers = []
         for body in ('{"ID":"78"}', '{"ID":"78"}{"ID":78} {"ID":"79"}', ""):
@@ -88,13 +88,13 @@ def test_leases_are_renewed_as_in_etcd(both: tuple[str, str]) -> None:
         for _, results in answers:
             for result in results:
                 del result["header"]
-        told.append(answers)
-    assert told[0] == told[1]
-    assert told[0][0] == (200, [{"ID": "78", "TTL": "60"}])
-    assert told[0][1][1][2] == {"ID": "79"}, "no TTL: there is no such lease"
+        transcripts.append(answers)
+    assert transcripts[0] == transcripts[1]
+    assert transcripts[0][0] == (200, [{"ID": "78", "TTL": "60"}])
+    assert transcripts[0][1][1][2] == {"ID": "79"}, "no TTL: there is no such lease"
 
 
-def test_a_snapshot_comes_whole(member: str) -> None:
+def test_a_snapshot_is_streamed_to_its_end(member: str) -> None:
     with stream(member, "/v3/maintenance/snapshot", "{}") as answer:
         lines = [json.loads(line)["result"] for line in answer.read().splitlines()]
     assert "remaining_bytes" not in lines[-1]
@@ -108,11 +108,11 @@ def test_a_malformed_request_is_refused(member: str, path: str, body: str) -> No
         assert json.loads(answer.read())["code"] == 3
 
 
-def test_a_filter_that_does_not_exist_is_refused_in_etcds_words(both: tuple[str, str]) -> None:
-    """By name. A number that means nothing is none, as over gRPC."""
+def test_an_unknown_watch_filter_name_is_refused_with_etcds_message(addresses: tuple[str, str]) -> None:
+    """An unknown filter number is ignored, as it is over gRPC."""
     words = 'unknown value "\\"NOPE\\"" for enum etcdserverpb.WatchCreateRequest.FilterType'
     said = []
-    for address in both:
+    for address in addresses:
         with stream(address, "/v3/watch", '{"create_request":{"key":"YQ==","filters":["NOPE"]}}') as answer:
             said.append(json.loads(answer.readline()))
         with stream(address, "/v3/watch", '{"create_request":{"key":"YQ==","filters":[7]}}') as answer:
@@ -123,20 +123,20 @@ def test_a_filter_that_does_not_exist_is_refused_in_etcds_words(both: tuple[str,
 
 
 def test_a_watch_ends_when_its_client_disconnects(member: str) -> None:
-    def open_now() -> int:
+    def open_connections() -> int:
         with closing(http.client.HTTPConnection(member, timeout=DEADLINE_S)) as connection:
             connection.request("GET", "/metrics")
             text = connection.getresponse().read().decode()
         return int(float(text.split("\nplasma_rpc_connections ")[1].split("\n")[0]))
 
-    before = open_now()
+    before = open_connections()
     with stream(member, "/v3/watch", '{"create_request":{"key":"cXVpZXQ="}}') as answer:
         assert json.loads(answer.readline())["result"]["created"]
-        assert open_now() > before
-    wait_until(lambda: open_now() <= before, "the watch has ended")
+        assert open_connections() > before
+    wait_until(lambda: open_connections() <= before, "the watch has ended")
 
 
-def test_a_client_that_reads_slowly_gets_everything(member: str) -> None:
+def test_a_slow_client_receives_all_events(member: str) -> None:
     value = b"v" * 100_000
     with (
         SyncClient([member], timeout=DEADLINE_S) as client,
@@ -150,11 +150,11 @@ def test_a_client_that_reads_slowly_gets_everything(member: str) -> None:
             events += len(json.loads(answer.readline())["result"]["events"])
 
 
-def test_http2_carries_streams_too(member: str) -> None:
+def test_json_streams_work_over_http2(member: str) -> None:
     if shutil.which("curl") is None:
         pytest.skip("curl is not installed")
     command = ["curl", "-sS", "--fail", "--max-time", "100", "--http2-prior-knowledge", "-d", "@-"]
-    for count in (1, 3, 50_000):  # the last: more than every window
+    for count in (1, 3, 50_000):  # The last count exceeds the flow control windows.
         done = subprocess.run(
             [*command, f"http://{member}/v3/lease/keepalive"],
             input=b'{"ID":"1"}' * count,
@@ -190,8 +190,8 @@ def test_a_half_closed_connection_ends_its_watch(member: str) -> None:
             pass
 
 
-def test_an_unimplemented_method_is_named(both: tuple[str, str]) -> None:
-    ours, theirs = both
+def test_an_unimplemented_method_returns_501_with_its_name(addresses: tuple[str, str]) -> None:
+    ours, theirs = addresses
     path, unknown = "/v3/maintenance/downgrade", "unknown method /etcdserverpb.Maintenance/Downgrade"
     with stream(ours, path, "{}") as answer:
         assert answer.status == 501
@@ -200,15 +200,15 @@ def test_an_unimplemented_method_is_named(both: tuple[str, str]) -> None:
         assert answer.status != 404
 
 
-def test_a_body_that_asks_for_no_watch_is_answered_at_once(member: str) -> None:
+def test_an_empty_watch_request_gets_an_empty_response(member: str) -> None:
     with stream(member, "/v3/watch", "{}") as answer:
         assert (answer.status, answer.read()) == (200, b"")
 
 
-def test_locks_and_elections_behave_as_on_etcd(both: tuple[str, str]) -> None:
-    """Each waits its turn over plain HTTP, and an observer hears who leads."""
-    told = []
-    for address in both:
+def test_locks_and_elections_behave_as_on_etcd(addresses: tuple[str, str]) -> None:
+    """Callers queue over plain HTTP, and an observer is notified of the leader."""
+    transcripts = []
+    for address in addresses:
         post(address, "/v3/lease/grant", {"ID": "80", "TTL": "60"})
         with stream(address, "/v3/lock/lock", '{"name":"YQ==","lease":"80"}') as answer:
             answers = [plain_answer(answer)]
@@ -225,11 +225,11 @@ def test_locks_and_elections_behave_as_on_etcd(both: tuple[str, str]) -> None:
             answers.append((answer.status, leader["key"], values))
         with stream(address, "/v3/election/leader", '{"name":"ZQ=="}') as answer:
             answers.append(plain_answer(answer))
-        told.append(answers)
+        transcripts.append(answers)
     for index in (1, -1):  # the two errors
-        told[1][index] = (told[1][index][0], as_upstream(told[1][index][1]))
-    assert told[0] == told[1]
-    assert told[0][1] == (500, {"error": LEASE_GONE, "code": 2, "message": LEASE_GONE})
+        transcripts[1][index] = (transcripts[1][index][0], as_upstream(transcripts[1][index][1]))
+    assert transcripts[0] == transcripts[1]
+    assert transcripts[0][1] == (500, {"error": LEASE_GONE, "code": 2, "message": LEASE_GONE})
 
 
 LEASE_GONE = "etcdserver: requested lease not found"
@@ -243,8 +243,8 @@ def plain_answer(answer: http.client.HTTPResponse) -> tuple[int, Document]:
 
 
 @pytest.mark.parametrize("path", ["/v3/lock/lock", "/v3/election/campaign"])
-def test_a_client_that_hangs_up_is_out_of_the_queue(member: str, path: str) -> None:
-    """Else it would get the lock, and keep it until its lease ends."""
+def test_a_disconnected_waiter_leaves_the_queue(member: str, path: str) -> None:
+    """Otherwise it would acquire the lock and hold it until its lease expires."""
     first, second = (post(member, "/v3/lease/grant", {"TTL": "60"})["ID"] for _ in range(2))
 
     def waiting() -> int:

@@ -27,7 +27,7 @@ class Stores(NamedTuple):
     etcd: LeaseClient
 
     def call(self, request: Message) -> Any:
-        """What both answer."""
+        """Send the request to both stores, and return their common reply."""
         ours, etcd = self.ours.call(request), self.etcd.call(request)
         assert ours == etcd, f"{request!r}: {ours} against {etcd}"
         return ours
@@ -51,7 +51,7 @@ def stores(request: pytest.FixtureRequest, calm_cluster: ChainFire, etcd_address
         store.channel.close()
 
 
-def test_a_lease_from_its_grant_to_its_end(stores: Stores) -> None:
+def test_the_lease_life_cycle_matches_etcd(stores: Stores) -> None:
     granted = stores.call(LeaseGrantRequest(ID=7, TTL=1000))
     assert (granted.ID, granted.TTL) == (7, 1000)
     for key in (b"b", b"a"):

@@ -1,4 +1,4 @@
-"""etcd's lock and election services: the same calls to a real etcd and to a cluster of ours, and what is only ours."""
+"""The lock and election services: comparisons with a real etcd, and ChainFire's additional guarantees."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,7 +19,7 @@ EXPIRED = ("UNKNOWN", "mutex: session is expired")
 
 @pytest.fixture
 def clients(tmp_path: Path) -> Iterator[tuple[LockClient, LockClient]]:
-    """Of an etcd and of a member, both new: their revisions are the same as long as their keys are."""
+    """Connect to a new etcd and a new member. Their revisions stay equal while they receive the same writes."""
     with running_etcd(tmp_path) as etcd, ChainFire(tmp_path) as cluster:
         both = LockClient(etcd.address), LockClient(cluster.endpoints[0])
         try:
@@ -41,16 +41,18 @@ def ours(calm_cluster: ChainFire) -> Iterator[LockClient]:
         client.close()
 
 
-def same(clients: tuple[LockClient, LockClient], story: Callable[[LockClient], list[Any]]) -> list[Any]:
-    """What both stores answer to the same calls."""
-    etcd, ours = map(story, clients)
+def assert_same_replies(
+    clients: tuple[LockClient, LockClient], scenario: Callable[[LockClient], list[Any]]
+) -> list[Any]:
+    """Run the scenario on both stores, assert that the replies are equal, and return them."""
+    etcd, ours = map(scenario, clients)
     for theirs, mine in zip(etcd, ours, strict=True):
         assert mine == theirs
     return ours
 
 
 def test_locks_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None:
-    def story(client: LockClient) -> list[Any]:
+    def scenario(client: LockClient) -> list[Any]:
         client.grant(7, 8, 0xABC)
         answers = [client.lock(name=b"a", lease=7), client.lock(name=b"a", lease=7), client.lock(name=b"", lease=8)]
         waiting = client.begin_lock(b"a", 0xABC)
@@ -59,7 +61,7 @@ def test_locks_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None
         answers += [client.lock(name=b"a", lease=99), client.lock(name=b"a", lease=-5), client.unlock()]
         return [*answers, client.keys(b"a/"), client.keys(b"/")]
 
-    answers = same(clients, story)
+    answers = assert_same_replies(clients, scenario)
     assert [answer.key for answer in answers[:3]] == [b"a/7", b"a/7", b"/8"]
     assert answers[4].key == b"a/abc"
     assert answers[6] == ("UNKNOWN", "etcdserver: requested lease not found")
@@ -67,7 +69,7 @@ def test_locks_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None
 
 
 def test_elections_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None:
-    def story(client: LockClient) -> list[Any]:
+    def scenario(client: LockClient) -> list[Any]:
         client.grant(7, 8)
         answers = [client.election("Leader", name=b"e")]
         first = client.election("Campaign", name=b"e", lease=7, value=b"1")
@@ -91,7 +93,7 @@ def test_elections_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> 
         answers += [client.election("Resign", leader=first.leader), outcome(waiting, CampaignResponse)]
         return [*answers, client.election("Resign", leader=first.leader), client.election("Leader", name=b"e")]
 
-    answers = same(clients, story)
+    answers = assert_same_replies(clients, scenario)
     assert answers[0] == ("UNKNOWN", "election: no leader")
     assert answers[4].kv.value == b"2"
     assert answers[6] == ("UNKNOWN", "election: not leader")
@@ -99,29 +101,29 @@ def test_elections_behave_as_on_etcd(clients: tuple[LockClient, LockClient]) -> 
 
 
 def test_observers_see_the_same_leaders_as_on_etcd(clients: tuple[LockClient, LockClient]) -> None:
-    def story(client: LockClient) -> list[Any]:
+    def scenario(client: LockClient) -> list[Any]:
         client.grant(7, 8)
-        with client.observing(b"o") as heard:
+        with client.observing(b"o") as observations:
             one = client.election("Campaign", name=b"o", lease=7, value=b"1").leader
-            said = [next(heard)]
+            said = [next(observations)]
             client.election("Proclaim", leader=one, value=b"2")
-            said.append(next(heard))
+            said.append(next(observations))
             waiting = client.begin_campaign(b"o", 8, b"3")
             client.until_keys(b"o/", 2)
             client.election("Resign", leader=one)
             outcome(waiting, CampaignResponse)
-            said.append(next(heard))
+            said.append(next(observations))
         with client.observing(b"o") as later:
             return [*said, next(later)]
 
-    assert [answer.kv.value for answer in same(clients, story)] == [b"1", b"2", b"3", b"3"]
+    assert [answer.kv.value for answer in assert_same_replies(clients, scenario)] == [b"1", b"2", b"3", b"3"]
 
 
 def test_observers_miss_no_leader(ours: LockClient) -> None:
-    """Also one that led for a moment only, before the observer had looked."""
-    with ours.observing(b"short") as heard:
+    """This includes a leader that resigned before the observer read its stream."""
+    with ours.observing(b"short") as observations:
         ours.election("Campaign", name=b"short", lease=7, value=b"0")
-        assert next(heard).kv.value == b"0"
+        assert next(observations).kv.value == b"0"
         leader = ours.election("Leader", name=b"short").kv
         for number in range(1, 30):
             lease, other = (8, 7) if number % 2 else (7, 8)
@@ -129,11 +131,11 @@ def test_observers_miss_no_leader(ours: LockClient) -> None:
             ours.until_keys(b"short/", 2)
             ours.unlock(key=b"short/%d" % other)
             assert outcome(waiting, CampaignResponse).leader.rev > leader.create_revision
-        assert [int(next(heard).kv.value) for _ in range(1, 30)] == list(range(1, 30))
+        assert [int(next(observations).kv.value) for _ in range(1, 30)] == list(range(1, 30))
 
 
-def test_users_lock_what_their_roles_permit(clients: tuple[LockClient, LockClient]) -> None:
-    def story(client: LockClient) -> list[Any]:
+def test_locking_requires_permission_on_the_lock_keys(clients: tuple[LockClient, LockClient]) -> None:
+    def scenario(client: LockClient) -> list[Any]:
         client.grant(7)
         for name in ("root", "ann"):
             client.auth("UserAdd", name=name, password="secret")
@@ -153,7 +155,7 @@ def test_users_lock_what_their_roles_permit(clients: tuple[LockClient, LockClien
             ]
         return answers
 
-    answers = same(clients, story)
+    answers = assert_same_replies(clients, scenario)
     assert answers[0] == ("UNKNOWN", "etcdserver: user name is empty")
     assert answers[1].key == b"mine/7"
     assert answers[5:] == [("UNKNOWN", "etcdserver: permission denied")] * 4
@@ -170,7 +172,7 @@ def test_a_caller_without_a_lease_is_granted_one(ours: LockClient) -> None:
     assert not ours.keys(b"free")
 
 
-def test_a_proclamation_that_names_no_lease_keeps_the_leaders(ours: LockClient) -> None:
+def test_proclaim_without_a_lease_keeps_the_leaders_lease(ours: LockClient) -> None:
     leader = ours.election("Campaign", name=b"kept", lease=7, value=b"1").leader
     leader.lease = 0
     ours.election("Proclaim", leader=leader, value=b"2")
@@ -223,7 +225,7 @@ def test_a_cancelled_waiter_leaves_the_queue(ours: LockClient, lease: int) -> No
 
 
 def test_a_reconnecting_waiter_keeps_its_place(ours: LockClient) -> None:
-    """A client whose connection broke asks again; its old call ends later, and must not take the place away."""
+    """The client retries after a broken connection. The later end of its old call must not remove its key."""
     ours.lock(name=b"back", lease=7)
     broken = ours.begin_lock(b"back", 8)
     ours.until_keys(b"back/", 2)
@@ -272,7 +274,7 @@ def test_a_waiter_survives_a_failover_and_the_loss_of_its_member(cluster: ChainF
 
 
 def test_a_queue_longer_than_one_page_advances(ours: LockClient) -> None:
-    """Keys of others count as in etcd, and whoever deletes them moves the queue."""
+    """As in etcd, any key under the prefix is a queue entry, and deleting it advances the queue."""
     ours.put(*(b"deep/%04d" % n for n in range(1200)))
     waiting = ours.begin_lock(b"deep", 7)
     ours.until_keys(b"deep/", 1201)
@@ -283,16 +285,16 @@ def test_a_queue_longer_than_one_page_advances(ours: LockClient) -> None:
     assert outcome(waiting, LockResponse).key == b"deep/7"
 
 
-def test_an_observer_hears_a_successor_that_is_older_than_the_last_proclamation(ours: LockClient) -> None:
+def test_an_observer_sees_a_successor_that_campaigned_before_the_last_proclaim(ours: LockClient) -> None:
     first = ours.election("Campaign", name=b"older", lease=7, value=b"a").leader
-    with ours.observing(b"older") as heard:
-        assert next(heard).kv.value == b"a"
+    with ours.observing(b"older") as observations:
+        assert next(observations).kv.value == b"a"
         waiting = ours.begin_campaign(b"older", 8, b"b")
         ours.until_keys(b"older/", 2)
         ours.election("Proclaim", leader=first, value=b"a, moved")
         ours.election("Resign", leader=first)
         outcome(waiting, CampaignResponse)
-        assert [next(heard).kv.value for _ in range(2)] == [b"a, moved", b"b"]
+        assert [next(observations).kv.value for _ in range(2)] == [b"a, moved", b"b"]
 
 
 @pytest.mark.extended

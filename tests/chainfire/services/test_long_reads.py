@@ -1,4 +1,4 @@
-"""Reads that take long: together within a budget, oldest first, and each of them sees one state."""
+"""Long reads share a time budget, run oldest first, and each see a consistent snapshot."""
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
@@ -35,8 +35,8 @@ from plasmacloud.rpc.status import StatusCode
 KEYS = 4000
 
 
-class Loop:
-    """ReadScheduler by hand; the clock is the test's."""
+class FakeLoop:
+    """A ReadScheduler that the test steps, with a fake clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -60,7 +60,7 @@ class Loop:
             callback()
 
 
-class Call:
+class FakeCall:
     """A unary call."""
 
     def __init__(self) -> None:
@@ -90,12 +90,12 @@ class Call:
 
 class Rig:
     def __init__(self) -> None:
-        self.loop = Loop()
+        self.loop = FakeLoop()
         self.reads = LongReads(self.loop)  # type: ignore[arg-type]
-        self.slices: list[int] = []  # whose, in order
+        self.slices: list[int] = []  # The number of the read that ran each slice.
         self.closed: list[int] = []
 
-    def read(self, number: int, slices: int, cost_s: float = 0.0) -> Call:
+    def read(self, number: int, slices: int, cost_s: float = 0.0) -> FakeCall:
         def work() -> Work[bytes]:
             try:
                 for _ in range(slices):
@@ -106,7 +106,7 @@ class Rig:
             finally:
                 self.closed.append(number)
 
-        call = Call()
+        call = FakeCall()
         started = work()
         next(started)
         self.slices.clear()
@@ -114,14 +114,14 @@ class Rig:
         return call
 
 
-def test_the_oldest_advance_together_and_the_others_wait() -> None:
+def test_only_the_oldest_reads_run_concurrently() -> None:
     rig = Rig()
     calls = [rig.read(number, 5) for number in range(30)]
     rig.loop.turn()
     assert rig.slices == list(range(ADVANCING))
     while not calls[0].done:
         rig.loop.turn()
-    assert set(rig.slices) == set(range(ADVANCING)), "nobody else has begun"
+    assert set(rig.slices) == set(range(ADVANCING)), "later reads must not have started"
     for _ in range(100):
         rig.loop.turn()
     assert [call.body for call in calls] == [b"%d" % number for number in range(30)]
@@ -130,7 +130,7 @@ def test_the_oldest_advance_together_and_the_others_wait() -> None:
     assert len(rig.reads) == 0
 
 
-def test_a_turn_is_no_longer_than_its_budget_and_one_slice() -> None:
+def test_a_loop_iteration_exceeds_its_budget_by_at_most_one_slice() -> None:
     rig = Rig()
     calls = [rig.read(number, 7, cost_s=BUDGET_S / 2.5) for number in range(10)]
     turns = 0
@@ -141,10 +141,10 @@ def test_a_turn_is_no_longer_than_its_budget_and_one_slice() -> None:
         turns += 1
         assert turns < 100
     taken = rig.slices[:ADVANCING]
-    assert taken == list(range(ADVANCING)), "and each had its slice before anybody had the next one"
+    assert taken == list(range(ADVANCING)), "slices must be scheduled round-robin"
 
 
-def test_who_gives_up_lets_go_at_once() -> None:
+def test_a_cancelled_read_is_closed_immediately() -> None:
     rig = Rig()
     first, second = rig.read(1, 5), rig.read(2, 5)
     rig.loop.turn()
@@ -157,7 +157,7 @@ def test_who_gives_up_lets_go_at_once() -> None:
     assert second.on_cancel is None
 
 
-def test_who_has_a_large_answer_to_read_yet_waits_and_holds_up_nobody() -> None:
+def test_a_read_whose_client_has_an_unread_reply_does_not_block_other_reads() -> None:
     rig = Rig()
     occupied = [rig.read(number, 3) for number in range(ADVANCING)]
     for call in occupied:
@@ -188,14 +188,14 @@ def test_who_has_a_large_answer_to_read_yet_waits_and_holds_up_nobody() -> None:
     assert not rig.loop.later, "no timers while there is nothing to do"
 
 
-def test_an_error_ends_one_read() -> None:
+def test_an_error_fails_only_the_affected_read() -> None:
     rig = Rig()
 
     def broken(error: Exception) -> Work[bytes]:
         yield 1000
         raise error
 
-    refused, crashed, fine = Call(), Call(), rig.read(3, 3)
+    refused, crashed, fine = FakeCall(), FakeCall(), rig.read(3, 3)
     for call, error in ((refused, COMPACTED()), (crashed, ValueError("a bug"))):
         work = broken(error)
         next(work)
@@ -208,7 +208,7 @@ def test_an_error_ends_one_read() -> None:
     assert fine.body == b"3"
 
 
-def test_no_more_than_so_many_wait() -> None:
+def test_reads_beyond_the_queue_limit_are_refused() -> None:
     rig = Rig()
     for number in range(MAX_WAITING):
         rig.read(number, 3)
@@ -236,7 +236,7 @@ class CountingStore(DictStore):
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
-def test_of_large_records_few_are_read_at_a_time(keys_only: bool) -> None:
+def test_large_records_are_loaded_in_small_batches(keys_only: bool) -> None:
     saved = CountingStore()
     machine = new_machine(saved)
     for number in range(100):
@@ -254,7 +254,7 @@ def test_of_large_records_few_are_read_at_a_time(keys_only: bool) -> None:
     assert max(saved.taken() for _ in comparing) == 16
 
 
-# One state
+# Snapshot isolation
 
 
 @pytest.fixture
@@ -269,11 +269,11 @@ def everything(**more: int) -> RangeRequest:
     return RangeRequest(key=b"k", range_end=b"l", **more)
 
 
-def reading(*ranges: RangeRequest) -> TxnRequest:
+def read_only_txn(*ranges: RangeRequest) -> TxnRequest:
     return TxnRequest(success=[RequestOp(request_range=request) for request in ranges])
 
 
-def disturb(store: MvccStore, round_: int) -> None:
+def write_and_compact(store: MvccStore, round_: int) -> None:
     for number in range(round_ % 7, KEYS, 500):
         store.put(PutRequest(key=b"k%05d" % number, value=b"new"))
     store.delete_range(DeleteRangeRequest(key=b"k%05d" % (KEYS - 1 - round_)))
@@ -282,23 +282,25 @@ def disturb(store: MvccStore, round_: int) -> None:
     store.compact_step(100_000)
 
 
-def disturbed(store: MvccStore, work: Work[bytes], rounds: Iterator[int]) -> Work[bytes]:
-    """The work, with writes and compactions behind each of its slices."""
+def with_concurrent_writes(store: MvccStore, work: Work[bytes], rounds: Iterator[int]) -> Work[bytes]:
+    """Run the work, with writes and compactions after each slice."""
     while True:
         try:
             cost = next(work)
         except StopIteration as done:
             return done.value  # type: ignore[no-any-return]
-        disturb(store, next(rounds))
+        write_and_compact(store, next(rounds))
         yield cost
 
 
-def test_a_transaction_that_reads_sees_one_state_whatever_is_written_meanwhile(store: MvccStore) -> None:
-    request = reading(everything(), RangeRequest(key=b"k00003"), everything(limit=100), RangeRequest(key=b"k03999"))
+def test_a_read_only_transaction_is_isolated_from_concurrent_writes(store: MvccStore) -> None:
+    request = read_only_txn(
+        everything(), RangeRequest(key=b"k00003"), everything(limit=100), RangeRequest(key=b"k03999")
+    )
     expected = TxnResponse.FromString(store.read_txn(request))
     assert len(expected.responses[0].response_range.kvs) == KEYS
     rounds = itertools.count()
-    body = finish(disturbed(store, store.read_txn_work(request), rounds))
+    body = finish(with_concurrent_writes(store, store.read_txn_work(request), rounds))
     assert next(rounds) > 20
     assert TxnResponse.FromString(body) == expected
     assert store._pins == {}
@@ -309,15 +311,15 @@ def newer_than(revision: int, result: int) -> Compare:
     return Compare(key=b"k", range_end=b"l", target=Compare.MOD, result=result, mod_revision=revision)  # type: ignore[arg-type]
 
 
-def test_comparisons_see_that_state_too(store: MvccStore) -> None:
-    """All keys are as old as they were; of one that is written or deleted, or made, meanwhile, nothing is known."""
+def test_comparisons_are_isolated_from_concurrent_writes(store: MvccStore) -> None:
+    """Keys that are changed, deleted or created during the comparison do not affect it."""
     revision = store.revision
-    request = reading(RangeRequest(key=b"k", range_end=b"l", count_only=True))
+    request = read_only_txn(RangeRequest(key=b"k", range_end=b"l", count_only=True))
     compares = [newer_than(revision + 1, Compare.LESS), newer_than(0, Compare.GREATER)]
     compares.append(Compare(key=b"k90000", target=Compare.CREATE, result=Compare.EQUAL, create_revision=0))
     request.compare.extend(compares)
     rounds = itertools.count()
-    reply = TxnResponse.FromString(finish(disturbed(store, store.read_txn_work(request), rounds)))
+    reply = TxnResponse.FromString(finish(with_concurrent_writes(store, store.read_txn_work(request), rounds)))
     assert next(rounds) > 2 * KEYS // store.chunk_keys - 5
     assert reply.succeeded
     assert reply.header.revision == revision
@@ -326,36 +328,36 @@ def test_comparisons_see_that_state_too(store: MvccStore) -> None:
         assert not TxnResponse.FromString(store.read_txn(TxnRequest(compare=[comparison]))).succeeded
 
 
-def test_a_revision_that_is_written_meanwhile_is_still_one_of_the_future(store: MvccStore) -> None:
-    request = reading(RangeRequest(key=b"k00003", revision=store.revision + 1))
+def test_a_revision_written_during_a_transaction_counts_as_a_future_revision(store: MvccStore) -> None:
+    request = read_only_txn(RangeRequest(key=b"k00003", revision=store.revision + 1))
     request.compare.append(newer_than(0, Compare.GREATER))
     with pytest.raises(RpcRefusal) as refused:
-        finish(disturbed(store, store.read_txn_work(request), itertools.count()))
+        finish(with_concurrent_writes(store, store.read_txn_work(request), itertools.count()))
     assert refused.value == FUTURE_REVISION()
     assert store._pins == {}
 
 
-def test_a_transaction_that_is_given_up_holds_up_no_compaction(store: MvccStore) -> None:
-    work = store.read_txn_work(reading(everything(), everything()))
+def test_a_cancelled_transaction_unblocks_compaction(store: MvccStore) -> None:
+    work = store.read_txn_work(read_only_txn(everything(), everything()))
     next(work)
-    disturb(store, 0)
+    write_and_compact(store, 0)
     assert not store.may_compact
     work.close()
     assert store.may_compact
     assert store._pins == {}
 
 
-def test_a_past_that_is_compacted_meanwhile_is_refused_and_the_present_is_not(store: MvccStore) -> None:
-    work = store.read_txn_work(reading(everything(), everything(revision=100)))
+def test_a_transaction_is_refused_if_its_old_revision_is_compacted_meanwhile(store: MvccStore) -> None:
+    work = store.read_txn_work(read_only_txn(everything(), everything(revision=100)))
     with pytest.raises(RpcRefusal) as refused:
-        finish(disturbed(store, work, itertools.count()))
+        finish(with_concurrent_writes(store, work, itertools.count()))
     assert refused.value == COMPACTED()
     assert store._pins == {}
 
 
 @pytest.mark.parametrize("slices", [0, 1, None])
-def test_a_query_as_work_lets_go_of_its_revision(store: MvccStore, slices: int | None) -> None:
-    """Also when it is closed before its turn has come."""
+def test_a_finished_or_closed_query_unpins_its_revision(store: MvccStore, slices: int | None) -> None:
+    """This also holds if the query is closed before its first slice."""
     query = store.begin_range(everything())
     assert isinstance(query, RangeQuery)
     work = query_work(query)
@@ -369,13 +371,13 @@ def test_a_query_as_work_lets_go_of_its_revision(store: MvccStore, slices: int |
     assert store._pins == {}
 
 
-def test_reads_that_are_refused_or_given_up_before_their_turn_let_go(store: MvccStore) -> None:
+def test_refused_and_cancelled_reads_unpin_their_revisions(store: MvccStore) -> None:
     rig = Rig()
     calls = []
     for _ in range(MAX_WAITING + 1):
         query = store.begin_range(everything())
         assert isinstance(query, RangeQuery)
-        calls.append(Call())
+        calls.append(FakeCall())
         rig.reads.add(calls[-1], query_work(query))  # type: ignore[arg-type]
     assert calls[-1].failure is not None
     for call in calls[:-1]:

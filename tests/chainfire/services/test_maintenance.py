@@ -1,4 +1,4 @@
-"""Housekeeping as clients see it: compaction until it is done, snapshots on a full disk, how much log is kept."""
+"""Maintenance as clients see it: physical compaction, snapshots on a full disk, and log retention."""
 
 import asyncio
 import threading
@@ -49,7 +49,7 @@ def write(host: MembershipServer, times: int) -> None:
             put(rpc_pb2.PutRequest(key=b"k", value=b"%d" % n).SerializeToString(), timeout=DEADLINE_S)
 
 
-def test_a_physical_compaction_is_answered_when_the_past_is_removed() -> None:
+def test_a_physical_compaction_replies_only_after_the_history_is_removed() -> None:
     with running_membership_server() as host, grpc.insecure_channel(host.endpoint) as channel:
         host.compacts = False
         write(host, 50)
@@ -58,13 +58,13 @@ def test_a_physical_compaction_is_answered_when_the_past_is_removed() -> None:
         while store.compaction is None:
             threading.Event().wait(0.001)
         with pytest.raises(grpc.FutureTimeoutError):
-            future.result(0.2)  # nobody has done it yet
+            future.result(0.2)  # The compaction has not run yet.
         while not store.compact_step(7):
             assert not future.done()
         assert future.result(DEADLINE_S).header.revision == 51
 
 
-def test_a_logical_compaction_is_answered_at_once() -> None:
+def test_a_logical_compaction_replies_before_the_history_is_removed() -> None:
     with running_membership_server() as host, grpc.insecure_channel(host.endpoint) as channel:
         host.compacts = False
         write(host, 50)
@@ -72,7 +72,7 @@ def test_a_logical_compaction_is_answered_at_once() -> None:
         assert host.machine.store.compaction is not None
 
 
-def test_a_refused_physical_compaction_is_refused_at_once() -> None:
+def test_a_physical_compaction_of_a_future_revision_is_refused() -> None:
     with running_membership_server() as host, grpc.insecure_channel(host.endpoint) as channel:
         with pytest.raises(grpc.RpcError) as refused:
             compact(channel, 4000, physical=True).result(DEADLINE_S)
@@ -124,7 +124,7 @@ def checkpointer(machine: StateMachine, store: FullStore) -> Checkpointer:
     return Checkpointer(replica, store, None, interval_s=1.0, on_fatal=fatal)  # type: ignore[arg-type]
 
 
-def test_a_caller_that_cannot_wait_for_space_gets_an_error_and_nothing_is_lost() -> None:
+def test_an_immediate_checkpoint_fails_on_a_full_disk_and_loses_nothing() -> None:
     async def main() -> None:
         store = FullStore()
         machine = new_machine(store.inner)
@@ -140,14 +140,14 @@ def test_a_caller_that_cannot_wait_for_space_gets_an_error_and_nothing_is_lost()
         await keeper.save_now()
         again = new_machine(store.inner)
         assert (again.applied_index, again.state_hash()) == (3, machine.state_hash())
-        assert store.commits == 2, "what had been taken before, and the rest"
+        assert store.commits == 2, "the failed checkpoint and then a new one must be committed"
         await keeper.save_now()
         assert store.commits == 2, "there is nothing to save"
 
     asyncio.run(main())
 
 
-def test_a_caller_that_waits_for_space_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_checkpoint_waiting_for_space_does_not_block_an_immediate_one(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setattr("plasmacloud.chainfire.replica.checkpoints._RETRY_S", 0.01)
         store = FullStore()
@@ -169,7 +169,7 @@ def test_a_caller_that_waits_for_space_does_not_block_others(monkeypatch: pytest
 
 
 def snapshot_status(make: Callable[[Path], Coroutine[Any, Any, None]], directory: Path) -> tuple[grpc.StatusCode, str]:
-    """How the Snapshot call of a member ends that makes snapshots so."""
+    """Return the status of a Snapshot call to a member that uses the given snapshot function."""
 
     async def main() -> tuple[grpc.StatusCode, str]:
         table = ServiceTable()
@@ -238,45 +238,45 @@ def member(id: int, match: int, role: MemberRole = MemberRole.VOTER, **more: Any
     return MemberView(id=id, name=f"n{id}", role=role, match=match, **fields)
 
 
-def test_the_log_is_kept_for_every_voter_also_for_a_silent_one() -> None:
+def test_the_log_is_retained_even_for_an_unreachable_voter() -> None:
     assert min_match_index(view(member(1, 1000), member(2, 990), member(3, 400, active=False))) == 400
     assert min_match_index(view(member(1, 1000), member(2, 0, MemberRole.LEAVING, state="probe"))) == 0
 
 
-def test_the_log_is_kept_for_learners_that_follow_it_and_for_no_other() -> None:
+def test_the_log_is_retained_only_for_learners_that_are_replicating() -> None:
     voters = (member(1, 1000), member(2, 990))
     assert min_match_index(view(*voters, member(4, 700, MemberRole.LEARNER))) == 700
     for absent in (
-        member(4, 0, MemberRole.LEARNER, state="probe", active=False),  # never came
-        member(4, 700, MemberRole.LEARNER, active=False),  # went
-        member(4, 0, MemberRole.LEARNER, state="snapshot"),  # gets a snapshot, which keeps what follows it
+        member(4, 0, MemberRole.LEARNER, state="probe", active=False),  # never connected
+        member(4, 700, MemberRole.LEARNER, active=False),  # disconnected
+        member(4, 0, MemberRole.LEARNER, state="snapshot"),  # The snapshot transfer retains the log itself.
     ):
         assert min_match_index(view(*voters, absent)) == 990
 
 
-# --- one at a time ---------------------------------------------------------------------------------------------------
+# Concurrency limits
 
 
-class Making:
-    """Makes snapshots when it is told to, and knows how many it makes at once."""
+class GatedSnapshotMaker:
+    """Finishes snapshots when the test allows it, and records the peak concurrency."""
 
     def __init__(self) -> None:
         self.now = self.most = self.made = 0
-        self.go_on = asyncio.Event()
+        self.proceed = asyncio.Event()
 
     async def __call__(self, path: Path) -> None:
         self.now += 1
         self.most = max(self.most, self.now)
-        await self.go_on.wait()
+        await self.proceed.wait()
         path.write_bytes(b"x" * 100)
         self.now -= 1
         self.made += 1
 
 
-def maintenance(host: MembershipServer, making: Making, directory: Path) -> ServiceTable:
+def maintenance(host: MembershipServer, maker: GatedSnapshotMaker, directory: Path) -> ServiceTable:
     table = ServiceTable()
     MaintenanceService(
-        host, size_bytes=lambda: (0, 0), hand_over_timeout_s=1.0, make_snapshot=making, directory=directory
+        host, size_bytes=lambda: (0, 0), hand_over_timeout_s=1.0, make_snapshot=maker, directory=directory
     ).register(table)
     return table
 
@@ -292,26 +292,26 @@ async def save(channel: Channel) -> int:
     return size
 
 
-def test_snapshots_for_clients_are_made_one_at_a_time_also_when_they_give_up(tmp_path: Path) -> None:
-    """Each keeps a worker thread busy, and checkpoints need those, too."""
+def test_client_snapshots_are_made_one_at_a_time_even_if_callers_cancel(tmp_path: Path) -> None:
+    """Each snapshot occupies a worker thread, which checkpoints also need."""
 
     async def main() -> None:
-        making = Making()
-        server = Server(maintenance(MembershipServer(), making, tmp_path))
+        maker = GatedSnapshotMaker()
+        server = Server(maintenance(MembershipServer(), maker, tmp_path))
         host, port = await server.start("127.0.0.1", 0)
         channel = Channel(host, port)
         try:
             impatient = [asyncio.create_task(save(channel)) for _ in range(5)]
             patient = [asyncio.create_task(save(channel)) for _ in range(3)]
-            await wait_until_async(lambda: making.now == 1)
+            await wait_until_async(lambda: maker.now == 1)
             for task in impatient:
                 task.cancel()
             await asyncio.wait(impatient)
             await wait_until_async(lambda: len(server._tasks) == 3)
-            assert (making.most, making.made) == (1, 0), "nobody waits for it, and it is not over yet"
-            making.go_on.set()
+            assert (maker.most, maker.made) == (1, 0), "the cancelled snapshot must still be running"
+            maker.proceed.set()
             assert await asyncio.gather(*patient) == [100] * 3
-            assert (making.most, making.made) == (1, 4), "who left before it began gets none"
+            assert (maker.most, maker.made) == (1, 4), "no snapshot is made for a caller that cancelled while queued"
         finally:
             await channel.close()
             await server.close(0.0)
@@ -344,7 +344,7 @@ def test_hashes_are_computed_one_at_a_time(tmp_path: Path, monkeypatch: pytest.M
         host = MembershipServer()
         for number in range(100):
             host.machine.store.put(rpc_pb2.PutRequest(key=b"%03d" % number, value=b"v"))
-        table = maintenance(host, Making(), tmp_path)
+        table = maintenance(host, GatedSnapshotMaker(), tmp_path)
         path = "/etcdserverpb.Maintenance/HashKV"
         calls = [asyncio.create_task(call_locally(table, path, b"", metadata=[])) for _ in range(6)]
         await asyncio.sleep(0)

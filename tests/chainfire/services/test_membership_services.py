@@ -1,4 +1,4 @@
-"""The membership services on the wire: etcd's own answers, etcd's own clients, ours."""
+"""The membership RPCs, compared with etcd and called through etcdctl and our client."""
 
 import json
 import os
@@ -32,7 +32,7 @@ def host() -> Iterator[MembershipServer]:
 
 
 @pytest.fixture
-def three() -> Iterator[MembershipServer]:
+def three_members() -> Iterator[MembershipServer]:
     with running_membership_server(THREE) as running:
         yield running
 
@@ -63,7 +63,7 @@ class Api:
         raise AssertionError("at least one attempt is made")
 
 
-def _etcds() -> Api:
+def _etcd_api() -> Api:
     """etcd drops a change of membership that follows too closely on the one before; such a call is never answered."""
     return Api("unused.invalid:1", deadline_s=ETCD_DEADLINE_S, attempts=3)
 
@@ -117,9 +117,9 @@ class Both:
         return name, urls, learner, bool(member.name), bool(member.clientURLs)
 
 
-def test_answers_are_those_of_etcd(host: MembershipServer, tmp_path: Path) -> None:
+def test_membership_replies_match_etcd(host: MembershipServer, tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd:
-        etcds = _etcds()
+        etcds = _etcd_api()
         etcds.channel = etcd._channel
         both = Both(Api(host.endpoint), etcds)
         add, remove, update, promote = (f"Cluster/Member{what}" for what in ("Add", "Remove", "Update", "Promote"))
@@ -160,9 +160,9 @@ def test_answers_are_those_of_etcd(host: MembershipServer, tmp_path: Path) -> No
         both(add, new="again", peerURLs=["http://127.0.0.1:4"], isLearner=True)
 
 
-def test_refusals_of_hashes_are_those_of_etcd(host: MembershipServer, tmp_path: Path) -> None:
+def test_hashkv_errors_match_etcd(host: MembershipServer, tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd:
-        ours, etcds = Api(host.endpoint), _etcds()
+        ours, etcds = Api(host.endpoint), _etcd_api()
         etcds.channel = etcd._channel
         for api in (ours, etcds):
             for n in range(5):
@@ -186,24 +186,24 @@ def api_compact(api: Api, revision: int) -> None:
     api.channel.unary_unary("/etcdserverpb.KV/Compact")(request.SerializeToString(), timeout=DEADLINE_S)
 
 
-# -- what is better than etcd --------------------------------------------------------------------------------------
+# Differences from etcd
 
 
-def test_adding_a_voter_returns_a_learner_at_once_and_blocks_nobody(three: MembershipServer) -> None:
-    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
+def test_new_voters_start_as_learners_and_do_not_block_further_additions(three_members: MembershipServer) -> None:
+    with SyncClient([three_members.endpoint], timeout=DEADLINE_S) as client:
         for n in range(5):
             added = client.member_add([f"http://127.0.0.1:{3000 + n}"])
             assert added.member.is_learner
-            three.seen[added.member.id] = NEVER_CAME
-        assert len(three.cluster.conf.learners) == 5
-        assert len(three.cluster.conf.voters) == 3
+            three_members.seen[added.member.id] = NEVER_CAME
+        assert len(three_members.cluster.conf.learners) == 5
+        assert len(three_members.cluster.conf.voters) == 3
         view = client.cluster_view()
     assert view.from_leader
     assert [m.promote for m in view.members if m.role == "learner"] == [True] * 5
     assert {m.state for m in view.members} == {"leader", "replicate", "probe"}
 
 
-def test_too_many_learners(host: MembershipServer) -> None:
+def test_learners_beyond_the_limit_are_refused(host: MembershipServer) -> None:
     with SyncClient([host.endpoint], timeout=DEADLINE_S) as client:
         for n in range(MAX_LEARNERS):
             client.member_add([f"http://127.0.0.1:{3000 + n}"], learner=True)
@@ -211,37 +211,37 @@ def test_too_many_learners(host: MembershipServer) -> None:
             client.member_add(["http://127.0.0.1:4000"], learner=True)
 
 
-def test_a_learner_is_promoted_when_it_is_in_sync(three: MembershipServer) -> None:
-    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
+def test_a_learner_is_promoted_when_it_is_in_sync(three_members: MembershipServer) -> None:
+    with SyncClient([three_members.endpoint], timeout=DEADLINE_S) as client:
         learner = client.member_add(["http://127.0.0.1:3000"], learner=True).member
-        three.seen[learner.id] = LAGS
+        three_members.seen[learner.id] = LAGS
         with pytest.raises(RequestRefused, match="in sync with leader") as refused:
             client.member_promote(learner.id)
         assert refused.value.code is StatusCode.FAILED_PRECONDITION
-        three.seen[learner.id] = {}
+        three_members.seen[learner.id] = {}
         after = client.member_promote(learner.id)
         assert not any(member.is_learner for member in after.members)
 
 
-def test_a_change_that_would_cost_the_quorum_is_refused(three: MembershipServer) -> None:
-    names = {member.name: member.id for member in three.cluster.members}
-    three.seen[names["n3"]] = {"last_contact_ticks": 100_000}
-    with SyncClient([three.endpoint], timeout=DEADLINE_S, retry=NO_RETRY) as client:
+def test_a_change_that_would_cost_the_quorum_is_refused(three_members: MembershipServer) -> None:
+    names = {member.name: member.id for member in three_members.cluster.members}
+    three_members.seen[names["n3"]] = {"last_contact_ticks": 100_000}
+    with SyncClient([three_members.endpoint], timeout=DEADLINE_S, retry=NO_RETRY) as client:
         with pytest.raises(Unavailable, match="unhealthy cluster"):
             client.member_remove(names["n2"])
         client.member_remove(names["n3"])
-        assert len(three.cluster.conf.voters) == 2
+        assert len(three_members.cluster.conf.voters) == 2
 
 
-def test_the_client_knows_that_a_refusal_changed_nothing(host: MembershipServer) -> None:
+def test_removing_the_last_voter_raises_request_refused(host: MembershipServer) -> None:
     with SyncClient([host.endpoint], timeout=DEADLINE_S) as client, pytest.raises(RequestRefused) as refused:
         client.member_remove(host.member_id)
     assert (refused.value.code, refused.value.reason) == (NOT_ENOUGH_STARTED.code, NOT_ENOUGH_STARTED.message)
 
 
-def test_admin_adds_by_name_and_replaces(three: MembershipServer) -> None:
-    names = {member.name: member.id for member in three.cluster.members}
-    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
+def test_the_admin_api_adds_a_named_member_that_replaces_another(three_members: MembershipServer) -> None:
+    names = {member.name: member.id for member in three_members.cluster.members}
+    with SyncClient([three_members.endpoint], timeout=DEADLINE_S) as client:
         new = client.add_member(["http://127.0.0.1:3000"], name="n4", replaces=names["n3"])
         assert (new.name, new.role, new.promote, new.replaces) == ("n4", "learner", True, names["n3"])
         with pytest.raises(RequestRefused, match="is already named n4"):
@@ -249,13 +249,13 @@ def test_admin_adds_by_name_and_replaces(three: MembershipServer) -> None:
         with pytest.raises(RequestRefused, match="given member URLs are invalid"):
             client.add_member(["127.0.0.1:3001"], name="n5")
         client.member_promote(new.id)
-    assert three.cluster.conf.voters == {names["n1"], names["n2"], new.id}
-    assert three.submitted[-1] == CommandKind.LEAVE_JOINT
+    assert three_members.cluster.conf.voters == {names["n1"], names["n2"], new.id}
+    assert three_members.submitted[-1] == CommandKind.LEAVE_JOINT
 
 
-def test_a_follower_reports_its_own_view(three: MembershipServer) -> None:
-    three.leads = False
-    with SyncClient([three.endpoint], timeout=DEADLINE_S) as client:
+def test_a_follower_reports_its_own_view(three_members: MembershipServer) -> None:
+    three_members.leads = False
+    with SyncClient([three_members.endpoint], timeout=DEADLINE_S) as client:
         view = client.cluster_view()
     assert not view.from_leader
     assert len(view.members) == 3
@@ -283,13 +283,13 @@ def test_equal_stores_have_equal_hashes() -> None:
 @pytest.mark.parametrize(
     "url", ["ftp://h:1", "unix://h:1", "http://u@h:1", "http://h:0", "http://h:99999", "tcp://h:1"]
 )
-def test_urls_that_members_cannot_use_are_refused(url: str) -> None:
-    """etcd takes some of these; members of ours could never reach each other there."""
+def test_unusable_peer_urls_are_refused(url: str) -> None:
+    """etcd accepts some of these URLs, but ChainFire members could not connect to them."""
     with pytest.raises(RpcRefusal, match="given member URLs are invalid"):
         validate_peer_urls([url])
 
 
-def test_peer_urls_are_taken_once_each() -> None:
+def test_peer_urls_are_normalized_and_deduplicated() -> None:
     assert [
         str(peer) for peer in validate_peer_urls(["HTTP://h:1", "http://h:1", "https://h:1", " https://[::1]:2 "])
     ] == [
@@ -319,20 +319,20 @@ class Etcdctl:
 
 
 @pytest.fixture(params=each_etcdctl())
-def etcdctl(request: pytest.FixtureRequest, three: MembershipServer) -> Etcdctl:
-    return Etcdctl(request.param, three.endpoint)
+def etcdctl(request: pytest.FixtureRequest, three_members: MembershipServer) -> Etcdctl:
+    return Etcdctl(request.param, three_members.endpoint)
 
 
-def test_etcdctl_member(etcdctl: Etcdctl, three: MembershipServer) -> None:
+def test_etcdctl_adds_promotes_and_updates_a_member(etcdctl: Etcdctl, three_members: MembershipServer) -> None:
     added = etcdctl("member", "add", "n4", "--peer-urls=http://127.0.0.1:3000", "--learner")
     assert 'ETCD_INITIAL_CLUSTER_STATE="existing"' in added
     assert "n4=http://127.0.0.1:3000" in added
-    new = f"{next(iter(three.cluster.conf.learners)):x}"
+    new = f"{next(iter(three_members.cluster.conf.learners)):x}"
     members = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
     assert [f"{m['ID']:x}" for m in members if m.get("isLearner")] == [new]
-    three.seen[int(new, 16)] = LAGS
+    three_members.seen[int(new, 16)] = LAGS
     assert "in sync with leader" in etcdctl("member", "promote", new, status=1)
-    three.seen.clear()
+    three_members.seen.clear()
     assert f"Member {new:>16} promoted" in etcdctl("member", "promote", new)
     assert f"Member {new:>16} updated" in etcdctl("member", "update", new, "--peer-urls=http://127.0.0.1:3001")
     assert "127.0.0.1:3001" in etcdctl("member", "list")
@@ -342,7 +342,7 @@ def test_etcdctl_member(etcdctl: Etcdctl, three: MembershipServer) -> None:
     assert "Peer URLs already exists" in etcdctl("member", "add", "n6", "--peer-urls=http://127.0.0.1:3005", status=1)
 
 
-def test_etcdctl_endpoint(etcdctl: Etcdctl) -> None:
+def test_etcdctl_reports_endpoint_health_status_and_hash(etcdctl: Etcdctl) -> None:
     etcdctl("put", "a", "1")
     (health,) = json.loads(etcdctl("endpoint", "health", "-w", "json"))
     assert health["health"] is True

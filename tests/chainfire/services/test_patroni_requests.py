@@ -1,4 +1,4 @@
-"""What Patroni asks of etcd, request by request, beside etcd: its leader key, over another lease, and after its end."""
+"""Patroni's requests for its leader key, including a change and the end of its lease, are compared with etcd."""
 
 import http.client
 import json

@@ -1,4 +1,4 @@
-"""Whose turn it is, without sockets: what happens in one turn of the loop, and more keys than are looked at."""
+"""The order of lock queues without sockets, including races within one loop iteration and long queues."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -18,7 +18,7 @@ from support.wait import DEADLINE_S
 
 
 class Queue:
-    """The queue ``q/`` of a store, and whoever waits in it."""
+    """The queue ``q/`` of a store, and its waiters."""
 
     def __init__(self) -> None:
         machine = new_machine()
@@ -45,21 +45,21 @@ class Queue:
 
 
 async def settled() -> None:
-    """Everything that could happen has happened."""
+    """Run the event loop until pending callbacks have finished."""
     for _ in range(20):
         await asyncio.sleep(0)
 
 
-def run(story: Callable[[Queue], Awaitable[None]]) -> None:
+def run(scenario: Callable[[Queue], Awaitable[None]]) -> None:
     async def main() -> None:
         async with asyncio.timeout(DEADLINE_S):
-            await story(Queue())
+            await scenario(Queue())
 
     asyncio.run(main())
 
 
 def test_waiters_are_served_in_order() -> None:
-    async def story(queue: Queue) -> None:
+    async def scenario(queue: Queue) -> None:
         queue.put(b"a", b"b", b"c")
         calls = [queue.wait(key) for key in (b"c", b"b", b"a")]
         await settled()
@@ -72,27 +72,27 @@ def test_waiters_are_served_in_order() -> None:
         assert queue.turns.is_idle
         assert not queue.store.watches.feeds, "an idle queue costs nothing"
 
-    run(story)
+    run(scenario)
 
 
 def test_a_recreated_key_is_a_new_queue_entry() -> None:
-    async def story(queue: Queue) -> None:
+    async def scenario(queue: Queue) -> None:
         queue.put(b"a", b"b")
         old, behind = queue.wait(b"a"), queue.wait(b"b")
         await settled()
         queue.delete(b"a")
         queue.put(b"a")
-        new = queue.wait(b"a")  # before anybody has heard of the deletion
+        new = queue.wait(b"a")  # The deletion has not been delivered yet.
         assert await behind
         assert (await old, new.done()) == (0, False)
         queue.delete(b"b")
         assert await new == queue.store.revision
 
-    run(story)
+    run(scenario)
 
 
 def test_a_waiter_whose_key_is_deleted_is_notified() -> None:
-    async def story(queue: Queue) -> None:
+    async def scenario(queue: Queue) -> None:
         queue.put(b"a", b"b")
         twice = [queue.wait(b"b"), queue.wait(b"b")]
         await settled()
@@ -100,13 +100,13 @@ def test_a_waiter_whose_key_is_deleted_is_notified() -> None:
         assert [await call for call in twice] == [None, None]
         assert await queue.turns.wait(b"q/b", 3) is None
 
-    run(story)
+    run(scenario)
 
 
 def test_a_queue_longer_than_one_page_advances(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_order, "OLDEST", 3)
 
-    async def story(queue: Queue) -> None:
+    async def scenario(queue: Queue) -> None:
         keys = [b"%d" % n for n in range(9)]
         queue.put(*keys)
         calls = [queue.wait(key) for key in keys]
@@ -117,11 +117,11 @@ def test_a_queue_longer_than_one_page_advances(monkeypatch: pytest.MonkeyPatch) 
             queue.delete(key)
         await queue.wait(b"late")
 
-    run(story)
+    run(scenario)
 
 
 def test_all_waiters_are_notified_when_the_member_shuts_down() -> None:
-    async def story(queue: Queue) -> None:
+    async def scenario(queue: Queue) -> None:
         queue.put(b"a", b"b")
         waiting = queue.wait(b"b")
         await settled()
@@ -131,11 +131,11 @@ def test_all_waiters_are_notified_when_the_member_shuts_down() -> None:
         with pytest.raises(RpcError, match=LEAVING):
             await queue.wait(b"b")
 
-    run(story)
+    run(scenario)
 
 
 def test_a_compaction_does_not_affect_waiters_that_are_up_to_date() -> None:
-    async def story(queue: Queue) -> None:
+    async def scenario(queue: Queue) -> None:
         queue.put(b"a", b"b")
         waiting = queue.wait(b"b")
         await settled()
@@ -144,4 +144,4 @@ def test_a_compaction_does_not_affect_waiters_that_are_up_to_date() -> None:
         queue.store.watches.wake()
         assert await waiting
 
-    run(story)
+    run(scenario)

@@ -1,4 +1,4 @@
-"""Watches against a real etcd: both are sent the same changes and the same watches, and have to tell the same."""
+"""Differential test of watches: ChainFire and etcd must deliver the same events for the same changes."""
 
 import random
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ class Pair:
             stream.until(lambda answers, before=before: sum(answer.created for answer in answers) > before)
 
     def revision_now(self) -> int:
-        """Of both."""
+        """Return the current revision, which both servers share."""
         answer = self.servers[0].call("Range", RangeRequest(key=b"a").SerializeToString())
         return RangeResponse.FromString(answer.body).header.revision
 
@@ -77,8 +77,8 @@ def pair(servers: tuple[GrpcExecutor, GrpcExecutor]) -> Iterator[Pair]:
     both.close()
 
 
-def told(answers: list[WatchResponse]) -> dict[int, list[Any]]:
-    """By watch: its events one by one, and what else was said. How many come at once is the server's business."""
+def events_by_watch(answers: list[WatchResponse]) -> dict[int, list[Any]]:
+    """Return each watch's events and control messages, regardless of how the server batched them."""
     found: dict[int, list[Any]] = {}
     for answer in answers:
         heard = found.setdefault(answer.watch_id, [])
@@ -91,12 +91,12 @@ def told(answers: list[WatchResponse]) -> dict[int, list[Any]]:
     return found
 
 
-def same(pair: Pair) -> dict[int, list[Any]]:
-    """Wait until both have told the same; returns it."""
+def wait_for_same_events(pair: Pair) -> dict[int, list[Any]]:
+    """Wait until both servers have delivered the same events, and return them."""
     etcd, chainfire = pair.streams
 
     def agreed() -> dict[int, list[Any]]:
-        ours, theirs = told(chainfire.answers), told(etcd.answers)
+        ours, theirs = events_by_watch(chainfire.answers), events_by_watch(etcd.answers)
         assert ours == theirs
         return theirs
 
@@ -121,12 +121,12 @@ def test_random_watches_get_the_same_events_as_on_etcd(pair: Pair, seed: int) ->
     pair.create(b"a")
     pair.write("Put", PutRequest(key=b"a", value=b"end").SerializeToString())
     pair.streams[0].until(lambda answers: any(event.kv.value == b"end" for each in answers for event in each.events))
-    heard = same(pair)
+    heard = wait_for_same_events(pair)
     assert sum(map(len, heard.values())) > 300
     assert len(heard) > 10
 
 
-def test_corner_cases(pair: Pair) -> None:
+def test_watch_corner_cases_behave_as_on_etcd(pair: Pair) -> None:
     for value in (b"1", b"2", b"3", b"4"):
         pair.write("Put", PutRequest(key=b"corner", value=value).SerializeToString())
     compacted = pair.revision - 1
@@ -136,21 +136,21 @@ def test_corner_cases(pair: Pair) -> None:
     pair.create(b"corner", watch_id=7)
     pair.create(b"corner", watch_id=7)  # in use
     pair.create(b"corner", watch_id=-5)
-    pair.create(b"corner", start_revision=compacted - 1)  # id 0: the past is gone
-    same(pair)
-    pair.create(b"corner", start_revision=compacted, prev_kv=True)  # id 1: there it begins
+    pair.create(b"corner", start_revision=compacted - 1)  # ID 0 starts before the compact revision.
+    wait_for_same_events(pair)
+    pair.create(b"corner", start_revision=compacted, prev_kv=True)  # ID 1 starts at the compact revision.
     pair.create(b"corner", start_revision=compacted, filters=[0])
     pair.create(b"corner", start_revision=compacted + 1, prev_kv=True)
     pair.create(b"", b"\0")
     pair.create(b"", b"")
-    same(pair)
+    wait_for_same_events(pair)
     for stream in pair.streams:
         stream.cancel(7)
-        stream.cancel(99)  # there is none
+        stream.cancel(99)  # This watch does not exist.
         stream.until(lambda answers: any(each.canceled and each.watch_id == 7 for each in answers))
     pair.write("Put", PutRequest(key=b"corner", value=b"5").SerializeToString())
     pair.streams[0].until(lambda answers: any(event.kv.value == b"5" for each in answers for event in each.events))
-    heard = same(pair)
+    heard = wait_for_same_events(pair)
     assert (False, True, compacted, "") in heard[0]
     assert heard[7][-1] == (False, True, 0, "")
 

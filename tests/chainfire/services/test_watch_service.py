@@ -46,7 +46,7 @@ def test_several_watches_share_a_stream(server: WatchServer, call: WatchCall) ->
     assert [len(list(call.events(watch))) for watch in (0, 1, 2)] == [1, 1, 2]
 
 
-def test_a_client_that_asks_for_no_more_watches_keeps_those_it_has(server: WatchServer, call: WatchCall) -> None:
+def test_watches_continue_after_the_client_half_closes_the_stream(server: WatchServer, call: WatchCall) -> None:
     call.create(b"a")
     call.half_close()
     call.until(created)
@@ -75,13 +75,13 @@ def test_a_large_revision_is_fragmented_on_request(
     assert all(len(answer.SerializeToString()) < 6_000 for answer in pieces)
 
 
-def test_progress_is_told_when_all_watches_of_the_stream_have_got_that_far(
+def test_a_progress_reply_waits_until_all_watches_of_the_stream_reach_its_revision(
     server: WatchServer, call: WatchCall
 ) -> None:
     call.create(b"a", b"b", start_revision=1)
     call.create(b"b", start_revision=4)
     call.until(lambda answers: created(answers) == 2)
-    call.ask_progress()  # as of revision 1: a client that believed it would have the second watch begin too early
+    call.ask_progress()  # A reply at revision 1 would make a client resume the second watch too early.
     server.put(b"a1")
     server.put(b"a2")
     call.until(lambda _: len(list(call.events(0))) == 2)
@@ -92,7 +92,7 @@ def test_progress_is_told_when_all_watches_of_the_stream_have_got_that_far(
     assert len(list(call.events(0))) == 3
 
 
-def test_a_quiet_watch_is_told_its_progress_now_and_then() -> None:
+def test_an_idle_watch_gets_periodic_progress_notifications() -> None:
     with watch_server(progress_s=0.2) as server:
         call = WatchCall(server.address)
         call.create(b"a", progress_notify=True)
@@ -132,7 +132,7 @@ def test_more_watches_than_allowed_are_refused_at_once() -> None:
 
 def test_a_stalled_reader_gets_all_events_when_it_resumes(server: WatchServer, call: WatchCall) -> None:
     frozen = WatchCall(server.address, options=SMALL_WINDOW, reading=False)
-    frozen.create(b"a", start_revision=2)  # it reads nothing, so nobody knows when its watch begins
+    frozen.create(b"a", start_revision=2)  # The client cannot see the confirmation, so it needs a start revision.
     call.create(b"a")
     call.until(created)
     for number in range(400):
@@ -160,7 +160,7 @@ def test_a_reader_that_stalls_too_long_is_disconnected() -> None:
         frozen.close()
 
 
-def test_a_compaction_ends_a_watch_that_needs_what_is_gone(server: WatchServer, call: WatchCall) -> None:
+def test_a_watch_from_a_compacted_revision_is_cancelled(server: WatchServer, call: WatchCall) -> None:
     for _ in range(5):
         server.put(b"a")
     server.compact(4)
@@ -194,7 +194,7 @@ def test_a_watch_that_requires_a_leader_fails_without_one(server: WatchServer, c
     call.until(lambda answers: answers[-1].events)
 
 
-def test_streams_end_when_the_member_leaves() -> None:
+def test_streams_end_with_unavailable_when_the_member_shuts_down() -> None:
     with watch_server() as server:
         call = WatchCall(server.address)
         call.create(b"a")
@@ -210,7 +210,7 @@ def test_a_deadline_ends_a_stream_and_its_watches(server: WatchServer) -> None:
     wait_until(lambda: server.do(lambda: not server.store.watches.feeds))
 
 
-def test_a_member_that_cannot_read_its_history_says_so(server: WatchServer, call: WatchCall) -> None:
+def test_unreadable_history_ends_the_stream_with_unavailable(server: WatchServer, call: WatchCall) -> None:
     call.create(b"a")
     call.until(created)
     server.do(lambda: server.store.put(PutRequest(key=b"a")) and server.store.records.active.clear())

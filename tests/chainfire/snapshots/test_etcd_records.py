@@ -1,4 +1,4 @@
-"""A new cluster begins with a database of etcd, and its clients find everything where it was."""
+"""A cluster restored from an etcd database has the same keys, history, leases and users."""
 
 import signal
 from pathlib import Path
@@ -65,7 +65,7 @@ def restore(cluster: ChainFire, file: Path) -> None:
 
 
 @pytest.mark.extended
-def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path) -> None:
+def test_an_etcd_import_preserves_revisions_versions_leases_and_history(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as etcd, SyncClient(etcd.address, timeout=DEADLINE_S) as client:
         cut = write(client)
         told = read(client, cut)
@@ -93,7 +93,7 @@ def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path
             cluster.wait_serving()  # Each member hashes its local state, so all must have applied the compaction.
             hashes = {client.hash_kv(node.client, revision=told[2] + 1).hash for node in cluster.nodes}
             assert len(hashes) == 1
-        for node in cluster.nodes:  # what they have written by themselves they read again
+        for node in cluster.nodes:  # The members must also reopen the state that they wrote themselves.
             node.process.signal(signal.SIGKILL)
             node.process.wait(DEADLINE_S)
         cluster.start()
@@ -101,7 +101,7 @@ def test_revisions_versions_leases_and_the_past_are_those_of_etcd(tmp_path: Path
             assert {kv.key for kv in client.scan()} == left
 
 
-def test_users_come_along_with_their_passwords_and_rights(tmp_path: Path) -> None:
+def test_an_etcd_import_preserves_users_passwords_and_permissions(tmp_path: Path) -> None:
     with running_etcd(tmp_path, "--bcrypt-cost=4") as etcd, SyncClient(etcd.address, timeout=DEADLINE_S) as client:
         client.put("b", "1")
         for name in ("root", "ann"):

@@ -1,4 +1,4 @@
-"""The shell around the transfers: files, frames and time, between two members in one process."""
+"""The I/O layer of snapshot transfers (files, frames and timers), between two members in one process."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -21,8 +21,8 @@ from support.wait import DEADLINE_S, wait_until_async
 CONFIG = TransferConfig(repeat_s=0.01)
 
 
-class FullForAWhile(StateStore):
-    """The first states cannot be built."""
+class TemporarilyFullStore(StateStore):
+    """Fails its first builds with `DiskFull`."""
 
     refusals = 2
 
@@ -86,10 +86,10 @@ class Side:
         return True
 
 
-def test_a_snapshot_that_could_not_be_prepared_is_prepared_when_there_is_room(tmp_path: Path) -> None:
+def test_preparing_a_received_snapshot_is_retried_after_a_full_disk(tmp_path: Path) -> None:
     async def main() -> None:
-        FullForAWhile.refusals = 2
-        sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, FullForAWhile)
+        TemporarilyFullStore.refusals = 2
+        sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, TemporarilyFullStore)
         sender.other, receiver.other = receiver, sender
         sender.flow.request(2)
         async with asyncio.timeout(DEADLINE_S):
@@ -97,7 +97,7 @@ def test_a_snapshot_that_could_not_be_prepared_is_prepared_when_there_is_room(tm
                 sender.flow.tick()
                 receiver.flow.tick()
                 await asyncio.sleep(0.002)
-        assert FullForAWhile.refusals == 0
+        assert TemporarilyFullStore.refusals == 0
         assert sender.reports == [(2, True)]
         assert receiver.received.result().info.index == 5
         prepared = StateStore.open(tmp_path / "b" / "state.new", map_bytes=1 << 24)
@@ -109,11 +109,11 @@ def test_a_snapshot_that_could_not_be_prepared_is_prepared_when_there_is_room(tm
     asyncio.run(main())
 
 
-def test_what_was_sent_and_what_was_installed_is_removed(tmp_path: Path) -> None:
+def test_sent_and_installed_snapshot_files_are_deleted(tmp_path: Path) -> None:
     async def main() -> None:
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, StateStore)
         sender.other, receiver.other = receiver, sender
-        for _ in range(2):  # the next one that wants a snapshot gets one
+        for _ in range(2):  # A later request must get a new snapshot.
             sender.flow.request(2)
             sender.reports.clear()
             async with asyncio.timeout(DEADLINE_S):
@@ -168,8 +168,8 @@ def test_a_member_without_space_is_not_sent_repeated_snapshots(tmp_path: Path, m
     asyncio.run(main())
 
 
-class ToNobody(Side):
-    """What it sends is noted, and never arrives."""
+class DisconnectedSide(Side):
+    """Records the frames that it sends, and delivers none."""
 
     def _send(self, member: int, frame: bytes) -> bool:
         self.sent = [*getattr(self, "sent", []), (member, decode_frame(frame))]
@@ -181,7 +181,7 @@ class ToNobody(Side):
 
 def test_the_receiver_of_an_outdated_snapshot_is_offered_the_new_one(tmp_path: Path) -> None:
     async def main() -> None:
-        sender = ToNobody(tmp_path / "a", 1, StateStore)
+        sender = DisconnectedSide(tmp_path / "a", 1, StateStore)
 
         async def until_offered(*members: int) -> None:
             await wait_until_async(lambda: sorted(set(sender.offered())) == sorted(members))
@@ -201,7 +201,7 @@ def test_the_receiver_of_an_outdated_snapshot_is_offered_the_new_one(tmp_path: P
 
 
 def test_the_log_is_kept_for_a_member_that_just_received_a_snapshot(tmp_path: Path) -> None:
-    """Until it has started anew with it; or it would need the next one."""
+    """Otherwise the member would need another snapshot as soon as it has installed this one."""
 
     async def main() -> None:
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, StateStore)
@@ -224,8 +224,8 @@ def test_the_log_is_kept_for_a_member_that_just_received_a_snapshot(tmp_path: Pa
     asyncio.run(main())
 
 
-def test_a_snapshot_that_is_here_already_is_not_fetched_again(tmp_path: Path) -> None:
-    """The member may have started anew with it before its word of that had left."""
+def test_an_already_applied_snapshot_is_not_transferred_again(tmp_path: Path) -> None:
+    """The member may have installed the snapshot before its acknowledgement was sent."""
 
     async def main() -> None:
         sender, receiver = Side(tmp_path / "a", 1, StateStore), Side(tmp_path / "b", 2, StateStore)
@@ -245,7 +245,7 @@ def test_a_snapshot_that_is_here_already_is_not_fetched_again(tmp_path: Path) ->
 
 
 def test_an_unexpected_error_in_a_transfer_is_reported(tmp_path: Path) -> None:
-    class Defective(ToNobody):
+    class Defective(DisconnectedSide):
         async def _make(self, path: Path) -> SnapshotInfo:
             raise AssertionError(f"{path.name} cannot be")
 

@@ -30,7 +30,7 @@ LEADER = 7
 CONFIG = TransferConfig(chunk_bytes=100, window_bytes=500, repeat_s=1.0, silence_s=30.0)
 
 
-class Memory:
+class InMemoryFile:
     """An incoming file in memory. After a restart it may have lost some of its end."""
 
     def __init__(self) -> None:
@@ -107,7 +107,7 @@ class Transfer:
         self.file = self.rng.randbytes(size_bytes)
         self.config = config
         self.link = Link(self.rng, trouble)
-        self.memory = Memory()
+        self.memory = InMemoryFile()
         self.now = 100.0
         self.new_sender()
         self.new_receiver()
@@ -165,7 +165,7 @@ class Transfer:
 
 @given(seed=st.integers(0, 2**32), size_bytes=st.integers(1, 6000), trouble=st.sampled_from([0.0, 0.05, 0.3, 0.6]))
 @settings(max_examples=60, deadline=None)
-def test_over_any_link_the_file_arrives_intact_or_the_transfer_ends_with_a_reason(
+def test_a_transfer_over_a_faulty_link_delivers_the_file_intact_or_aborts_with_a_reason(
     seed: int, size_bytes: int, trouble: float
 ) -> None:
     transfer = Transfer(seed, size_bytes, trouble)
@@ -182,7 +182,7 @@ def test_over_any_link_the_file_arrives_intact_or_the_transfer_ends_with_a_reaso
 
 @given(seed=st.integers(0, 2**32), events=st.lists(st.sampled_from(["cut", "sender", "receiver", "wait"]), max_size=12))
 @settings(max_examples=60, deadline=None)
-def test_cut_connections_and_restarts_of_both_sides_cost_only_time(seed: int, events: list[str]) -> None:
+def test_a_transfer_completes_despite_disconnects_and_restarts(seed: int, events: list[str]) -> None:
     transfer = Transfer(seed, 5000, 0.02)
     for event in events:
         transfer.run(transfer.now + transfer.rng.random() * 0.4)
@@ -201,7 +201,7 @@ def test_cut_connections_and_restarts_of_both_sides_cost_only_time(seed: int, ev
     assert transfer.memory.data == transfer.file
 
 
-def test_a_transfer_goes_on_from_where_it_was() -> None:
+def test_an_interrupted_transfer_resumes_at_its_offset() -> None:
     transfer = Transfer(1, 5000, 0.0)
     while transfer.memory.position < 2500:
         transfer.turn()
@@ -216,7 +216,7 @@ def test_a_transfer_goes_on_from_where_it_was() -> None:
 
 @given(seed=st.integers(0, 2**32), rate=st.sampled_from([200.0, 1000.0, 20_000.0]))
 @settings(max_examples=20, deadline=None)
-def test_the_rate_is_kept_and_used(seed: int, rate: float) -> None:
+def test_a_transfer_runs_at_the_configured_rate(seed: int, rate: float) -> None:
     config = TransferConfig(chunk_bytes=100, window_bytes=500, rate_bytes_s=rate, burst_bytes=300)
     transfer = Transfer(seed, 4000, 0.0, config)
     began = transfer.now
@@ -236,7 +236,7 @@ def sent_by(sender: Sender, now: float) -> list[Frame]:
     return found
 
 
-def test_the_offer_is_repeated_and_silence_ends_it() -> None:
+def test_an_unanswered_offer_is_repeated_and_then_aborted() -> None:
     offer = offer_of(b"x" * 1000)
     sender = Sender(offer, lambda at, size: b"x" * size, 0.0, CONFIG)
     assert sent_by(sender, 0.0) == [offer]
@@ -249,7 +249,7 @@ def test_the_offer_is_repeated_and_silence_ends_it() -> None:
     assert sender.wake_at(31.0) == float("inf")
 
 
-def test_nothing_is_read_before_it_may_be_sent() -> None:
+def test_the_sender_reads_only_as_much_as_the_window_allows() -> None:
     reads: list[int] = []
 
     def read(at: int, size: int) -> bytes:
@@ -267,7 +267,7 @@ def test_nothing_is_read_before_it_may_be_sent() -> None:
     assert sum(len(f.data) for f in sent_by(sender, 0.0) if isinstance(f, Chunk)) == 250  # its own window
 
 
-def test_what_cannot_leave_waits() -> None:
+def test_chunks_that_the_transport_refuses_are_sent_later() -> None:
     offer = offer_of(bytes(1000))
     sender = Sender(offer, lambda at, size: bytes(size), 0.0, CONFIG)
     sender.on_frame(SnapshotRequest(offer.transfer, 0, 500, True), 0.0)
@@ -290,7 +290,7 @@ def test_a_file_that_cannot_be_read_ends_the_transfer(short: bool) -> None:
     assert ("shorter" if short else "the disk is gone") in sender.reason
 
 
-def test_impossible_requests_and_foreign_frames() -> None:
+def test_the_sender_ignores_unrelated_frames_and_aborts_on_an_invalid_offset() -> None:
     offer = offer_of(bytes(1000))
     sender = Sender(offer, lambda at, size: bytes(size), 0.0, CONFIG)
     for frame in (Done(1), Abort(1, "x"), SnapshotRequest(1, 0, 5, True), offer, Chunk(offer.transfer, 0, b"x")):
@@ -312,28 +312,28 @@ def test_the_bucket_never_exceeds_its_burst() -> None:
 # --- the receiver ----------------------------------------------------------------------------------------------------
 
 
-def receiving(memory: Memory, data: bytes) -> tuple[Receiver, Offer]:
+def receiving(memory: InMemoryFile, data: bytes) -> tuple[Receiver, Offer]:
     receiver, offer = Receiver(memory, CONFIG), offer_of(data)
     assert receiver.on_frame(LEADER, offer, 0.0) == [SnapshotRequest(offer.transfer, 0, 500, True)]
     return receiver, offer
 
 
-def test_missing_pieces_are_asked_for_once_and_again_after_a_while() -> None:
+def test_missing_chunks_are_requested_again_with_backoff() -> None:
     data = bytes(range(200)) * 5
-    receiver, offer = receiving(Memory(), data)
+    receiver, offer = receiving(InMemoryFile(), data)
     assert receiver.on_frame(LEADER, Chunk(offer.transfer, 200, data[200:300]), 0.1) == [
         SnapshotRequest(offer.transfer, 0, 500, True)
     ]
     assert receiver.on_frame(LEADER, Chunk(offer.transfer, 300, data[300:400]), 0.1) == []
     assert receiver.poll(1.0) == []
     assert receiver.poll(1.2) == [SnapshotRequest(offer.transfer, 0, 500, True)]
-    assert receiver.poll(2.5) == []  # more patience on a slow link
+    assert receiver.poll(2.5) == []  # The interval has grown.
     assert receiver.on_frame(LEADER, Chunk(offer.transfer, 0, data[:100]), 2.6) == []
     assert receiver.received_bytes == 100
 
 
-def test_a_silent_sender_is_given_up_and_what_arrived_is_kept() -> None:
-    data, memory = bytes(1000), Memory()
+def test_the_receiver_aborts_on_a_silent_sender_and_keeps_the_partial_file() -> None:
+    data, memory = bytes(1000), InMemoryFile()
     receiver, offer = receiving(memory, data)
     receiver.on_frame(LEADER, Chunk(offer.transfer, 0, data[:100]), 1.0)
     [frame] = receiver.poll(31.0)
@@ -344,8 +344,8 @@ def test_a_silent_sender_is_given_up_and_what_arrived_is_kept() -> None:
     assert receiver.on_frame(LEADER, offer, 100.0) == [SnapshotRequest(offer.transfer, 100, 500, True)]
 
 
-def test_a_file_that_is_not_what_was_offered_is_fetched_once_more_and_then_refused() -> None:
-    data, memory = bytes(50), Memory()
+def test_a_file_with_a_wrong_hash_is_retried_once_and_then_refused() -> None:
+    data, memory = bytes(50), InMemoryFile()
     receiver, offer = receiving(memory, data)
     for attempt in (1, 2):
         receiver.on_frame(LEADER, Chunk(offer.transfer, 0, b"y" * 50), 1.0)
@@ -356,9 +356,9 @@ def test_a_file_that_is_not_what_was_offered_is_fetched_once_more_and_then_refus
     assert "does not match the offer" in receiver.reason
 
 
-def test_the_sender_hears_that_the_verification_goes_on() -> None:
+def test_the_receiver_sends_keepalives_while_it_verifies() -> None:
     data = bytes(50)
-    receiver, offer = receiving(Memory(), data)
+    receiver, offer = receiving(InMemoryFile(), data)
     receiver.on_frame(LEADER, Chunk(offer.transfer, 0, data), 0.5)
     assert receiver.wake_at() == 1.5
     assert receiver.poll(100.0) == [SnapshotRequest(offer.transfer, 50, 500, True)]
@@ -367,10 +367,10 @@ def test_the_sender_hears_that_the_verification_goes_on() -> None:
     assert receiver.on_frame(LEADER, offer, 103.0) == [Done(offer.transfer)]  # the first one was lost
 
 
-def test_a_sender_that_gives_up_behind_its_last_piece_is_no_matter() -> None:
-    """Its leadership ended. What is here is verified all the same, also when the next leader offers it once more."""
+def test_an_abort_after_the_last_chunk_does_not_stop_verification() -> None:
+    """The sender lost its leadership. The file is still verified, even if the next leader offers it again."""
     data = bytes(50)
-    receiver, offer = receiving(Memory(), data)
+    receiver, offer = receiving(InMemoryFile(), data)
     receiver.on_frame(LEADER, Chunk(offer.transfer, 0, data), 0.5)
     assert receiver.on_frame(LEADER, Abort(offer.transfer, "this member does not lead any more"), 0.6) == []
     assert receiver.state is TransferState.VERIFYING
@@ -379,8 +379,8 @@ def test_a_sender_that_gives_up_behind_its_last_piece_is_no_matter() -> None:
     assert receiver.sender == LEADER + 1
 
 
-def test_a_newer_snapshot_replaces_the_one_under_way_and_an_older_one_does_not() -> None:
-    receiver, offer = receiving(Memory(), bytes(1000))
+def test_only_a_newer_offer_replaces_a_running_transfer() -> None:
+    receiver, offer = receiving(InMemoryFile(), bytes(1000))
     older, newer = offer_of(b"older", index=4), offer_of(b"newer", index=6)
     [frame] = receiver.on_frame(8, older, 1.0)
     assert isinstance(frame, Abort)
@@ -392,7 +392,7 @@ def test_a_newer_snapshot_replaces_the_one_under_way_and_an_older_one_does_not()
 
 
 def test_a_disk_that_fails_ends_the_transfer_with_its_reason() -> None:
-    memory = Memory()
+    memory = InMemoryFile()
     receiver, offer = receiving(memory, bytes(1000))
     memory.fail = StorageError("the disk is full")
     assert receiver.on_frame(LEADER, Chunk(offer.transfer, 0, bytes(100)), 1.0) == [
@@ -407,7 +407,7 @@ def test_a_disk_that_fails_ends_the_transfer_with_its_reason() -> None:
     "frame",
     [offer_of(b"x"), SnapshotRequest(1, 2, 3, True), Chunk(1, 2, b"abc"), Done(5), Abort(6, "because")],
 )
-def test_frames_come_back(frame: Frame) -> None:
+def test_frames_round_trip_and_truncated_frames_are_rejected(frame: Frame) -> None:
     data = encode_frame(frame)
     assert decode_frame(data) == frame
     for end in range(len(data)):
@@ -416,7 +416,7 @@ def test_frames_come_back(frame: Frame) -> None:
 
 
 @given(st.binary(max_size=100))
-def test_garbage_is_no_frame_or_a_harmless_one(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_bad_frame(data: bytes) -> None:
     try:
         frame = decode_frame(data)
     except BadFrame:
@@ -435,7 +435,7 @@ def snapshot_file(directory: Path, count: int = 3000) -> Path:
     return directory / "snapshot"
 
 
-def test_an_incoming_file_goes_on_after_a_restart_from_its_last_whole_block(tmp_path: Path) -> None:
+def test_an_incoming_file_resumes_from_its_last_valid_block_after_a_restart(tmp_path: Path) -> None:
     snapshot = snapshot_file(tmp_path)
     data, info = snapshot.read_bytes(), verify(snapshot)
     incoming = IncomingFile.open(tmp_path / "incoming")
@@ -458,7 +458,7 @@ def test_an_incoming_file_goes_on_after_a_restart_from_its_last_whole_block(tmp_
     incoming.close()
 
 
-def test_another_snapshot_begins_at_the_beginning(tmp_path: Path) -> None:
+def test_a_different_snapshot_restarts_at_offset_zero(tmp_path: Path) -> None:
     incoming = IncomingFile.open(tmp_path)
     incoming.begin(b"a" * 32, 1000)
     incoming.write(b"x" * 500)
@@ -470,7 +470,7 @@ def test_another_snapshot_begins_at_the_beginning(tmp_path: Path) -> None:
     incoming.close()
 
 
-def test_what_is_not_the_snapshot_offered_is_discarded(tmp_path: Path) -> None:
+def test_a_file_that_does_not_match_the_offer_is_discarded(tmp_path: Path) -> None:
     snapshot = snapshot_file(tmp_path, 10)
     data, info = snapshot.read_bytes(), verify(snapshot)
     incoming = IncomingFile.open(tmp_path / "incoming")
