@@ -43,7 +43,7 @@ few = settings(max_examples=30, deadline=None)
 
 @few
 @given(NAMES, NAMES, NAMES)
-def test_a_full_name_gives_back_its_parts_in_every_project(name, project, other_project):
+def test_a_qualified_name_round_trips_in_every_project(name, project, other_project):
     full_name = qualify(name, project)
     assert (short_name(full_name), project_of(full_name)) == (name, project)
     assert qualify(relative_name(full_name, other_project), other_project) == full_name
@@ -51,7 +51,7 @@ def test_a_full_name_gives_back_its_parts_in_every_project(name, project, other_
 
 @few
 @given(FULL_NAMES, FULL_NAMES)
-def test_a_disk_leads_to_its_vm_also_after_a_rename(vm, new_name):
+def test_a_disk_name_resolves_to_its_vm_even_after_a_rename(vm, new_name):
     disk = records.disk_name(vm, UUID)
     assert vm_of(records.COPIES + disk) == vm_of(records.OWNERS + vm) == vm_of_disk({}, disk) == vm
     copies = records.Copies(vm=new_name, original_name=vm, uuid=UUID, pool="default", epoch=1, server="s1")
@@ -61,7 +61,7 @@ def test_a_disk_leads_to_its_vm_also_after_a_rename(vm, new_name):
 
 @few
 @given(FULL_NAMES, VOLUMES)
-def test_an_nbd_export_name_leads_to_its_volume(vm, volume):
+def test_an_nbd_export_name_resolves_to_its_volume(vm, volume):
     root = records.export_name(vm, UUID, 1)
     export = SimpleNamespace(closed=False, guest=UUID, find={volume: "file"}.get)
     listener = SimpleNamespace(exports={root: export})
@@ -70,7 +70,7 @@ def test_an_nbd_export_name_leads_to_its_volume(vm, volume):
 
 @few
 @given(st.sets(VOLUMES, min_size=1, max_size=4))
-def test_block_nodes_lead_to_their_volume(volumes):
+def test_block_node_names_resolve_to_their_volume(volumes):
     nodes = {volume: placeholder_node(Drive(volume, "disk", "virtio"), 0)["node-name"] for volume in volumes}
     for volume, node in nodes.items():
         assert connections_of(volume, nodes.values()) == {node}
@@ -78,7 +78,7 @@ def test_block_nodes_lead_to_their_volume(volumes):
 
 @few
 @given(FULL_NAMES, st.frozensets(VOLUMES, max_size=3))
-def test_a_snapshot_gives_back_its_disk_and_volumes(vm, volumes):
+def test_snapshot_file_names_resolve_to_their_disk_and_volumes(vm, volumes):
     with tempfile.TemporaryDirectory() as folder:
         files, disk = SnapshotFiles(Path(folder)), records.disk_name(vm, UUID)
         files.begin(SNAPSHOT, disk)
@@ -103,7 +103,7 @@ def test_a_host_attributes_files_to_their_guest_and_generation(vm, suffix):
 
 @few
 @given(FULL_NAMES, st.sampled_from(ENDINGS), st.booleans())
-def test_an_image_leaves_the_catalog_whether_it_or_its_file_is_named(name, ending, by_file):
+def test_an_image_can_be_deleted_by_its_name_or_its_file_name(name, ending, by_file):
     image = f"1.0-{name}"
     assert image_of_file(image + ending) == image
     with tempfile.TemporaryDirectory() as folder:
@@ -137,6 +137,6 @@ def test_an_object_has_the_same_catalog_entry_under_each_of_its_store_keys(bucke
 
 @few
 @given(st.dictionaries(*[st.text("a=,\0\xfd\xff", min_size=1)] * 2))
-def test_a_series_key_gives_back_its_labels(labels):
+def test_labels_round_trip_through_a_series_key(labels):
     key = make_key(labels)
     assert read_key(key) == {name: label_value(key, name).decode() for name in labels} == labels

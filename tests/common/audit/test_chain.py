@@ -1,4 +1,4 @@
-"""The chain: what is written verifies, and whatever is changed is found where it was changed."""
+"""The audit hash chain verifies when it is intact, and locates any modification."""
 
 import json
 
@@ -23,27 +23,27 @@ def verified(lines: list[bytes], *known: Link, start: Link = BEGINNING) -> Link:
     return verification.at
 
 
-def test_a_chain_goes_on_where_it_ended() -> None:
+def test_appended_entries_continue_the_chain() -> None:
     more, last = link([event("e")], HEAD)
     assert verified([*LINES, *more]) == last == Link(5, last.digest)
-    assert verified(more, start=HEAD) == last, "what was before may have gone"
-    assert not any(b"\n" in line for line in LINES), "a text of users stays in its line"
+    assert verified(more, start=HEAD) == last, "verification must work after older entries are pruned"
+    assert not any(b"\n" in line for line in LINES), "user input must not add line breaks"
 
 
 @given(st.integers(0, 3), st.integers(min_value=0), st.integers(1, 255))
-def test_a_changed_byte_is_found(number: int, at: int, change: int) -> None:
+def test_a_changed_byte_is_detected_at_its_entry(number: int, at: int, change: int) -> None:
     line = bytearray(LINES[number])
     line[at % len(line)] ^= change
     changed = [*LINES[:number], bytes(line), *LINES[number + 1 :]]
     found = HEAD.number
-    if changed[-1] == LINES[-1]:  # else the head tells
+    if changed[-1] == LINES[-1]:  # A change to the last line is detected through the head.
         with pytest.raises(Broken) as broken:
             verified(changed)
         found = broken.value.number
-    assert found in (number, number + 1), "also the digest of the entry before may be what was changed"
+    assert found in (number, number + 1), "the change may have hit the digest of the previous entry"
 
 
-def test_missing_entries_and_those_of_another_log_are_found() -> None:
+def test_missing_and_substituted_entries_are_detected() -> None:
     with pytest.raises(Broken, match="entry 2 is missing"):
         verified([LINES[0], *LINES[2:]])
     others, _ = link([event("x"), event("b")], BEGINNING)
@@ -51,7 +51,7 @@ def test_missing_entries_and_those_of_another_log_are_found() -> None:
         verified([others[0], *LINES[1:]])
 
 
-def test_a_log_that_was_written_anew_lacks_what_somebody_remembers() -> None:
+def test_a_rewritten_log_fails_verification_against_a_known_head() -> None:
     assert verified(LINES, HEAD) == HEAD
     anew, _ = link([event("a"), event("b"), event("c"), event("d")], BEGINNING)
     assert verified(anew)
@@ -59,6 +59,6 @@ def test_a_log_that_was_written_anew_lacks_what_somebody_remembers() -> None:
         verified(anew, HEAD)
 
 
-def test_fields_of_later_versions_change_nothing() -> None:
+def test_unknown_fields_do_not_break_verification() -> None:
     later = json.dumps(json.loads(LINES[3]) | {"new": 1}).encode()
     assert verified([*LINES[:3], later]).number == 4

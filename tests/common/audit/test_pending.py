@@ -1,4 +1,4 @@
-"""What waits to be written is bounded, whoever is refused how often, and says what it lacks."""
+"""Pending audit events are bounded under any rate of refusals, and omitted events are counted."""
 
 from collections.abc import Callable
 
@@ -17,7 +17,7 @@ def change(number: int) -> Event:
     return Event(at_s=NOW_S, service="vm", who="ann", what=f"vm.put default/{number}", outcome=AuditOutcome.DONE)
 
 
-def test_changes_are_written_at_once_and_refusals_with_others_of_their_kind() -> None:
+def test_changes_are_due_immediately_and_equal_refusals_are_aggregated() -> None:
     pending = Pending("vm")
     assert pending.due_in(NOW_S) is None
     pending.add_refusal(refusal("10.0.0.1"))
@@ -31,7 +31,7 @@ def test_changes_are_written_at_once_and_refusals_with_others_of_their_kind() ->
 
 
 def written_in_a_day(refused: Callable[[int], list[Event]]) -> list[list[Event]]:
-    """What is written when this is refused in each second."""
+    """Return the batches written in a day in which ``refused`` supplies each second's refusals."""
     pending, written = Pending("vm"), []
     for second in range(DAY_S):
         for event in refused(second):
@@ -41,13 +41,13 @@ def written_in_a_day(refused: Callable[[int], list[Event]]) -> list[list[Event]]
     return [*written, pending.take(NOW_S + DAY_S, at_last=True)]
 
 
-def test_a_program_with_a_wrong_token_costs_an_entry_in_ten_minutes() -> None:
+def test_a_repeated_refusal_is_logged_once_per_ten_minutes() -> None:
     written = written_in_a_day(lambda second: [refusal("10.0.0.1", NOW_S + second)])
     assert sum(event.times for batch in written for event in batch) == DAY_S
     assert len([event for batch in written for event in batch]) <= DAY_S / LATELY_S + 2
 
 
-def test_a_storm_costs_some_thousand_entries_hides_no_user_and_is_counted() -> None:
+def test_a_flood_of_refusals_is_rate_limited_and_counted_without_hiding_a_known_user() -> None:
     def refused(second: int) -> list[Event]:
         strangers = [refusal(f"{second}.{caller}", NOW_S + second) for caller in range(3)]
         return [*strangers, *([refusal("10.0.0.1", NOW_S + second, who="bob")] if second == DAY_S // 2 else [])]
@@ -60,7 +60,7 @@ def test_a_storm_costs_some_thousand_entries_hides_no_user_and_is_counted() -> N
     assert len(written) <= BUDGET + 2 * DAY_S / REFILL_S + 3
 
 
-def test_a_store_that_stays_away_costs_bounded_memory() -> None:
+def test_pending_events_are_bounded_while_the_store_is_unavailable() -> None:
     pending = Pending("vm")
     for number in range(MOST + 7):
         pending.add_change(change(number))

@@ -28,7 +28,7 @@ def event(what: str, at_s: float) -> Event:
 
 
 async def read_all(client: Client) -> tuple[list[bytes], Verification]:
-    """What is kept, verified."""
+    """Read and verify all retained entries."""
     forgotten, head = await store.read_ends(client)
     verification, lines = Verification(forgotten), []
     while page := await store.read_after(client, verification.at.number, 2):
@@ -63,7 +63,7 @@ def test_a_damaged_log_accepts_new_entries_without_overwriting_any(running: Stor
             assert [read(line).what for line in lines] == ["a", "b", "c"]
             (first, _) = (await client.get(entries.ENTRIES, prefix=True)).kvs
             await client.put(first.key, b"\xff")
-            assert await store.forget(client, time.time(), DAY_S), "it goes with its time"
+            assert await store.forget(client, time.time(), DAY_S), "a damaged entry must also be pruned"
 
     asyncio.run(asyncio.wait_for(main(), DEADLINE_S))
 
@@ -74,7 +74,9 @@ def test_the_log_still_verifies_after_old_entries_are_pruned(running: Store) -> 
         async with Client(running.endpoints, timeout=DEADLINE_S) as client:
             for days in (5, 4, 3, 2, 1):
                 await store.append(client, [event(f"{days} days ago", now_s - days * DAY_S)])
-            assert not await store.forget(client, now_s, 4.5 * DAY_S), "not for each entry an entry"
+            assert not await store.forget(client, now_s, 4.5 * DAY_S), (
+                "pruning is logged, so it must not run for every expired entry"
+            )
             assert await store.forget(client, now_s, 2.5 * DAY_S)
             lines, verification = await read_all(client)
             assert [read(line).what for line in lines] == [

@@ -1,9 +1,9 @@
-"""The installation that the tests of this folder ask."""
+"""The in-memory IAM installation that these tests share."""
 
 import pytest
 from realm import Installation
 
 
 @pytest.fixture
-def here() -> Installation:
+def installation() -> Installation:
     return Installation()

@@ -1,4 +1,4 @@
-"""A small installation in memory: records, a copy of them that can grow old, and tokens by its keys."""
+"""An in-memory IAM installation: its records, a cache that can become stale, and signed tokens."""
 
 import json
 from base64 import urlsafe_b64encode
@@ -26,7 +26,7 @@ def encoded(data: bytes) -> str:
 
 
 class Installation:
-    """With ann, who is operator of the project shop. ``age_s``: since its copy has heard of the store."""
+    """The user ann is an operator of the project shop. ``age_s`` is the time since the cache was last confirmed."""
 
     def __init__(self) -> None:
         self.found: dict[str, bytes] = {}
@@ -62,7 +62,7 @@ class Installation:
         self.write({binding.key: binding})
 
     def token(self, **changed: Any) -> str:
-        """A good one for ann, but for what is changed."""
+        """Return a valid token for ann, with the given claims overridden."""
         return self.signed(msgspec.to_builtins(self.claims()) | changed)
 
     def claims(self) -> Claims:

@@ -1,4 +1,4 @@
-"""What policies add to roles, and what they cannot."""
+"""How Cedar policies extend and restrict roles."""
 
 import pytest
 from realm import Installation
@@ -12,40 +12,40 @@ KEEP = 'forbid(principal, action == Action::"vm.stop", resource) when { resource
 CLEAN = 'permit(principal in Group::"ci", action == Action::"vm.delete", resource in Project::"shop");'
 
 
-def put(here: Installation, name: str, text: str) -> None:
+def put(installation: Installation, name: str, text: str) -> None:
     assert find_mistake(name, text, UNDER_POLICIES) == ""
-    here.write({records.POLICIES + name: Policy(name=name, text=text)})
+    installation.write({records.POLICIES + name: Policy(name=name, text=text)})
 
 
-def test_a_forbid_takes_away_what_a_role_gives(here: Installation) -> None:
-    put(here, "keep", KEEP)
-    said = decide(here.directory, "ann", "vm.stop", "shop", "prod-1")
-    assert said == Decision(allowed=False, why="a policy forbids it: keep")
+def test_a_forbid_policy_overrides_a_role(installation: Installation) -> None:
+    put(installation, "keep", KEEP)
+    result = decide(installation.directory, "ann", "vm.stop", "shop", "prod-1")
+    assert result == Decision(allowed=False, why="a policy forbids it: keep")
     for action, name in (("vm.stop", "test-1"), ("vm.start", "prod-1")):
-        assert decide(here.directory, "ann", action, "shop", name).allowed
+        assert decide(installation.directory, "ann", action, "shop", name).allowed
 
 
-def test_a_permit_gives_what_no_role_does(here: Installation) -> None:
-    put(here, "clean", CLEAN)
-    assert not decide(here.directory, "ann", "vm.delete", "shop", "web1").allowed
-    here.write({records.GROUPS + "ci": Group(name="ci", members=("ann",))})
-    said = decide(here.directory, "ann", "vm.delete", "shop", "web1")
-    assert said == Decision(allowed=True, why="a policy permits it: clean")
-    assert not decide(here.directory, "ann", "vm.delete", "bank", "web1").allowed
-    put(here, "never", 'forbid(principal, action == Action::"vm.delete", resource);')
-    assert decide(here.directory, "ann", "vm.delete", "shop", "web1").why == "a policy forbids it: never"
+def test_a_permit_policy_grants_an_action_beyond_the_role(installation: Installation) -> None:
+    put(installation, "clean", CLEAN)
+    assert not decide(installation.directory, "ann", "vm.delete", "shop", "web1").allowed
+    installation.write({records.GROUPS + "ci": Group(name="ci", members=("ann",))})
+    result = decide(installation.directory, "ann", "vm.delete", "shop", "web1")
+    assert result == Decision(allowed=True, why="a policy permits it: clean")
+    assert not decide(installation.directory, "ann", "vm.delete", "bank", "web1").allowed
+    put(installation, "never", 'forbid(principal, action == Action::"vm.delete", resource);')
+    assert decide(installation.directory, "ann", "vm.delete", "shop", "web1").why == "a policy forbids it: never"
 
 
-def test_no_policy_keeps_an_administrator_from_taking_it_back(here: Installation) -> None:
-    here.give("ann", EVERYWHERE, Role.ADMIN)
-    put(here, "nothing", "forbid(principal, action, resource);")
-    assert not decide(here.directory, "ann", "vm.read", "shop").allowed
-    assert decide(here.directory, "ann", "iam.change", EVERYWHERE).allowed
+def test_a_policy_cannot_lock_an_administrator_out_of_iam(installation: Installation) -> None:
+    installation.give("ann", EVERYWHERE, Role.ADMIN)
+    put(installation, "nothing", "forbid(principal, action, resource);")
+    assert not decide(installation.directory, "ann", "vm.read", "shop").allowed
+    assert decide(installation.directory, "ann", "iam.change", EVERYWHERE).allowed
 
 
-def test_what_cannot_be_read_forbids(here: Installation) -> None:
-    here.write({records.POLICIES + "later": Policy(name="later", text="forbid of a later version")})
-    assert decide(here.directory, "ann", "vm.read", "shop").why == "a policy forbids it: (unreadable policy)"
+def test_an_unreadable_policy_denies_access(installation: Installation) -> None:
+    installation.write({records.POLICIES + "later": Policy(name="later", text="forbid of a later version")})
+    assert decide(installation.directory, "ann", "vm.read", "shop").why == "a policy forbids it: (unreadable policy)"
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_what_cannot_be_read_forbids(here: Installation) -> None:
         ("//" + " " * MAX_CHARS + "\n" + KEEP, "characters"),
     ],
 )
-def test_mistakes_are_found_before_they_count(text: str, mistake: str) -> None:
-    said = find_mistake("mine", text, UNDER_POLICIES)
-    assert said
-    assert mistake in said
+def test_policy_validation_reports_mistakes(text: str, mistake: str) -> None:
+    result = find_mistake("mine", text, UNDER_POLICIES)
+    assert result
+    assert mistake in result

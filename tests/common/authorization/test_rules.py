@@ -1,4 +1,4 @@
-"""Of all policies only those are evaluated that can be about a request: that must never change a decision."""
+"""Only the policies that can match a request are evaluated. This filtering must never change a decision."""
 
 import functools
 
@@ -78,7 +78,7 @@ def mistake(text: str) -> str:
 
 
 def judge_by_all(policies: list[Policy], request: AccessRequest) -> tuple[Effect, str]:
-    """Cedar itself, with every policy and all that it can be told."""
+    """Evaluate the request in Cedar with all policies and entities."""
     place = f"{request.project}/{request.name}"
     groups = [{"type": "Group", "id": group} for group in request.groups]
     result = cedarpy.is_authorized(
@@ -107,7 +107,7 @@ def judge_by_all(policies: list[Policy], request: AccessRequest) -> tuple[Effect
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(texts, max_size=8), requests)
-def test_leaving_policies_out_changes_no_verdict(written: list[str], request: AccessRequest) -> None:
+def test_filtering_policies_never_changes_the_decision(written: list[str], request: AccessRequest) -> None:
     policies = [Policy(name=f"p{number}", text=text) for number, text in enumerate(written)]
     for policy in policies:
         assert not mistake(policy.text)

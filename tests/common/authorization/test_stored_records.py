@@ -1,4 +1,4 @@
-"""What is in the store today opens in every later version, which may know more fields."""
+"""The stored format of IAM records stays readable in later versions."""
 
 import json
 
@@ -20,7 +20,7 @@ STORED = {
 }  # fmt: skip
 
 
-def test_records_as_they_are_stored() -> None:
+def test_records_in_the_stored_format_are_decoded() -> None:
     for more in ({}, {"of_a_later_version": 1}):
         now = read_directory({PUBLIC + key: json.dumps(record | more).encode() for key, record in STORED.items()})
         assert (now.issuer, now.served_s) == ("urn:plasma:iam:1", 5.0)

@@ -1,4 +1,4 @@
-"""Networks by commands, files and HTTP, on a real store and without OVN."""
+"""Network management through the CLI, topology files and HTTP, on a real store without OVN."""
 
 import asyncio
 import json
@@ -53,7 +53,7 @@ def with_client(store, work):
 
 @pytest.fixture
 def store(served, tmp_path):
-    """With the shop and its VM."""
+    """Reset the store to the shop topology and its VM."""
     with_client(served, lambda client: client.delete("/plasmacloud/", prefix=True))
     served.run("kv", "put", of_vms.POOLS + "default", '{"name": "default", "address": ""}')
     (tmp_path / "shop.toml").write_text(SHOP)
@@ -66,7 +66,7 @@ def launch(store, name, network):
     return with_client(store, lambda client: vms.launch(client, "ticker", name, network=network))
 
 
-def enter(store, line, code=0):
+def run_network(store, line, code=0):
     return store.run("network", *(word.replace("~", " ") for word in line.split()), code=code).output
 
 
@@ -112,16 +112,16 @@ def test_networks_read_the_records_that_vms_write():
     ],
 )
 def test_a_refusal_names_its_cause_and_changes_nothing(store, line, words):
-    before = enter(store, "export")
-    assert words in enter(store, line, code=3)
-    assert enter(store, "export") == before
+    before = run_network(store, "export")
+    assert words in run_network(store, line, code=3)
+    assert run_network(store, "export") == before
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
 def test_a_topology_file_round_trips_however_it_was_saved(store, tmp_path, encoding):
     (file := tmp_path / "saved.toml").write_bytes(SHOP.replace("\n", "\r\n").encode(encoding))
-    assert enter(store, f"apply {file} --prune") == "nothing to change\n"
-    assert tomllib.loads(enter(store, "export")) == tomllib.loads(SHOP)
+    assert run_network(store, f"apply {file} --prune") == "nothing to change\n"
+    assert tomllib.loads(run_network(store, "export")) == tomllib.loads(SHOP)
 
 
 @pytest.mark.parametrize(
@@ -129,11 +129,11 @@ def test_a_topology_file_round_trips_however_it_was_saved(store, tmp_path, encod
 )
 def test_a_typo_is_reported_with_its_line_number(store, tmp_path, right, wrong, line):
     (file := tmp_path / "typo.toml").write_text(SHOP.replace(right, wrong))
-    assert f"typo.toml:{line}: " in enter(store, f"apply {file}", code=3)
+    assert f"typo.toml:{line}: " in run_network(store, f"apply {file}", code=3)
 
 
 def test_concurrently_launched_vms_get_distinct_addresses(store):
-    assert "is a socket network" in enter(store, "create small --subnet 10.1.0.0/28")
+    assert "is a socket network" in run_network(store, "create small --subnet 10.1.0.0/28")
     launches = lambda client: (vms.launch(client, "ticker", f"v{n}", network="small") for n in range(13))  # noqa: E731
     done = with_client(store, lambda client: asyncio.gather(*launches(client), return_exceptions=True))
     (refused,) = [each for each in done if isinstance(each, Exception)]
@@ -144,13 +144,13 @@ def test_concurrently_launched_vms_get_distinct_addresses(store):
     assert store.ask("show", "small")["members"][got["10.1.0.5"]]["address"] == "10.1.0.5"
     store.run("vm", "set", got["10.1.0.5"], "--network", "lan")
     assert ip_address(launch(store, "late", "small")) == "10.1.0.5"
-    assert "late would not be on an OVN network" in enter(store, "group set web --member late", code=3)
-    assert "small is a socket network" in enter(store, "router set gw --network small", code=3)
+    assert "late would not be on an OVN network" in run_network(store, "group set web --member late", code=3)
+    assert "small is a socket network" in run_network(store, "router set gw --network small", code=3)
 
 
 def test_an_undeclared_network_keeps_working(store):
     assert launch(store, "old", "plain").segment == "plain"
-    assert "the VM old already uses an implicit network named plain" in enter(
+    assert "the VM old already uses an implicit network named plain" in run_network(
         store, "create plain --subnet 10.1.0.0/24", code=3
     )
 
@@ -159,25 +159,25 @@ def test_a_change_that_blocks_ssh_is_reverted_unless_confirmed(store):
     def rules():
         return store.ask("group", "list")["group"]["web"]["allow"]
 
-    assert "lock" not in enter(store, "group set web --remove-allow tcp/443")
+    assert "lock" not in run_network(store, "group set web --remove-allow tcp/443")
     narrow = "group set web --remove-allow tcp/22 --allow TCP/22~~from~198.51.100.0/24"
-    assert "would be changed" in enter(store, f"{narrow} --dry-run")
-    assert "web1 would accept SSH only from 198.51.100.0/24" in enter(store, f"{narrow} --trial 2s")
+    assert "would be changed" in run_network(store, f"{narrow} --dry-run")
+    assert "web1 would accept SSH only from 198.51.100.0/24" in run_network(store, f"{narrow} --trial 2s")
     wait_until(lambda: rules() == ["tcp/22"], "rolling back")
     for ending, left in (("revert", "tcp/22"), ("confirm", "tcp/22 from 198.51.100.0/24")):
-        enter(store, narrow)
+        run_network(store, narrow)
         assert rules() != ["tcp/22"]
-        assert "is unconfirmed" in enter(store, "group create other", code=3)
-        enter(store, ending)
+        assert "is unconfirmed" in run_network(store, "group create other", code=3)
+        run_network(store, ending)
         assert rules() == [left]
-    said = enter(store, "floating delete www --confirm")
+    said = run_network(store, "floating delete www --confirm")
     assert ("no longer accept SSH at 192.0.2.20" in said, "rolling back" in said) == (True, False)
 
 
 def test_a_topology_of_a_newer_version_is_not_overwritten(store):
     store.run("kv", "put", records.TOPOLOGY, '{"firewall": {}}')
-    assert "cannot be read" in enter(store, "group create other", code=3)
-    assert "cannot be read" in enter(store, "status", code=1)
+    assert "cannot be read" in run_network(store, "group create other", code=3)
+    assert "cannot be read" in run_network(store, "status", code=1)
 
 
 def test_networks_are_managed_through_the_http_api(store, tmp_path):

@@ -1,4 +1,4 @@
-"""Whatever people write is refused in words, or is safe in OVN's expressions."""
+"""User input is either refused with an error or safe to embed in OVN match expressions."""
 
 import re
 
@@ -18,7 +18,7 @@ LINES = ["[network.a]", "[group.b]", "[[port]]", "[router]", "network = 1", 'sub
 
 
 @given(SERVICES | st.builds("{} from {}".format, SERVICES, PEERS) | st.text())
-def test_a_rule_never_widens_its_expression(rule):
+def test_a_rule_cannot_inject_into_its_ovn_match(rule):
     wanted = Topology(network={"lan": Network("10.0.0.0/24", "ovn")}, group={"web": SecurityGroup(allow=(rule,))})
     try:
         state = NetworkState({}, checked(NetworkState({}), wanted))
@@ -30,7 +30,7 @@ def test_a_rule_never_widens_its_expression(rule):
 
 
 @given(st.lists(st.sampled_from(LINES) | st.text(max_size=10), max_size=5))
-def test_a_file_is_refused_or_comes_back(tmp_path_factory, lines):
+def test_a_topology_file_is_refused_or_round_trips(tmp_path_factory, lines):
     (file := tmp_path_factory.getbasetemp() / "any.toml").write_text("\n".join(lines))
     try:
         topology = read_topology(file)

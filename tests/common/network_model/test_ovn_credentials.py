@@ -18,13 +18,13 @@ from plasmacloud.prismnet.config import tls_flags
 from support.wait import DEADLINE_S, wait_until
 
 
-def test_the_keys_are_those_of_the_cluster():
+def test_the_network_role_and_the_cluster_use_the_same_store_keys():
     assert (credentials.CLOSED, credentials.MACHINES) == (cluster_records.CLOSED, cluster_records.MACHINES)
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(400)
-def test_neither_a_person_nor_a_former_machine_reaches_the_databases(tmp_path):
+def test_user_and_removed_machine_certificates_cannot_reach_the_ovn_databases(tmp_path):
     if problem := site_problem() or (None if shutil.which("busybox") else "there is no busybox"):
         pytest.skip(problem)
     cloud = Hosts(["a", "b"], tmp_path, tmp_path / "logs", closed=False)

@@ -80,32 +80,32 @@ def cloud(tmp_path_factory):
         (OUTSIDE, "192.0.2.30", 80, ""),
     ],
 )
-def test_packets_do_what_trace_says(cloud, source, address, port, answers):
+def test_trace_agrees_with_real_packets(cloud, source, address, port, answers):
     if answers:
         assert wait_until(lambda: cloud.fetch(source, address, port), "an answer") == answers
     else:
         assert cloud.fetch(source, address, port) == ""
     words = ["network", "trace", "192.0.2.1" if source == OUTSIDE else source, address, f"tcp/{port}"]
-    said = cloud.on("h1", *PLASMA, *words, "--endpoints", "10.77.0.1:2379")
-    assert said.returncode == (0 if answers else 1), said
-    assert ("OVN's flows agree" in said.stdout) == (address in ("10.0.1.2", "10.0.1.3", "10.0.2.2")), said
+    traced = cloud.on("h1", *PLASMA, *words, "--endpoints", "10.77.0.1:2379")
+    assert traced.returncode == (0 if answers else 1), traced
+    assert ("OVN's flows agree" in traced.stdout) == (address in ("10.0.1.2", "10.0.1.3", "10.0.2.2")), traced
 
 
-def test_a_route_from_outside_does_not_lead_past_nat(cloud):
+def test_an_external_route_cannot_bypass_nat(cloud):
     assert cloud.on(OUTSIDE, "ip", "route", "add", "10.0.1.0/24", "via", "192.0.2.10").returncode == 0
     assert not arrives(cloud, OUTSIDE, "b", "10.0.1.3")
     wait_until(lambda: arrives(cloud, "a", "b", "10.0.1.3"), "it is seen from inside")
 
 
 def arrives(cloud, source, machine, address, *flags):
-    """Whether its kernel gets a first packet for port 22, whatever becomes of the answer."""
+    """Return whether the machine's kernel receives a packet for port 22, regardless of the reply."""
     rule = "table inet t { chain c { type filter hook input priority 0; tcp dport 22 counter; }; }"
     assert cloud.on(machine, "nft", f"add table inet t; delete table inet t; {rule}").returncode == 0
     cloud.on(source, "curl", "--noproxy", "*", "-m", "0.7", *flags, f"http://{address}:22/")
     return "packets 0 " not in cloud.on(machine, "nft", "list table inet t").stdout
 
 
-def test_a_project_with_the_same_subnet_meets_others_only_at_public_addresses(cloud):
+def test_projects_with_the_same_subnet_are_isolated_except_at_public_addresses(cloud):
     """The guest c moves to a project, keeps its address, and makes the other project's router its next hop."""
     lines = """create back@shop --subnet 10.0.2.0/24
     port create c@shop --network back@shop --host h3
@@ -139,14 +139,14 @@ def test_a_project_with_the_same_subnet_meets_others_only_at_public_addresses(cl
 
 def test_a_guest_cannot_take_another_address_or_reach_its_host(cloud):
     interface = cloud.settle().members["a"].interface
-    card = json.loads(cloud.on("h1", "ip", "-j", "link", "show", interface).stdout)[0]["address"]
-    direct = f"ip route add 10.77.0.1 dev eth0; ip neighbour add 10.77.0.1 lladdr {card} dev eth0"
+    mac = json.loads(cloud.on("h1", "ip", "-j", "link", "show", interface).stdout)[0]["address"]
+    direct = f"ip route add 10.77.0.1 dev eth0; ip neighbour add 10.77.0.1 lladdr {mac} dev eth0"
     assert cloud.on("a", "sh", "-ec", f"ip address add 10.0.1.99/24 dev eth0; {direct}").returncode == 0
     assert not arrives(cloud, "a", "b", "10.0.1.3", "--interface", "10.0.1.99")
     assert not arrives(cloud, "a", "h1", "10.77.0.1")
 
 
-def test_dhcp_and_names_work_whatever_a_group_forbids(cloud):
+def test_dhcp_and_dns_work_regardless_of_security_groups(cloud):
     (script := cloud.data / "lease").write_text('#!/bin/sh\necho "$hostname $ip/$mask $router $dns $mtu"\n')
     script.chmod(0o755)
     assert "c 10.0.2.2/24 10.0.2.1 10.0.2.1 1442" in cloud.on("c", "busybox", "udhcpc", "-qfn", "-s", script).stdout
@@ -179,11 +179,11 @@ def test_an_interface_that_is_down_is_brought_up_when_it_is_attached(cloud):
 
 
 def test_the_sender_of_an_oversized_packet_learns_the_mtu(cloud):
-    def told():
+    def has_learned_mtu():
         cloud.on(OUTSIDE, "bash", "-c", "head -c 1470 /dev/zero >/dev/udp/192.0.2.20/9")
         return "mtu 1442" in cloud.on(OUTSIDE, "ip", "route", "get", "192.0.2.20").stdout
 
-    wait_until(told, "the sender knows the MTU")
+    wait_until(has_learned_mtu, "the sender knows the MTU")
 
 
 def test_a_load_balancer_uses_only_healthy_members(cloud):
@@ -219,7 +219,7 @@ def test_drift_is_repaired_and_foreign_rows_are_kept(cloud):
     cloud.carries()
 
 
-def test_a_controller_that_wakes_up_late_writes_nothing(cloud):
+def test_a_stale_controller_transaction_is_refused(cloud):
     async def late():
         database = JsonRpc(cloud.directory("h2") / "nb.sock")
         try:
@@ -264,7 +264,7 @@ def test_the_gateway_moves_when_its_uplink_goes_down(cloud):
     cloud.on(first, "ip", "link", "set", "eth2", "up")
 
 
-def test_hosts_lose_their_disks_and_are_replaced(cloud):
+def test_hosts_that_lost_their_disks_can_be_replaced(cloud):
     def stop(host):
         assert asyncio.run(cloud.stop_role(host, "network", signal.SIGTERM)) == "exited with status 0"
         assert cloud.running(host, "--pidfile") == ()
@@ -311,7 +311,7 @@ def test_hosts_lose_their_disks_and_are_replaced(cloud):
         ("setpriv --bounding-set=-net_admin", "", "the CAP_NET_ADMIN capability"),
     ],
 )
-def test_a_host_that_cannot_take_part_says_why_and_starts_nothing(cloud, tmp_path, before, flags, words):
+def test_a_host_with_unmet_requirements_reports_them_and_starts_nothing(cloud, tmp_path, before, flags, words):
     serve = f"{shlex.join(PLASMA)} network serve --data-dir {tmp_path} --datapath userspace --endpoints 10.77.0.1:2379"
     done = cloud.on("h4", "unshare", "--mount", "sh", "-ec", f"{before} {serve} {flags}")
     assert (done.returncode, words in done.stderr) == (6, True), done.stderr

@@ -33,12 +33,14 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("text", [KEYS + HERE, f"{KEYS}services = own\n[services own]\ns3 =\n  {HERE}", HERE + PROCESS])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_settings_are_those_of_the_aws_cli(config: Path, text: str, encoding: str) -> None:
+def test_aws_cli_config_files_are_read(config: Path, text: str, encoding: str) -> None:
     config.write_text(f"[default]\n{text}", encoding, newline="\r\n")
     assert find_account() == find_account(config) == S3Account(endpoint=URL, access_key="a", secret_key="s")
 
 
-def test_the_environment_overrides_all_but_a_named_file(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_override_the_default_file_but_not_an_explicit_one(
+    config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config.write_text(f"[default]\n{KEYS}{HERE}region = us-west-2\naws_session_token = old\n")
     for name, value in {"DEFAULT_REGION": "eu-west-1", "ACCESS_KEY_ID": "b", "SECRET_ACCESS_KEY": "t"}.items():
         monkeypatch.setenv(f"AWS_{name}", value)
@@ -60,7 +62,7 @@ def test_a_named_file_may_use_other_spellings(config: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["host_base = s3.example\n", f"s3 =\n  {HERE}", "endpoint_url =\n", HERE + HERE])
-def test_an_unread_endpoint_does_not_become_amazon(config: Path, line: str) -> None:
+def test_an_unrecognized_endpoint_setting_does_not_fall_back_to_aws(config: Path, line: str) -> None:
     config.write_text(f"[default]\n{KEYS}region = eu-west-1\n{line}")
     for file in (None, config):
         with pytest.raises(ConfigError):
