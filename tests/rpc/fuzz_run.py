@@ -36,7 +36,7 @@ _INTERESTING = (
 
 
 class Coverage:
-    """Which lines of ours ran; `watch` tells whether there were new ones."""
+    """Tracks the executed lines of ``plasmacloud``. `watch` returns whether a run reached new lines."""
 
     def __init__(self) -> None:
         self._seen: set[tuple[CodeType, int]] = set()
@@ -66,7 +66,7 @@ class Coverage:
 
 
 def mutated(pool: list[bytes], chance: random.Random) -> bytes:
-    """One input made from those of the pool."""
+    """Return a random mutation of the inputs in the pool."""
     data = bytearray(chance.choice(pool))
     for _ in range(chance.randint(1, 4)):
         position = chance.randint(0, len(data))
@@ -120,7 +120,7 @@ def fuzz(
 
 
 def keep(name: str, data: bytes) -> Path:
-    """Write an input that broke a promise to the corpus."""
+    """Add a failing input to the corpus."""
     path = CORPUS / name / name_of(data)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)

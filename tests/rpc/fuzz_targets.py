@@ -1,7 +1,7 @@
-"""What fuzzers feed: each target takes any bytes and returns how it went; a broken promise is an exception.
+"""Fuzz targets. Each accepts arbitrary bytes and raises if an invariant is violated.
 
-The promise of every target: whatever arrives, there is no unhandled exception, no answer that blames us
-(INTERNAL_ERROR), and when the connection has gone nothing of it is left: no stream, no task, no byte counted.
+No input may cause an unhandled exception or an INTERNAL_ERROR reply. After the connection closes, no stream, task or
+accounted byte may remain.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ async def _settle() -> None:
 
 
 def _run(main: Callable[[list[str]], object]) -> None:
-    """Run a coroutine function on a loop that tells of every exception nobody has handled."""
+    """Run a coroutine function on an event loop that reports unhandled exceptions."""
     problems: list[str] = []
 
     async def watched() -> None:
@@ -81,7 +81,7 @@ def _pieces(data: bytes) -> list[bytes]:
 
 
 def server_connection(data: bytes) -> None:
-    """Frames for a server, behind a good greeting."""
+    """Feed frames to a server after a valid preface."""
 
     async def main(_: list[str]) -> None:
         service = EchoService()
@@ -254,7 +254,7 @@ TARGETS: dict[str, Target] = {
 
 
 def seeds(name: str) -> list[bytes]:
-    """The corpus of a target: hand-made starting points and everything that once went wrong."""
+    """Return a target's corpus: its seed inputs and all inputs that have caused a failure."""
     return [path.read_bytes() for path in sorted((CORPUS / name).glob("*"))]
 
 

@@ -1,6 +1,6 @@
-"""Members for the tests of the peer transport, and hand-driven ends that do what no transport would do.
+"""Members for the peer transport's tests, and raw endpoints that can violate the protocol.
 
-`run` plays a scene on asyncio's and on uvloop's event loop. Everything opened in a scene is closed at its end.
+`run` executes a scenario on the asyncio and uvloop event loops, and then closes everything that it opened.
 """
 
 import asyncio
@@ -32,20 +32,20 @@ steady_options = partial(PeerOptions, connect_timeout_s=20.0, handshake_timeout_
 _to_close: list[Callable[[], Awaitable[None]]] = []
 
 
-def run(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Play the scene on both event loops. No task may outlive it, no error may reach the loop's exception handler."""
+def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run the scenario on both event loops, and fail on leaked tasks or unhandled errors."""
     for factory in (asyncio.new_event_loop, uvloop.new_event_loop):
         with asyncio.Runner(loop_factory=factory) as runner:
             problems: list[dict[str, Any]] = []
             runner.get_loop().set_exception_handler(lambda _loop, context, seen=problems: seen.append(context))  # type: ignore[misc]
-            runner.run(_play(scene))
+            runner.run(_run_and_close(scenario))
         assert problems == [], problems
 
 
-async def _play(scene: Callable[[], Coroutine[Any, Any, None]]) -> None:
+async def _run_and_close(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     try:
         async with asyncio.timeout(DEADLINE_S):
-            await scene()
+            await scenario()
     finally:
         while _to_close:
             await _to_close.pop()()
@@ -107,20 +107,20 @@ def fully_connected(member: Member, peer: int) -> bool:
     return member.peer(peer).connected and member.peer(peer).incoming
 
 
-class Caller:
-    """A hand-driven dialling end."""
+class RawDialer:
+    """An outgoing connection on which the test reads and writes frames itself."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
 
     @classmethod
-    async def dial(cls, port: int) -> "Caller":
+    async def dial(cls, port: int) -> "RawDialer":
         caller = cls(*await asyncio.open_connection("127.0.0.1", port))
         _to_close.append(caller.close)
         return caller
 
     @classmethod
-    async def greet(cls, port: int, **changes: int) -> "Caller":
+    async def greet(cls, port: int, **changes: int) -> "RawDialer":
         caller = await cls.dial(port)
         caller.writer.write(cls.greeting(**changes))
         return caller
@@ -130,7 +130,7 @@ class Caller:
         return encode_hello(hello(**changes))
 
     @classmethod
-    async def accepted(cls, port: int, **changes: int) -> "Caller":
+    async def accepted(cls, port: int, **changes: int) -> "RawDialer":
         caller = await cls.greet(port, **changes)
         kind, _ = await caller.read_frame()
         assert kind == FrameType.WELCOME
@@ -141,7 +141,7 @@ class Caller:
         return header[4], await self.reader.readexactly(int.from_bytes(header[:4], "little"))
 
     async def closed_by_other_side(self) -> None:
-        """Read until the end, whatever comes."""
+        """Read and discard data until the peer closes the connection."""
         try:
             while await self.reader.read(65536):
                 pass
@@ -169,13 +169,13 @@ def hello(**changes: int) -> Hello:
     return Hello(**(fields | changes), name="by hand")
 
 
-class Answerer:
-    """A hand-driven listening end: accepts every greeting, then keeps silent and reads only when told."""
+class RawListener:
+    """A listener that accepts every handshake, and then reads and writes only when the test does."""
 
     def __init__(self, *, welcome: bool = True) -> None:
         self.welcome = welcome
         self.greetings: list[Hello] = []
-        self.callers: list[Caller] = []
+        self.callers: list[RawDialer] = []
         self._server: asyncio.Server | None = None
 
     async def start(self) -> int:
@@ -186,7 +186,7 @@ class Answerer:
         return port
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.callers.append(Caller(reader, writer))
+        self.callers.append(RawDialer(reader, writer))
         parser = FrameParser(LISTENER_GREETING, magic=True)
         while data := await reader.read(100):
             for _, payload in parser.feed(data):

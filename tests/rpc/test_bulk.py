@@ -18,7 +18,7 @@ from plasmacloud.rpc.bulk import BulkChannel, serve_bulk
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("aligned", [False, True])
-def test_every_call_gets_its_own_bytes_back(run, secure, aligned, tmp_path):
+def test_concurrent_calls_of_all_sizes_get_their_own_reply(run, secure, aligned, tmp_path):
     pki.init_authority(tmp_path)
     pki.issue(tmp_path, "a", ["127.0.0.1"])
     files = TlsFiles(tmp_path / "a.crt", tmp_path / "a.key", tmp_path / "ca.crt")
@@ -27,7 +27,7 @@ def test_every_call_gets_its_own_bytes_back(run, secure, aligned, tmp_path):
     bodies = [rng.randbytes(size) for size in rng.sample(sizes, len(sizes))]
 
     async def echo(method, head, body):
-        await asyncio.sleep(rng.random() / 100)  # what has arrived stays as it is meanwhile
+        await asyncio.sleep(rng.random() / 100)  # The received buffer must stay valid while other calls run.
         assert not aligned or len(body) < 300_000 or is_aligned(body)
         return head, body
 

@@ -24,7 +24,7 @@ def test_a_message_is_a_flag_a_length_and_the_body() -> None:
 
 
 @given(st.lists(st.binary(max_size=300)), st.lists(st.integers(1, 50)))
-def test_messages_survive_any_cut(bodies: list[bytes], cuts: list[int]) -> None:
+def test_messages_round_trip_for_any_read_boundaries(bodies: list[bytes], cuts: list[int]) -> None:
     wire = b"".join(encode_message(b) for b in bodies)
     assembler = MessageAssembler(1000)
     found = []
@@ -66,7 +66,7 @@ def test_gzip_is_understood_and_bombs_are_not_inflated() -> None:
         (b"gzip", b"\x02\0\0\0\x00", StatusCode.INTERNAL),
     ],
 )
-def test_unusable_compression_is_a_status(encoding: bytes, wire: bytes, code: StatusCode) -> None:
+def test_invalid_compression_raises_an_rpc_error(encoding: bytes, wire: bytes, code: StatusCode) -> None:
     with pytest.raises(RpcError) as caught:
         MessageAssembler(1000, encoding).feed(wire)
     assert caught.value.code is code
@@ -91,7 +91,7 @@ def test_unusable_compression_is_a_status(encoding: bytes, wire: bytes, code: St
         (b"1.5S", None),
     ],
 )
-def test_timeouts(value: bytes, seconds: float | None) -> None:
+def test_grpc_timeout_values_are_parsed(value: bytes, seconds: float | None) -> None:
     assert parse_timeout(value) == (None if seconds is None else pytest.approx(seconds))
 
 
@@ -110,13 +110,13 @@ def test_status_texts_are_percent_encoded() -> None:
 
 
 @given(st.text())
-def test_status_texts_survive(text: str) -> None:
+def test_status_texts_round_trip_through_percent_encoding(text: str) -> None:
     expected = text.encode("utf-8", "replace").decode()
     assert percent_encode(text).isascii()
     assert percent_decode(percent_encode(text)) == expected
 
 
-def test_metadata_text_and_binary() -> None:
+def test_text_and_binary_metadata_round_trip() -> None:
     fields = encode_metadata([("Key", "value"), ("data-bin", b"\x00\xff\x01"), ("text-bin", "x")])
     assert fields == [(b"key", b"value"), (b"data-bin", b"AP8B"), (b"text-bin", b"eA")]
     assert decode_metadata([(b":path", b"/"), (b"te", b"trailers"), *fields]) == [

@@ -1,10 +1,10 @@
-"""Lines that strangers can cause do not fill a disk."""
+"""Log lines that unauthenticated clients can trigger are rate limited, so that they cannot fill the disk."""
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.rpc.rate_limited_log import BURST, PERIOD_S, RateLimitedLog
 
 
-def test_a_flood_of_lines_is_cut_and_counted() -> None:
+def test_excess_log_lines_are_dropped_and_counted() -> None:
     now = [5.0]
     log = RateLimitedLog(lambda: now[0])
     with kept_events() as events:

@@ -23,7 +23,7 @@ PACK = {b"gzip": gzip.compress, b"deflate": zlib.compress}
 UNPACK = {b"gzip": gzip.decompress, b"deflate": zlib.decompress}
 
 
-def test_answers_are_compressed_as_the_client_compresses_if_it_says_it_understands_that() -> None:
+def test_replies_use_the_request_encoding_only_if_the_client_accepts_it() -> None:
     assert answer_encoding(b"gzip", b"identity, deflate, gzip") == b"gzip"
     assert answer_encoding(b"deflate", b"deflate") == b"deflate"
     assert answer_encoding(b"gzip", b"identity") is None
@@ -33,7 +33,7 @@ def test_answers_are_compressed_as_the_client_compresses_if_it_says_it_understan
 
 @pytest.mark.parametrize("encoding", [b"gzip", b"deflate"])
 @pytest.mark.parametrize("path", ["/test.Echo/Unary", "/test.Echo/Async", "/test.Echo/Bidi"])
-def test_a_conversation_in_one_encoding(encoding: bytes, path: str) -> None:
+def test_large_replies_are_compressed_and_small_ones_are_not(encoding: bytes, path: str) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         packed = PACK[encoding](TEXT)
         negotiated = ((b"grpc-encoding", encoding), (b"grpc-accept-encoding", b"identity," + encoding))
@@ -53,7 +53,7 @@ def test_a_conversation_in_one_encoding(encoding: bytes, path: str) -> None:
     on_wire(test)
 
 
-def test_an_unknown_encoding_is_refused_with_what_is_accepted() -> None:
+def test_an_unknown_encoding_is_refused_with_the_accepted_encodings() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         data = headers(1, "/test.Echo/Unary", (b"grpc-encoding", b"snappy"))
         found = wire.send(data, frames.data_frame(1, PREFIX.pack(1, 1) + b"x", end_stream=True))
@@ -68,7 +68,7 @@ def test_an_unknown_encoding_is_refused_with_what_is_accepted() -> None:
 
 
 @pytest.mark.parametrize("compression", [grpc.Compression.Gzip, grpc.Compression.Deflate])
-def test_grpcio_compresses_and_is_answered_in_kind(compression: grpc.Compression) -> None:
+def test_compression_works_in_both_directions_with_grpcio(compression: grpc.Compression) -> None:
     def session(port: int) -> None:
         with grpc.insecure_channel(f"127.0.0.1:{port}", compression=compression) as channel:
             assert channel.unary_unary("/test.Echo/Unary")(TEXT, timeout=DEADLINE_S) == TEXT

@@ -19,7 +19,7 @@ TINY = Limits(stream_window_bytes=100, connection_window_bytes=1)
 
 
 @given(st.integers(1, 1000), st.lists(st.integers(1, 1000)), st.randoms())
-def test_a_sender_that_obeys_is_never_stalled_by_a_reader_that_releases(size, wishes, random) -> None:
+def test_the_window_reopens_when_all_received_data_is_released(size, wishes, random) -> None:
     window = ReceiveWindow(1, size)
     credit, held = size, 0
     for wish in wishes:
@@ -36,7 +36,7 @@ def test_a_sender_that_obeys_is_never_stalled_by_a_reader_that_releases(size, wi
         assert 0 <= credit <= size
 
 
-def test_overrunning_a_window_is_the_right_fault() -> None:
+def test_a_window_overrun_is_a_stream_or_connection_error() -> None:
     with pytest.raises(StreamFault) as stream_fault:
         ReceiveWindow(3, 10).received(11)
     assert stream_fault.value.code is ErrorCode.FLOW_CONTROL_ERROR
@@ -64,7 +64,7 @@ def test_replies_wait_for_stream_and_connection_windows_and_take_turns() -> None
     run(main())
 
 
-def test_large_answers_take_turns_frame_by_frame() -> None:
+def test_large_replies_are_interleaved_frame_by_frame() -> None:
     async def main() -> None:
         service = EchoService()
         wire = Wire(service.table)
@@ -100,7 +100,7 @@ def test_an_exhausted_connection_window_blocks_all_until_credited() -> None:
     run(main())
 
 
-def test_a_reset_frees_what_waited() -> None:
+def test_a_reset_discards_the_queued_reply() -> None:
     async def main() -> None:
         service = EchoService()
         wire = Wire(service.table)
@@ -171,7 +171,7 @@ def test_calls_work_through_tiny_windows_both_ways(size: int) -> None:
     run(main())
 
 
-def test_a_slow_reader_stops_the_sender_and_the_others_go_on() -> None:
+def test_a_slow_reader_blocks_only_its_own_stream() -> None:
     async def main() -> None:
         service = EchoService()
         limits = Limits(stream_window_bytes=20_000, send_buffer_bytes=5000)
@@ -181,7 +181,7 @@ def test_a_slow_reader_stops_the_sender_and_the_others_go_on() -> None:
                 await call.send(b"start")
                 await wait_until_async(lambda: service.started >= 20)
                 stuck_at = -1
-                while stuck_at != service.started:  # stands still over several answered calls
+                while stuck_at != service.started:  # Wait until several round trips bring no progress.
                     stuck_at = service.started
                     for _ in range(20):
                         await channel.unary("/test.Echo/Unary", b"x", timeout=DEADLINE_S)
@@ -212,7 +212,7 @@ def test_a_slow_server_stops_a_sending_client() -> None:
 
                 sending = asyncio.create_task(send_all())
                 stuck_at = -1
-                while stuck_at != sent:  # stands still over several answered calls
+                while stuck_at != sent:  # Wait until several round trips bring no progress.
                     stuck_at = sent
                     for _ in range(20):
                         await channel.unary("/test.Echo/Unary", b"x", timeout=DEADLINE_S)

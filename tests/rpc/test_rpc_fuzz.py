@@ -55,7 +55,7 @@ def check_written(written: bytes) -> None:
 
 @settings(max_examples=400, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(traffic(), st.lists(st.integers(1, 60), max_size=20))
-def test_a_server_connection_survives_anything(data: bytes, cuts: list[int]) -> None:
+def test_arbitrary_frames_cause_no_server_exception_or_leak(data: bytes, cuts: list[int]) -> None:
     problems: list[dict] = []
 
     async def main() -> None:
@@ -84,7 +84,7 @@ def test_a_server_connection_survives_anything(data: bytes, cuts: list[int]) -> 
 
 @settings(max_examples=150, deadline=None)
 @given(st.binary(max_size=200))
-def test_random_bytes_on_the_port(data: bytes) -> None:
+def test_random_bytes_instead_of_a_preface_raise_no_exception(data: bytes) -> None:
     async def main() -> None:
         wire = Wire(EchoService().table, greet=False)
         wire.connection.data_received(data)
@@ -109,7 +109,7 @@ responses = st.one_of(
 
 @settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(responses, max_size=12), st.integers(0, 200), st.binary(max_size=3))
-def test_a_client_connection_survives_anything(pieces: list[bytes], position: int, noise: bytes) -> None:
+def test_arbitrary_frames_cause_no_client_exception_or_leak(pieces: list[bytes], position: int, noise: bytes) -> None:
     problems: list[dict] = []
     data = b"".join(pieces)
     data = data[:position] + noise + data[position:]

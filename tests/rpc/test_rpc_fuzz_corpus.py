@@ -16,7 +16,7 @@ def test_every_target_has_a_corpus() -> None:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: f"{path.parent.name}/{path.name}")
-def test_the_corpus(path: Path) -> None:
+def test_each_corpus_input_passes_its_fuzz_target(path: Path) -> None:
     TARGETS[path.parent.name](path.read_bytes())
 
 

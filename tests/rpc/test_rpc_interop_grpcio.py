@@ -54,7 +54,7 @@ def sync_session(port: int, service: EchoService) -> None:
         assert list(channel.stream_stream("/test.Echo/Bidi")(iter(bodies), timeout=DEADLINE_S)) == bodies
 
 
-def test_the_sync_client() -> None:
+def test_the_grpcio_sync_client_works_with_our_server() -> None:
     async def main() -> None:
         service = EchoService()
         async with serving(service.table) as (_, _, port):
@@ -65,7 +65,7 @@ def test_the_sync_client() -> None:
     run(main())
 
 
-def test_the_sync_client_from_many_threads() -> None:
+def test_grpcio_calls_from_many_threads_get_their_own_replies() -> None:
     async def main() -> None:
         async with serving(EchoService().table) as (_, _, port):
 
@@ -82,8 +82,10 @@ def test_the_sync_client_from_many_threads() -> None:
 
 
 @pytest.mark.parametrize(("method", "units", "unit"), [("Zeros", 150_000_000, 1), ("Pieces", 15_000, 10_000)])
-def test_an_answer_that_is_much_larger_than_what_may_wait(method: str, units: int, unit: int) -> None:
-    """All keys of a large store are one message. Other calls on the same connection go on beside it."""
+def test_a_reply_larger_than_the_queue_limit_is_delivered_beside_other_calls(
+    method: str, units: int, unit: int
+) -> None:
+    """A range over a large store is a single message. It must not block other calls on the connection."""
     path, order, size = f"/test.Echo/{method}", b"%d" % units, units * unit
 
     def session(port: int) -> None:
@@ -107,7 +109,7 @@ def test_an_answer_that_is_much_larger_than_what_may_wait(method: str, units: in
     run(main())
 
 
-def test_the_asyncio_client() -> None:
+def test_the_grpcio_asyncio_client_works_with_our_server() -> None:
     async def main() -> None:
         service = EchoService()
         async with contextlib.AsyncExitStack() as stack:
@@ -141,7 +143,7 @@ def test_the_asyncio_client() -> None:
 
 
 class GrpcioEcho(grpc.GenericRpcHandler):
-    """The other side's server, with the same calls."""
+    """The echo service implemented on a grpcio server."""
 
     hanging = 0
 
@@ -186,7 +188,7 @@ async def grpcio_server(*, options=(), **kwargs):
         await server.stop(0)
 
 
-def test_our_client_on_their_server() -> None:
+def test_our_client_works_with_a_grpcio_server() -> None:
     async def main() -> None:
         async with grpcio_server() as (_, port):
             channel = Channel("127.0.0.1", port)
@@ -206,7 +208,7 @@ def test_our_client_on_their_server() -> None:
                 with pytest.raises(RpcError) as caught:
                     await channel.unary(path, b"", timeout=timeout)
                 assert caught.value.code is code
-                # Both sides watch the deadline; whose answer comes first decides what is known.
+                # Both sides enforce the deadline, and the first to notice determines the execution status.
                 assert caught.value.executed in ((executed,) if executed else (Execution.UNKNOWN, Execution.ANSWERED))
             async with channel.stream("/test.Echo/Bidi", timeout=DEADLINE_S) as call:
                 for size in (0, 5, 200_000):
@@ -219,8 +221,8 @@ def test_our_client_on_their_server() -> None:
     asyncio.run(main())
 
 
-def test_keepalive_as_etcds_server_tolerates_it() -> None:
-    """Its rules, ten times as fast: a ping in 0.5 s, and the third that comes too soon ends the connection."""
+def test_our_keepalive_stays_within_etcds_ping_policy() -> None:
+    """The policy is scaled by ten: pings must be 0.5 s apart, and the third early ping closes the connection."""
     rules = [("grpc.http2.min_ping_interval_without_data_ms", 500), ("grpc.http2.max_ping_strikes", 2)]
     options = ChannelOptions(keepalive_interval_s=0.2, keepalive_gap_s=0.7, keepalive_timeout_s=10.0)
 
@@ -229,15 +231,15 @@ def test_keepalive_as_etcds_server_tolerates_it() -> None:
             channel = Channel("127.0.0.1", port, options=options)
             with pytest.raises(RpcError) as caught:
                 await channel.unary("/test.Echo/Hang", b"", timeout=4.0)
-            assert caught.value.code is StatusCode.DEADLINE_EXCEEDED, "and nobody has hung up before"
+            assert caught.value.code is StatusCode.DEADLINE_EXCEEDED, "the server must not close the connection"
             assert channel.keepalive_factor == 1.0
             await channel.close()
 
     asyncio.run(main())
 
 
-def test_keepalive_of_their_client() -> None:
-    """Ten times as often as etcd would bear, with and without a call."""
+def test_frequent_grpcio_keepalive_pings_are_tolerated() -> None:
+    """The client pings ten times as often as etcd allows, with and without a call in flight."""
     options = [
         ("grpc.keepalive_time_ms", 100),
         ("grpc.keepalive_timeout_ms", 10_000),
@@ -258,7 +260,7 @@ def test_keepalive_of_their_client() -> None:
     run(main())
 
 
-def test_their_server_dies_during_a_call() -> None:
+def test_a_server_shutdown_during_a_call_is_not_reported_as_not_executed() -> None:
     async def main() -> None:
         async with grpcio_server() as (server, port):
             channel = Channel("127.0.0.1", port)

@@ -39,7 +39,7 @@ async def drive(client: Path, port: int) -> list[dict[str, str]]:
 
 
 @pytest.mark.slow
-def test_all_kinds_of_calls(client: Path) -> None:
+def test_grpc_js_passes_all_call_types_with_each_compression(client: Path) -> None:
     async def main() -> None:
         service = EchoService()
         async with serving(service.table) as (server, _, port):

@@ -70,7 +70,7 @@ def h2_session(port: int) -> dict[int, dict]:
     return streams
 
 
-def test_the_h2_library() -> None:
+def test_the_h2_library_accepts_our_frames() -> None:
     async def main() -> None:
         async with serving(EchoService().table) as (_, _, port):
             streams = await asyncio.to_thread(h2_session, port)
@@ -83,7 +83,7 @@ def test_the_h2_library() -> None:
 
 
 @pytest.mark.parametrize("in_flight", [1, 100])
-def test_h2load(in_flight: int, tmp_path) -> None:
+def test_all_h2load_grpc_requests_succeed(in_flight: int, tmp_path) -> None:
     async def main() -> None:
         (tmp_path / "body").write_bytes(encode_message(b"x" * 100))
         counted = 0
@@ -107,7 +107,7 @@ def test_h2load(in_flight: int, tmp_path) -> None:
     run(main())
 
 
-def test_curl(tmp_path) -> None:
+def test_curl_can_make_a_grpc_call_over_http2(tmp_path) -> None:
     async def main() -> None:
         body, reply = tmp_path / "body", tmp_path / "reply"
         body.write_bytes(encode_message(b"from curl" * 10_000))
@@ -124,7 +124,7 @@ def test_curl(tmp_path) -> None:
     run(main())
 
 
-def test_nghttp_and_h2load_on_a_page() -> None:
+def test_nghttp_and_h2load_fetch_a_page() -> None:
     async def main() -> None:
         web = WebTable()
 
@@ -150,7 +150,7 @@ def test_nghttp_and_h2load_on_a_page() -> None:
     run(main())
 
 
-def test_etcdctl() -> None:
+def test_etcdctl_put_reaches_the_handler() -> None:
     async def main() -> None:
         table, store = ServiceTable(), {}
 

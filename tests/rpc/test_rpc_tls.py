@@ -1,4 +1,4 @@
-"""gRPC over TLS: who gets in, what is agreed on, and certificates replaced under a running server."""
+"""gRPC over TLS: certificate checks, ALPN, and certificate reloads in a running server."""
 
 import asyncio
 import shutil
@@ -43,7 +43,7 @@ def health_server() -> Server:
     return Server(table)
 
 
-def only_authority(pki: Path) -> ClientTls:
+def tls_with_ca_only(pki: Path) -> ClientTls:
     return ClientTls(TlsFiles(authority=pki / "ca.crt"))
 
 
@@ -56,19 +56,19 @@ async def ask(port: int, tls: ClientTls | None) -> bytes:
         await channel.close()
 
 
-def test_a_call_over_tls(pki: Path) -> None:
+def test_a_call_over_tls_succeeds(pki: Path) -> None:
     async def main() -> None:
         server = health_server()
         _, port = await server.start("127.0.0.1", 0, tls=ServerTls(TlsFiles.of(pki, "server")))
         try:
-            assert await ask(port, only_authority(pki)) == b"\x08\x01"
+            assert await ask(port, tls_with_ca_only(pki)) == b"\x08\x01"
         finally:
             await server.close(1.0)
 
     run(main())
 
 
-def test_a_client_that_does_not_know_the_authority_sends_nothing(pki: Path, tmp_path: Path) -> None:
+def test_a_call_to_an_untrusted_server_is_not_executed(pki: Path, tmp_path: Path) -> None:
     init_authority(tmp_path / "other")
 
     async def main() -> None:
@@ -76,7 +76,7 @@ def test_a_client_that_does_not_know_the_authority_sends_nothing(pki: Path, tmp_
         _, port = await server.start("127.0.0.1", 0, tls=ServerTls(TlsFiles.of(pki, "server")))
         try:
             with pytest.raises(RpcError, match="certificate is not accepted") as caught:
-                await ask(port, only_authority(tmp_path / "other"))
+                await ask(port, tls_with_ca_only(tmp_path / "other"))
             assert caught.value.code is StatusCode.UNAVAILABLE
             assert caught.value.executed is Execution.NOT_EXECUTED
         finally:
@@ -93,14 +93,14 @@ def test_a_certificate_for_another_host_is_not_accepted(pki: Path) -> None:
         _, port = await server.start("127.0.0.1", 0, tls=ServerTls(TlsFiles.of(pki, "elsewhere")))
         try:
             with pytest.raises(RpcError, match="certificate is not accepted"):
-                await ask(port, only_authority(pki))
+                await ask(port, tls_with_ca_only(pki))
         finally:
             await server.close(1.0)
 
     run(main())
 
 
-def test_an_expired_certificate_is_called_so(pki: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_expired_server_certificate_is_reported_as_expired(pki: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Earlier(datetime):
         @classmethod
         def now(cls, tz: object = None) -> datetime:  # type: ignore[override]
@@ -115,7 +115,7 @@ def test_an_expired_certificate_is_called_so(pki: Path, monkeypatch: pytest.Monk
         _, port = await server.start("127.0.0.1", 0, tls=ServerTls(TlsFiles.of(pki, "server")))
         try:
             with pytest.raises(RpcError, match="the server's certificate is not accepted: certificate has expired"):
-                await ask(port, only_authority(pki))
+                await ask(port, tls_with_ca_only(pki))
         finally:
             await server.close(1.0)
 
@@ -130,7 +130,7 @@ def test_mutual_tls_lets_in_only_holders_of_a_certificate(pki: Path) -> None:
         try:
             assert await ask(port, ClientTls(TlsFiles.of(pki, "client"))) == b"\x08\x01"
             with pytest.raises(RpcError, match="requires a client certificate") as caught:
-                await ask(port, only_authority(pki))
+                await ask(port, tls_with_ca_only(pki))
             assert caught.value.code is StatusCode.UNAVAILABLE
         finally:
             await server.close(1.0)
@@ -174,12 +174,12 @@ def test_plaintext_to_a_tls_port_and_the_reverse_fail_cleanly(pki: Path) -> None
         try:
             for port, tls, told in (
                 (secure_port, None, "this port speaks TLS"),
-                (plain_port, only_authority(pki), "does not speak TLS"),
+                (plain_port, tls_with_ca_only(pki), "does not speak TLS"),
             ):
                 with pytest.raises(RpcError, match=told) as caught:  # at once, not when the time is up
                     await ask(port, tls)
                 assert caught.value.code is StatusCode.UNAVAILABLE
-            assert await ask(secure_port, only_authority(pki)) == b"\x08\x01", "the server goes on"
+            assert await ask(secure_port, tls_with_ca_only(pki)) == b"\x08\x01", "the server goes on"
             assert await ask(plain_port, None) == b"\x08\x01"
         finally:
             await secure.close(1.0)
@@ -188,7 +188,7 @@ def test_plaintext_to_a_tls_port_and_the_reverse_fail_cleanly(pki: Path) -> None
     run(main())
 
 
-def test_new_files_are_taken_over_and_bad_ones_are_not(pki: Path) -> None:
+def test_valid_new_certificates_are_reloaded_and_invalid_ones_ignored(pki: Path) -> None:
     now = [0.0]
 
     async def serial(port: int) -> int:
@@ -222,7 +222,7 @@ def test_new_files_are_taken_over_and_bad_ones_are_not(pki: Path) -> None:
 
 
 @pytest.mark.parametrize("broken", ["missing", "not a key", "another's key", "no key"])
-def test_files_that_cannot_be_used_are_named(pki: Path, broken: str) -> None:
+def test_unusable_tls_files_are_named_in_the_error(pki: Path, broken: str) -> None:
     files = TlsFiles.of(pki, "server")
     assert files.key is not None
     if broken == "missing":
@@ -237,8 +237,8 @@ def test_files_that_cannot_be_used_are_named(pki: Path, broken: str) -> None:
         ServerTls(files)
 
 
-def test_two_authorities_in_one_file_are_both_believed(pki: Path, tmp_path: Path) -> None:
-    """How an authority is replaced without a moment in which nobody believes anybody."""
+def test_both_cas_of_a_bundle_are_trusted(pki: Path, tmp_path: Path) -> None:
+    """This allows a CA to be rotated without downtime."""
     init_authority(tmp_path / "next")
     issue(tmp_path / "next", "client", client_only=True)
     both = tmp_path / "both.crt"
@@ -264,7 +264,7 @@ def test_mutual_tls_needs_an_authority(pki: Path) -> None:
         ServerTls(TlsFiles(files.certificate, files.key), require_client=True)
 
 
-def test_curl_agrees_on_http2(pki: Path) -> None:
+def test_curl_negotiates_http2_by_alpn(pki: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
@@ -308,7 +308,7 @@ def test_a_channel_with_a_call_in_flight_closes_while_its_server_is_frozen(pki: 
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listener:
             listener.settimeout(DEADLINE_S)
-            channel = Channel(*listener.getsockname(), tls=only_authority(pki))
+            channel = Channel(*listener.getsockname(), tls=tls_with_ca_only(pki))
             call = asyncio.ensure_future(channel.unary(CHECK, b"the request", timeout=DEADLINE_S))
             with await asyncio.to_thread(receive_request, listener):
                 await channel.close()

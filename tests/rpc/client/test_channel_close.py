@@ -1,4 +1,4 @@
-"""A channel that is given up while it connects leaves nothing behind."""
+"""A channel that is closed while it connects leaks no socket and logs no error."""
 
 import asyncio
 import gc
@@ -27,12 +27,12 @@ def test_closing_during_the_handshake_closes_the_socket() -> None:
         with connection:
             connection.settimeout(DEADLINE_S)
             while connection.recv(65536):
-                pass  # the greeting, then the end: a socket left behind would keep it open
+                pass  # Read until EOF. A leaked socket would keep the connection open.
     gc.collect()
     assert executed is Execution.NOT_EXECUTED
 
 
-def test_an_attempt_nobody_waits_for_any_more_fails_quietly() -> None:
+def test_a_cancelled_connection_attempt_reports_no_unhandled_error() -> None:
     complaints: list[str] = []
 
     async def main() -> None:

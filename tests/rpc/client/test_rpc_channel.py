@@ -1,4 +1,4 @@
-"""Our client against our server over real sockets: results, and exact knowledge when there is none."""
+"""Our gRPC client and server over real sockets: replies, errors, and whether a failed call was executed."""
 
 import asyncio
 import contextlib
@@ -60,7 +60,7 @@ def test_many_concurrent_calls_share_one_connection_and_few_writes() -> None:
     with_channel(test)
 
 
-def test_statuses_and_metadata_of_the_server() -> None:
+def test_server_statuses_and_metadata_reach_the_caller() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         error = await error_of(channel.unary("/test.Echo/Fail", b"", timeout=DEADLINE_S))
         assert (error.code, error.message) == (StatusCode.FAILED_PRECONDITION, "no: ä%\n")
@@ -78,7 +78,7 @@ def test_statuses_and_metadata_of_the_server() -> None:
     with_channel(test)
 
 
-def test_large_messages_and_the_limit() -> None:
+def test_large_messages_pass_and_oversized_ones_are_refused() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         body = bytes(range(256)) * 8000
         assert await channel.unary(UNARY, body, timeout=DEADLINE_S) == body
@@ -90,7 +90,7 @@ def test_large_messages_and_the_limit() -> None:
 
 
 def test_a_response_that_the_client_rejects_counts_as_executed() -> None:
-    """Whoever took it for a lost one would ask again and again."""
+    """A caller that considered the response lost would retry forever."""
 
     async def main() -> None:
         async with serving(EchoService().table) as (_, host, port):
@@ -105,7 +105,7 @@ def test_a_response_that_the_client_rejects_counts_as_executed() -> None:
     run(main())
 
 
-def test_streaming_calls() -> None:
+def test_streaming_calls_deliver_messages_trailers_and_errors() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         async with channel.stream("/test.Echo/Server", timeout=DEADLINE_S) as call:
             await call.send(b"3")
@@ -188,7 +188,7 @@ def test_cancelling_the_caller_resets_the_call() -> None:
     with_channel(test)
 
 
-def test_more_calls_than_streams_wait_their_turn() -> None:
+def test_calls_beyond_the_stream_limit_are_queued() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         replies = await asyncio.gather(
             *[channel.unary("/test.Echo/Async", b"%d" % i, timeout=DEADLINE_S) for i in range(50)]
@@ -252,7 +252,7 @@ Script = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 async def scripted(script: Script) -> tuple[asyncio.Server, int]:
-    """A peer that says exactly what a test wants, after the client's first flight."""
+    """Start a server that runs the script after it has received the client's preface."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readexactly(len(frames.PREFACE))
@@ -308,7 +308,7 @@ def test_server_failures_give_the_correct_execution_status(
     run(main())
 
 
-def test_a_request_that_never_left_whole_was_not_executed() -> None:
+def test_a_partly_sent_request_counts_as_not_executed() -> None:
     async def script(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await read_until(reader, b"xxxx")  # the first 64 KiB; no window is ever granted
 
@@ -341,9 +341,9 @@ def test_a_silent_peer_is_noticed_by_keepalive() -> None:
     run(main())
 
 
-def test_a_long_call_is_not_accompanied_by_more_pings_than_etcd_takes() -> None:
-    """It hangs up on the third that comes too soon, and the call with it. An answer makes up for those before it."""
-    ping = bytes([0, 0, 8, 6, 0, 0, 0, 0, 0])  # the header of one that is no answer
+def test_keepalive_pings_during_a_long_call_stay_within_etcds_limit() -> None:
+    """etcd closes the connection at the third early ping. A response resets its count."""
+    ping = bytes([0, 0, 8, 6, 0, 0, 0, 0, 0])  # The frame header of a PING without ACK.
     sent = bytearray()
 
     async def main() -> None:
@@ -367,7 +367,7 @@ def test_a_long_call_is_not_accompanied_by_more_pings_than_etcd_takes() -> None:
             for number in (1, 2):
                 calling = asyncio.create_task(channel.unary("/test.Echo/Keep", b"", timeout=DEADLINE_S))
                 await wait_until_async(lambda number=number: sent.count(ping) >= number)
-                await asyncio.sleep(0.2)  # time for twenty more
+                await asyncio.sleep(0.2)  # This is long enough for 20 more pings.
                 assert sent.count(ping) == number
                 service.kept.pop().reply(b"")
                 await calling
@@ -378,7 +378,7 @@ def test_a_long_call_is_not_accompanied_by_more_pings_than_etcd_takes() -> None:
 
 
 @pytest.mark.parametrize("loop", [uvloop.new_event_loop, asyncio.new_event_loop], ids=["uvloop", "asyncio"])
-def test_a_name_with_several_addresses_of_which_the_first_is_silent(
+def test_the_next_address_is_tried_if_the_first_is_silent(
     loop: Callable[[], asyncio.AbstractEventLoop], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
@@ -404,7 +404,7 @@ def test_a_name_with_several_addresses_of_which_the_first_is_silent(
         runner.run(asyncio.wait_for(main(), DEADLINE_S))
 
 
-def test_a_peer_that_is_no_http2_server_is_unavailable() -> None:
+def test_a_server_without_an_http2_handshake_is_unavailable() -> None:
     async def main() -> None:
         async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read()
@@ -421,7 +421,7 @@ def test_a_peer_that_is_no_http2_server_is_unavailable() -> None:
     run(main())
 
 
-def test_too_many_pings_makes_the_channel_ping_less() -> None:
+def test_a_too_many_pings_goaway_doubles_the_keepalive_interval() -> None:
     async def script(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await read_until(reader, b"body")
         writer.write(frames.goaway_frame(1, ErrorCode.ENHANCE_YOUR_CALM, b"too_many_pings"))
@@ -470,7 +470,7 @@ def test_closing_the_server_lets_calls_finish_and_refuses_new_ones() -> None:
     run(main())
 
 
-def test_calls_that_outlive_the_grace_are_cut_off() -> None:
+def test_calls_that_exceed_the_shutdown_grace_period_are_cancelled() -> None:
     async def main() -> None:
         service = EchoService()
         server = Server(service.table)
@@ -487,7 +487,7 @@ def test_calls_that_outlive_the_grace_are_cut_off() -> None:
     run(main())
 
 
-def test_garbage_on_the_port_harms_nobody_else() -> None:
+def test_garbage_on_one_connection_does_not_affect_others() -> None:
     async def test(channel: Channel, service: EchoService, server: Server) -> None:
         await channel.connect(DEADLINE_S)
         hostile = [
@@ -509,7 +509,7 @@ def test_garbage_on_the_port_harms_nobody_else() -> None:
     with_channel(test)
 
 
-def test_a_client_that_says_nothing_is_dropped() -> None:
+def test_a_silent_client_is_dropped_after_the_handshake_timeout() -> None:
     async def main() -> None:
         async with serving(EchoService().table, Limits(handshake_timeout_s=0.02)) as (server, host, port):
             reader, writer = await asyncio.open_connection(host, port)

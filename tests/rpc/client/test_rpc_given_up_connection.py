@@ -1,4 +1,4 @@
-"""A connection whose only caller was cancelled while it was being made is nobody's error when it ends."""
+"""Losing a connection whose only caller was cancelled during the handshake is not an unhandled error."""
 
 import asyncio
 import gc
@@ -9,10 +9,10 @@ from plasmacloud.rpc.client.connection import ClientConnection
 from plasmacloud.rpc.deadlines import DeadlineWheel
 
 
-def test_a_connection_that_nobody_waits_for_is_not_reported_when_it_is_lost() -> None:
+def test_losing_an_abandoned_connection_reports_no_unhandled_error() -> None:
     reported: list[dict[str, Any]] = []
 
-    async def life() -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: reported.append(context))
         server = await asyncio.start_server(lambda _, writer: writer.transport.abort(), "127.0.0.1", 0)
@@ -29,5 +29,5 @@ def test_a_connection_that_nobody_waits_for_is_not_reported_when_it_is_lost() ->
         gc.collect()
         await asyncio.sleep(0)
 
-    asyncio.run(life())
+    asyncio.run(scenario())
     assert reported == []

@@ -29,11 +29,11 @@ from plasmacloud.rpc.h2.settings import PeerSettings, Setting
         ),
     ],
 )
-def test_frames_are_built_as_the_rfc_draws_them(built: bytes, expected: str) -> None:
+def test_frame_encodings_match_the_rfc(built: bytes, expected: str) -> None:
     assert built == bytes.fromhex(expected)
 
 
-def test_padding_and_priority_are_cut_off() -> None:
+def test_padding_and_priority_fields_are_stripped() -> None:
     padded = b"\x02" + b"body" + b"\0\0"
     assert frames.strip_padding(frames.PADDED, padded, 0, len(padded), headers=False) == (1, 5)
     both = b"\x01" + b"\x80\0\0\0\x10" + b"block" + b"\0"
@@ -51,7 +51,7 @@ def test_padding_and_priority_are_cut_off() -> None:
         (b"abcd", frames.PRIORITIZED, ErrorCode.FRAME_SIZE_ERROR),
     ],
 )
-def test_padding_that_does_not_fit_is_a_fault(payload: bytes, flags: int, code: ErrorCode) -> None:
+def test_oversized_padding_is_a_connection_error(payload: bytes, flags: int, code: ErrorCode) -> None:
     with pytest.raises(ConnectionFault) as caught:
         frames.strip_padding(flags, payload, 0, len(payload), headers=True)
     assert caught.value.code is code
@@ -66,7 +66,7 @@ def test_padding_that_does_not_fit_is_a_fault(payload: bytes, flags: int, code: 
         (Setting.ENABLE_PUSH, 2, ErrorCode.PROTOCOL_ERROR),
     ],
 )
-def test_settings_out_of_bounds_are_faults_and_change_nothing(name: int, value: int, code: ErrorCode) -> None:
+def test_out_of_range_settings_are_connection_errors_and_change_nothing(name: int, value: int, code: ErrorCode) -> None:
     settings = PeerSettings()
     with pytest.raises(ConnectionFault) as caught:
         settings.apply(name, value)
@@ -83,7 +83,7 @@ def test_unknown_settings_are_ignored_and_known_ones_kept() -> None:
     assert (settings.max_concurrent_streams, settings.initial_window_bytes) == (7, 0)
 
 
-def test_payloads_of_the_wrong_size_are_faults() -> None:
+def test_a_payload_of_the_wrong_size_is_a_connection_error() -> None:
     for parse in (lambda: frames.parse_settings(b"12345"), lambda: frames.parse_u32(b"123", "RST_STREAM")):
         with pytest.raises(ConnectionFault) as caught:
             parse()

@@ -19,7 +19,7 @@ REQUESTS_HUFFMAN = [
 
 
 @pytest.mark.parametrize("blocks", [REQUESTS, REQUESTS_HUFFMAN], ids=["C.3", "C.4"])
-def test_rfc_request_examples(blocks: list[tuple[str, list[tuple[bytes, bytes]]]]) -> None:
+def test_the_rfc_request_examples_decode(blocks: list[tuple[str, list[tuple[bytes, bytes]]]]) -> None:
     decoder = HeaderDecoder(10_000)
     versions = []
     for encoded, extra in blocks:
@@ -45,7 +45,7 @@ def test_rfc_request_examples(blocks: list[tuple[str, list[tuple[bytes, bytes]]]
     ],
     ids=["C.2.1", "C.2.2", "C.2.3", "C.2.4"],
 )
-def test_rfc_field_examples_and_whether_they_touch_the_table(
+def test_the_rfc_field_examples_decode_and_update_the_table_as_specified(
     encoded: str, field: tuple[bytes, bytes], inserts: bool
 ) -> None:
     decoder = HeaderDecoder(10_000)
@@ -72,7 +72,7 @@ def test_an_oversized_list_is_refused_and_the_table_stays_in_step() -> None:
     assert decoder.decode(encoder.encode([(b"b", b"y" * 150)])) == [(b"b", b"y" * 150)]
 
 
-def test_a_bomb_of_references_costs_no_memory() -> None:
+def test_an_hpack_bomb_is_refused() -> None:
     decoder = HeaderDecoder(16_384)
     decoder.decode(encode_insert(b"bomb", b"x" * 4000))
     assert decoder.decode(b"\xbe" * 15) is None

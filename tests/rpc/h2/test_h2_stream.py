@@ -1,4 +1,4 @@
-"""The stream table against RFC 9113 section 5.1, read the other way round: by what each state forbids."""
+"""The stream transition table is checked against the events that RFC 9113 section 5.1 forbids in each state."""
 
 import pytest
 
@@ -42,6 +42,6 @@ def test_an_illegal_event_raises_and_changes_nothing() -> None:
     assert stream.state is S.HALF_CLOSED_LOCAL
 
 
-def test_nothing_leads_back_to_an_earlier_state() -> None:
+def test_no_transition_returns_to_an_earlier_state() -> None:
     for (before, _), after in TRANSITIONS.items():
         assert after >= before

@@ -1,4 +1,4 @@
-"""The transport between members on real sockets: frames, losses, addresses, and a clean end."""
+"""The peer transport on real sockets: frames, failure detection, addresses and shutdown."""
 
 import asyncio
 import signal
@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, pair, run, steady_options
+from peer_members import Member, RawDialer, RawListener, fully_connected, pair, run, steady_options
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
@@ -61,7 +61,7 @@ def test_frames_of_one_loop_iteration_leave_in_one_write() -> None:
     run(main)
 
 
-def test_a_frame_of_64_mib_and_more_arrives_whole_behind_small_ones() -> None:
+def test_a_65_mib_frame_arrives_intact_and_in_order() -> None:
     async def main() -> None:
         one, two = await pair()
         large = bytes(range(256)) * (65 * 4096)
@@ -77,7 +77,7 @@ def test_a_frame_of_64_mib_and_more_arrives_whole_behind_small_ones() -> None:
     run(main)
 
 
-def test_a_frame_that_no_receiver_would_take_is_refused_at_the_sender() -> None:
+def test_an_oversized_frame_is_refused_at_the_sender() -> None:
     async def main() -> None:
         one, two = await pair(options=steady_options(max_frame_bytes=1000))
         with pytest.raises(PeerProtocolError, match="1001 bytes"):
@@ -90,7 +90,7 @@ def test_a_frame_that_no_receiver_would_take_is_refused_at_the_sender() -> None:
 
 def test_a_peer_that_does_not_read_makes_send_return_false() -> None:
     async def main() -> None:
-        answerer = Answerer()
+        answerer = RawListener()
         port = await answerer.start()
         limit, size = 1_000_000, 50_000
         options = steady_options(keepalive_s=NEVER_S, dead_after_s=NEVER_S, send_buffer_bytes=limit)
@@ -110,9 +110,9 @@ def test_a_peer_that_does_not_read_makes_send_return_false() -> None:
     run(main)
 
 
-def test_the_end_of_a_connection_is_noticed_at_once_although_frames_still_wait_to_leave() -> None:
+def test_eof_is_detected_while_frames_are_still_buffered() -> None:
     async def main() -> None:
-        answerer = Answerer()
+        answerer = RawListener()
         one = (await Member(1, options=NO_KEEPALIVE).start()).knows(2, await answerer.start())
         await wait_until_async(lambda: one.peer(2).connected)
         assert one.transport.send(2, bytes(30_000_000))
@@ -124,7 +124,7 @@ def test_the_end_of_a_connection_is_noticed_at_once_although_frames_still_wait_t
     run(main)
 
 
-def test_sending_to_nobody_returns_false() -> None:
+def test_sending_to_an_unknown_or_unreachable_peer_returns_false() -> None:
     async def main() -> None:
         one = await Member(1).start()
         assert not one.transport.send(2, b"x")
@@ -136,7 +136,7 @@ def test_sending_to_nobody_returns_false() -> None:
     run(main)
 
 
-def test_a_frame_whose_content_is_refused_ends_that_connection_only() -> None:
+def test_a_rejected_frame_closes_only_its_connection() -> None:
     async def main() -> None:
         one, two = await pair()
         two.fail_on = b"bad"
@@ -144,7 +144,7 @@ def test_a_frame_whose_content_is_refused_ends_that_connection_only() -> None:
         assert one.transport.send(2, b"bad")
         await wait_until_async(lambda: one.lost == [2] and two.lost == [1])
         assert two.frames == [(1, b"good")]
-        assert two.peer(1).connected, "the other direction is as good as before"
+        assert two.peer(1).connected, "the other direction must stay connected"
         await wait_until_async(lambda: one.transport.send(2, b"again"))
         await wait_until_async(lambda: two.frames[1:] == [(1, b"again")])
 
@@ -176,7 +176,7 @@ def child(tmp_path: Path, own_port: int, peer_port: int) -> ManagedProcess:
     return ManagedProcess("member 2", argv, log_path=tmp_path / "child.log")
 
 
-async def live_and_die(one: Member, two: ManagedProcess) -> None:
+async def start_and_kill(one: Member, two: ManagedProcess) -> None:
     losses = len(one.lost)
     two.start()
     try:
@@ -188,23 +188,23 @@ async def live_and_die(one: Member, two: ManagedProcess) -> None:
         two.kill()
 
 
-def test_a_killed_process_is_reported_once_by_its_closed_sockets_and_comes_back(tmp_path: Path) -> None:
-    """Without any keepalive, so nothing but the closed sockets can tell."""
+def test_a_killed_peer_is_reported_lost_once_and_reconnects(tmp_path: Path) -> None:
+    """Keepalives are disabled, so only the closed sockets reveal the failure."""
 
     async def main() -> None:
         one = await Member(1, options=NO_KEEPALIVE).start()
         (port,) = free_ports(1)
         two = child(tmp_path, port, one.port)
         one.knows(2, port)
-        await live_and_die(one, two)
+        await start_and_kill(one, two)
         assert one.lost == one.connected == [2]
-        await live_and_die(one, two)
+        await start_and_kill(one, two)
         assert one.lost == one.connected == [2, 2]
 
     run(main)
 
 
-def test_a_frozen_process_is_reported_when_it_was_silent_for_too_long(tmp_path: Path) -> None:
+def test_a_frozen_peer_is_reported_lost_after_the_keepalive_timeout(tmp_path: Path) -> None:
     async def main() -> None:
         one = await Member(1, options=steady_options(keepalive_s=0.05, dead_after_s=2.0)).start()
         (port,) = free_ports(1)
@@ -247,10 +247,10 @@ def test_every_answered_ping_is_reported_once_with_its_time() -> None:
     run(main)
 
 
-def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
+def test_a_local_pause_does_not_report_peers_as_lost() -> None:
     async def main() -> None:
         one, two = await pair(options=steady_options(keepalive_s=0.02, dead_after_s=1.0))
-        time.sleep(1.5)  # the whole event loop stands still
+        time.sleep(1.5)  # Block the whole event loop for longer than the timeout.
         before = one.peer(2).rtt_s
         await wait_until_async(lambda: one.peer(2).rtt_s != before)  # several rounds of keepalive later
         assert one.lost == two.lost == []
@@ -261,10 +261,10 @@ def test_a_process_that_was_frozen_itself_does_not_blame_its_peers() -> None:
 def test_the_later_loss_of_the_second_connection_is_reported_again() -> None:
     async def main() -> None:
         one = await Member(1, options=steady_options(keepalive_s=0.02)).start()
-        answerer = Answerer()
+        answerer = RawListener()
         one.knows(2, await answerer.start())
         await wait_until_async(lambda: one.peer(2).connected)
-        caller = await Caller.accepted(one.port, incarnation=9)  # the answerer's incarnation
+        caller = await RawDialer.accepted(one.port, incarnation=9)  # the answerer's incarnation
         await caller.close()
         await wait_until_async(lambda: one.lost == [2])
         assert one.peer(2).connected
@@ -279,11 +279,11 @@ def test_the_later_loss_of_the_second_connection_is_reported_again() -> None:
     run(main)
 
 
-def test_the_newest_of_two_connections_of_one_member_counts() -> None:
+def test_a_peers_new_connection_replaces_its_old_one() -> None:
     async def main() -> None:
         one = await Member(1).start()
-        first = await Caller.accepted(one.port)
-        second = await Caller.accepted(one.port)
+        first = await RawDialer.accepted(one.port)
+        second = await RawDialer.accepted(one.port)
         await first.closed_by_other_side()
         second.writer.write(encode_frame(FrameType.DATA, b"x"))
         await wait_until_async(lambda: one.frames == [(2, b"x")])
@@ -294,17 +294,17 @@ def test_the_newest_of_two_connections_of_one_member_counts() -> None:
     run(main)
 
 
-def test_a_newer_process_means_that_the_older_one_is_gone() -> None:
-    """A machine that lost power sends no FIN; its new greeting is the first sign."""
+def test_a_new_incarnation_closes_the_connections_of_the_old_one() -> None:
+    """A machine that loses power sends no FIN, so its next handshake is the first sign of the restart."""
 
     async def main() -> None:
         one = await Member(1, options=NO_KEEPALIVE).start()
-        answerer = Answerer()
+        answerer = RawListener()
         one.knows(2, await answerer.start())
         await wait_until_async(lambda: one.peer(2).connected)
-        old = await Caller.accepted(one.port, incarnation=9)
+        old = await RawDialer.accepted(one.port, incarnation=9)
         assert one.lost == []
-        await Caller.accepted(one.port, incarnation=10)
+        await RawDialer.accepted(one.port, incarnation=10)
         assert one.lost == [2], "both directions to the old process, one loss"
         await old.closed_by_other_side()
         await answerer.callers[0].closed_by_other_side()
@@ -312,7 +312,7 @@ def test_a_newer_process_means_that_the_older_one_is_gone() -> None:
     run(main)
 
 
-def test_a_member_that_calls_is_dialled_at_once() -> None:
+def test_an_incoming_connection_skips_the_redial_backoff() -> None:
     async def main() -> None:
         slow = steady_options(retry_min_s=NEVER_S, retry_max_s=NEVER_S)
         one = await Member(1, options=slow).start()
@@ -325,11 +325,11 @@ def test_a_member_that_calls_is_dialled_at_once() -> None:
     run(main)
 
 
-# Addresses, end
+# Addresses and shutdown
 
 
-def test_a_member_that_is_not_dialled_says_where_it_can_be() -> None:
-    async def scene() -> None:
+def test_an_unknown_peer_is_reported_with_its_advertised_address() -> None:
+    async def scenario() -> None:
         strangers: list[tuple[int, str]] = []
         one = await Member(1, on_stranger=lambda *who: strangers.append(who)).start()
         two = Member(2, address="127.0.0.1:77")
@@ -341,9 +341,9 @@ def test_a_member_that_is_not_dialled_says_where_it_can_be() -> None:
         await wait_until_async(lambda: fully_connected(one, 2))
         two.transport.set_peer(1, "localhost", one.port)  # it calls again
         await wait_until_async(lambda: two.connected == [1, 1])
-        assert len(strangers) == 1, "who is dialled is no stranger"
+        assert len(strangers) == 1, "a known peer must not be reported again"
 
-    run(scene)
+    run(scenario)
 
 
 def test_a_port_in_use_is_a_config_error_with_a_hint() -> None:
@@ -368,7 +368,7 @@ def test_an_address_of_another_machine_is_a_config_error(host: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["::1", "localhost"])
-def test_other_kinds_of_address(host: str) -> None:
+def test_peers_connect_over_ipv6_and_by_host_name(host: str) -> None:
     async def main() -> None:
         try:
             one = await Member(1).start(host=host)
@@ -391,7 +391,7 @@ def test_an_unresolvable_name_is_an_error_of_that_peer_only() -> None:
     run(main)
 
 
-def test_close_lets_the_last_frames_leave_and_reports_nothing() -> None:
+def test_close_flushes_pending_frames_and_reports_no_loss() -> None:
     async def main() -> None:
         one, two = await pair()
         assert one.transport.send(2, b"take over")
@@ -407,7 +407,7 @@ def test_close_lets_the_last_frames_leave_and_reports_nothing() -> None:
 
 def test_close_does_not_wait_for_a_peer_that_does_not_read() -> None:
     async def main() -> None:
-        answerer = Answerer()
+        answerer = RawListener()
         one = (await Member(1).start()).knows(2, await answerer.start())
         await wait_until_async(lambda: one.peer(2).connected)
         assert one.transport.send(2, bytes(30_000_000))
@@ -419,7 +419,7 @@ def test_close_does_not_wait_for_a_peer_that_does_not_read() -> None:
     run(main)
 
 
-def test_a_member_comes_back_on_the_same_port_again_and_again() -> None:
+def test_a_member_reconnects_after_repeated_restarts_on_the_same_port() -> None:
     async def main() -> None:
         one, two = await pair()
         port = two.port
@@ -435,7 +435,7 @@ def test_a_member_comes_back_on_the_same_port_again_and_again() -> None:
     run(main)
 
 
-def test_the_parser_tables_of_both_sides_fit_together() -> None:
-    """A WELCOME is what a dialler waits for."""
+def test_the_dialers_parser_accepts_a_welcome_frame() -> None:
+    """The dialer expects a WELCOME in reply to its handshake."""
     (frame,) = FrameParser(DIALER_GREETING, magic=False).feed(encode_welcome(Welcome(1, 2, 3, 4)))
     assert frame[0] == FrameType.WELCOME

@@ -1,9 +1,9 @@
-"""Who is let in by the transport between members, asked in both directions, and when the first frame may pass."""
+"""The peer transport checks identities in both directions, and passes no frame before admission."""
 
 import asyncio
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, run, steady_options
+from peer_members import Member, RawDialer, RawListener, fully_connected, run, steady_options
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
@@ -23,11 +23,11 @@ from plasmacloud.rpc.peer.wire import (
 from support.wait import wait_until_async
 
 NEVER_S = 3600.0
-FORGOTTEN = PeerRefusal(RefusalCode.AMNESIA, "it forgot")
+AMNESIA_REFUSAL = PeerRefusal(RefusalCode.AMNESIA, "it forgot")
 
 
-class Bench:
-    """A judge whose verdict can be set, and what it was asked."""
+class FakeJudge:
+    """An admission callback that returns a preset verdict and records the claims."""
 
     def __init__(self, verdict: "PeerRefusal | asyncio.Future[None] | None" = None) -> None:
         self.verdict = verdict
@@ -38,42 +38,42 @@ class Bench:
         return self.verdict
 
 
-def test_both_sides_judge_what_the_other_claims() -> None:
+def test_both_sides_check_the_identity_of_the_other() -> None:
     async def main() -> None:
-        benches = {1: Bench(), 2: Bench()}
-        one = await Member(1, store_id=11, incarnation=101, earlier=(100, 99), judge=benches[1]).start()
-        two = await Member(2, store_id=22, incarnation=202, judge=benches[2]).start()
+        judges = {1: FakeJudge(), 2: FakeJudge()}
+        one = await Member(1, store_id=11, incarnation=101, earlier=(100, 99), judge=judges[1]).start()
+        two = await Member(2, store_id=22, incarnation=202, judge=judges[2]).start()
         one.knows(2, two.port)
         await wait_until_async(lambda: one.peer(2).connected)
-        assert benches[1].claims == [PeerClaim(2, 22, 202)]
-        assert benches[2].claims == [PeerClaim(1, 11, 101, (100, 99))]
+        assert judges[1].claims == [PeerClaim(2, 22, 202)]
+        assert judges[2].claims == [PeerClaim(1, 11, 101, (100, 99))]
 
     run(main)
 
 
-def test_a_caller_that_is_not_accepted_is_told_and_no_frame_of_it_is_taken() -> None:
+def test_a_refused_dialer_gets_a_refusal_and_its_frames_are_dropped() -> None:
     async def main() -> None:
-        one = await Member(1, judge=Bench(FORGOTTEN)).start()
-        caller = await Caller.greet(one.port)
+        one = await Member(1, judge=FakeJudge(AMNESIA_REFUSAL)).start()
+        caller = await RawDialer.greet(one.port)
         caller.writer.write(encode_frame(FrameType.DATA, b"vote"))
         kind, payload = await caller.read_frame()
-        assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, FORGOTTEN)
+        assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, AMNESIA_REFUSAL)
         await caller.closed_by_other_side()
         assert one.frames == one.lost == []
 
     run(main)
 
 
-def test_a_member_that_answers_and_is_not_accepted_is_told_and_sent_nothing() -> None:
-    """The dialler has the last word on a WELCOME."""
+def test_a_refused_listener_gets_a_refusal_and_no_frames() -> None:
+    """The dialer can still refuse after it has received a WELCOME."""
 
     async def main() -> None:
-        answerer = Answerer()
-        one = (await Member(1, judge=Bench(FORGOTTEN)).start()).knows(2, await answerer.start())
+        answerer = RawListener()
+        one = (await Member(1, judge=FakeJudge(AMNESIA_REFUSAL)).start()).knows(2, await answerer.start())
         # until then, the answerer itself reads from the stream
         await wait_until_async(lambda: len(answerer.greetings) == 1)
         kind, payload = await answerer.callers[0].read_frame()
-        assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, FORGOTTEN)
+        assert (kind, decode_refusal(payload)) == (FrameType.REFUSAL, AMNESIA_REFUSAL)
         await answerer.callers[0].closed_by_other_side()
         assert not one.transport.send(2, b"x")
         assert one.connected == one.lost == []
@@ -83,28 +83,28 @@ def test_a_member_that_answers_and_is_not_accepted_is_told_and_sent_nothing() ->
 
 
 @pytest.mark.parametrize("refusing_dials", [True, False])
-def test_the_refused_member_learns_it_whoever_called(refusing_dials: bool) -> None:
+def test_a_refused_member_is_notified_regardless_of_which_side_dialled(refusing_dials: bool) -> None:
     async def main() -> None:
         refused: list[tuple[int, PeerRefusal]] = []
-        one = await Member(1, judge=Bench(FORGOTTEN)).start()
+        one = await Member(1, judge=FakeJudge(AMNESIA_REFUSAL)).start()
         two = await Member(2, on_refused=lambda member, refusal: refused.append((member, refusal))).start()
         if refusing_dials:
             one.knows(2, two.port)
         else:
             two.knows(1, one.port)
-        await wait_until_async(lambda: refused == [(1, FORGOTTEN)])
+        await wait_until_async(lambda: refused == [(1, AMNESIA_REFUSAL)])
         assert one.frames == two.frames == one.connected == two.connected == []
 
     run(main)
 
 
 @pytest.mark.parametrize("code", sorted(set(RefusalCode) - {RefusalCode.AMNESIA, RefusalCode.REMOVED}))
-def test_only_what_is_about_the_member_itself_is_final(code: RefusalCode) -> None:
-    """A wrong address or another version ends nobody."""
+def test_refusals_unrelated_to_the_members_identity_are_not_fatal(code: RefusalCode) -> None:
+    """A wrong address or protocol version must not stop the member."""
 
     async def main() -> None:
         refused: list[int] = []
-        one = await Member(1, judge=Bench(PeerRefusal(code, "no"))).start()
+        one = await Member(1, judge=FakeJudge(PeerRefusal(code, "no"))).start()
         two = await Member(2, on_refused=lambda member, _: refused.append(member)).start()
         two.knows(1, one.port)
         await wait_until_async(lambda: two.peer(1).last_error == "refused: no")
@@ -113,7 +113,7 @@ def test_only_what_is_about_the_member_itself_is_final(code: RefusalCode) -> Non
     run(main)
 
 
-def test_a_removed_member_is_told_that_it_is_final() -> None:
+def test_a_removed_member_gets_a_fatal_refusal() -> None:
     async def main() -> None:
         refused: list[RefusalCode] = []
         one = await Member(1).start()
@@ -127,15 +127,15 @@ def test_a_removed_member_is_told_that_it_is_final() -> None:
 
 def test_a_peer_is_admitted_only_after_its_identity_is_saved() -> None:
     async def main() -> None:
-        bench = Bench(asyncio.get_running_loop().create_future())
-        one = await Member(1, judge=bench).start()
+        fake_judge = FakeJudge(asyncio.get_running_loop().create_future())
+        one = await Member(1, judge=fake_judge).start()
         two = await Member(2).start()
         one.knows(2, two.port)
         two.knows(1, one.port)
-        await wait_until_async(lambda: len(bench.claims) == 2)
+        await wait_until_async(lambda: len(fake_judge.claims) == 2)
         assert one.connected == two.connected == []
-        assert isinstance(bench.verdict, asyncio.Future)
-        bench.verdict.set_result(None)
+        assert isinstance(fake_judge.verdict, asyncio.Future)
+        fake_judge.verdict.set_result(None)
         await wait_until_async(lambda: fully_connected(one, 2) and fully_connected(two, 1))
 
     run(main)
@@ -143,12 +143,12 @@ def test_a_peer_is_admitted_only_after_its_identity_is_saved() -> None:
 
 def test_a_peer_whose_identity_cannot_be_saved_is_not_admitted() -> None:
     async def main() -> None:
-        bench = Bench(asyncio.get_running_loop().create_future())
-        one = await Member(1, judge=bench).start()
-        caller = await Caller.greet(one.port)
-        await wait_until_async(lambda: len(bench.claims) == 1)
-        assert isinstance(bench.verdict, asyncio.Future)
-        bench.verdict.set_exception(OSError("full"))
+        fake_judge = FakeJudge(asyncio.get_running_loop().create_future())
+        one = await Member(1, judge=fake_judge).start()
+        caller = await RawDialer.greet(one.port)
+        await wait_until_async(lambda: len(fake_judge.claims) == 1)
+        assert isinstance(fake_judge.verdict, asyncio.Future)
+        fake_judge.verdict.set_exception(OSError("full"))
         await caller.closed_by_other_side()
         assert one.lost == []
 
@@ -157,14 +157,14 @@ def test_a_peer_whose_identity_cannot_be_saved_is_not_admitted() -> None:
 
 def test_a_peer_that_sends_before_admission_is_disconnected() -> None:
     async def main() -> None:
-        bench = Bench(asyncio.get_running_loop().create_future())
-        one = await Member(1, judge=bench).start()
-        caller = await Caller.greet(one.port)
-        await wait_until_async(lambda: len(bench.claims) == 1)
+        fake_judge = FakeJudge(asyncio.get_running_loop().create_future())
+        one = await Member(1, judge=fake_judge).start()
+        caller = await RawDialer.greet(one.port)
+        await wait_until_async(lambda: len(fake_judge.claims) == 1)
         caller.writer.write(encode_frame(FrameType.DATA, b"vote"))
         await caller.closed_by_other_side()
-        assert isinstance(bench.verdict, asyncio.Future)
-        bench.verdict.set_result(None)  # too late
+        assert isinstance(fake_judge.verdict, asyncio.Future)
+        fake_judge.verdict.set_result(None)  # too late
         await wait_until_async(lambda: not one.transport._links)
         assert one.frames == one.lost == []
 
@@ -174,12 +174,12 @@ def test_a_peer_that_sends_before_admission_is_disconnected() -> None:
 # Settling
 
 
-async def settling(one: Member, answerer: Answerer) -> Caller:
+async def settling(one: Member, answerer: RawListener) -> RawDialer:
     """Start a member that knows member 2, which answers at once, and member 3, which does not. Returns the caller."""
     one.knows(2, (await started(2)).port)
     one.knows(3, await answerer.start())
     await one.start()
-    caller = await Caller.accepted(one.port, member_id=4)
+    caller = await RawDialer.accepted(one.port, member_id=4)
     await wait_until_async(lambda: len(answerer.greetings) == 1)
     return caller
 
@@ -190,7 +190,7 @@ async def started(member_id: int) -> Member:
 
 def test_no_frame_passes_before_every_peer_has_given_its_verdict() -> None:
     async def main() -> None:
-        answerer = Answerer(welcome=False)
+        answerer = RawListener(welcome=False)
         one = Member(
             1, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S, keepalive_s=0.02, dead_after_s=1.0)
         )
@@ -210,9 +210,9 @@ def test_no_frame_passes_before_every_peer_has_given_its_verdict() -> None:
     run(main)
 
 
-def test_a_member_that_one_peer_refuses_has_not_spoken_to_the_other() -> None:
+def test_a_refusal_by_one_peer_arrives_before_any_other_peer_is_connected() -> None:
     async def main() -> None:
-        answerer = Answerer(welcome=False)
+        answerer = RawListener(welcome=False)
         seen_by_then: list[list[int]] = []
         one = Member(
             1,
@@ -220,23 +220,23 @@ def test_a_member_that_one_peer_refuses_has_not_spoken_to_the_other() -> None:
             on_refused=lambda _member, _refusal: seen_by_then.append(list(one.connected)),
         )
         await settling(one, answerer)
-        answerer.callers[0].writer.write(encode_refusal(FORGOTTEN))
+        answerer.callers[0].writer.write(encode_refusal(AMNESIA_REFUSAL))
         await wait_until_async(lambda: seen_by_then == [[]])
 
     run(main)
 
 
-def test_a_peer_that_is_silent_is_not_waited_for_longer_than_agreed() -> None:
+def test_startup_waits_for_a_silent_peer_only_until_the_settle_timeout() -> None:
     async def main() -> None:
         one = Member(1, options=steady_options(settle_s=0.05))
-        caller = await settling(one, Answerer(welcome=False))
+        caller = await settling(one, RawListener(welcome=False))
         caller.writer.write(encode_frame(FrameType.DATA, b"x"))
         await wait_until_async(lambda: one.connected == [2] and one.frames == [(4, b"x")])
 
     run(main)
 
 
-def test_a_peer_that_is_down_is_not_waited_for() -> None:
+def test_startup_does_not_wait_for_a_peer_that_is_down() -> None:
     async def main() -> None:
         two = await started(2)
         one = (
@@ -250,7 +250,7 @@ def test_a_peer_that_is_down_is_not_waited_for() -> None:
     run(main)
 
 
-def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() -> None:
+def test_members_that_start_together_do_not_deadlock() -> None:
     async def main() -> None:
         ports = free_ports(3)
         members = [Member(n, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S)) for n in (1, 2, 3)]
@@ -268,7 +268,7 @@ def test_members_that_start_together_do_not_wait_for_each_other_in_a_circle() ->
 
 def test_a_peer_lost_or_removed_before_admission_is_not_reported() -> None:
     async def main() -> None:
-        answerer = Answerer(welcome=False)
+        answerer = RawListener(welcome=False)
         one = Member(1, options=steady_options(settle_s=NEVER_S, handshake_timeout_s=NEVER_S))
         caller = await settling(one, answerer)
         await wait_until_async(lambda: len(one.transport._admission._held) == 2)
@@ -285,12 +285,12 @@ def test_a_peer_lost_or_removed_before_admission_is_not_reported() -> None:
 # Two processes, one name
 
 
-def test_two_processes_that_take_turns_are_warned_of_once() -> None:
+def test_two_processes_with_one_member_id_cause_one_warning() -> None:
     async def main() -> None:
         one = await Member(1).start()
         with kept_events() as logs:
             for turn in range(6):
-                await Caller.accepted(one.port, incarnation=5 + turn % 2)
+                await RawDialer.accepted(one.port, incarnation=5 + turn % 2)
         warnings = [entry for entry in logs if "two running processes" in entry["event"]]
         assert [entry["member"] for entry in warnings] == [f"{2:016x}"]
 

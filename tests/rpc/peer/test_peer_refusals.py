@@ -1,9 +1,9 @@
-"""Who is sent away by the transport between members, and how: wrong callers, wrong listeners, strangers."""
+"""The peer transport refuses mismatched dialers, mismatched listeners and unrelated clients."""
 
 import asyncio
 
 import pytest
-from peer_members import Answerer, Caller, Member, fully_connected, hello, pair, run, steady_options
+from peer_members import Member, RawDialer, RawListener, fully_connected, hello, pair, run, steady_options
 
 from plasmacloud.base.logging import kept_events
 from plasmacloud.rpc.peer.frames import MAGIC, FrameType
@@ -26,12 +26,14 @@ NEVER_S = 3600.0
         ({"member_id": 1}, RefusalCode.SENDER),
     ],
 )
-def test_a_wrong_caller_is_told_why_and_sent_away(changes: dict[str, int], code: RefusalCode) -> None:
+def test_a_mismatched_handshake_is_refused_with_a_reason_and_logged_once(
+    changes: dict[str, int], code: RefusalCode
+) -> None:
     async def main() -> None:
         one = await Member(1).start()
         with kept_events() as logs:
             for _ in range(3):
-                caller = await Caller.greet(one.port, **changes)
+                caller = await RawDialer.greet(one.port, **changes)
                 kind, payload = await caller.read_frame()
                 assert kind == FrameType.REFUSAL
                 assert decode_refusal(payload).code == code
@@ -43,7 +45,7 @@ def test_a_wrong_caller_is_told_why_and_sent_away(changes: dict[str, int], code:
 
 
 def test_raising_the_required_version_disconnects_only_older_peers() -> None:
-    """As when a cluster's version rises: the others notice nothing."""
+    """This happens when the cluster version rises."""
 
     async def main() -> None:
         one, two = await pair(version_min=2, version=3)
@@ -64,7 +66,7 @@ def test_raising_the_required_version_disconnects_only_older_peers() -> None:
     run(main)
 
 
-def test_a_handshake_that_was_under_way_when_the_version_rose_leads_nowhere() -> None:
+def test_a_pending_handshake_is_dropped_when_the_required_version_rises() -> None:
     async def main() -> None:
         judged: list[asyncio.Future[None]] = []
 
@@ -73,7 +75,7 @@ def test_a_handshake_that_was_under_way_when_the_version_rose_leads_nowhere() ->
             return judged[-1]
 
         one = await Member(1, version_min=2, version=3, judge=judge).start()
-        caller = await Caller.greet(one.port, version_min=2, version_max=2)
+        caller = await RawDialer.greet(one.port, version_min=2, version_max=2)
         await wait_until_async(lambda: bool(judged))
         one.transport.require_version(3)
         with kept_events() as logs:
@@ -84,7 +86,7 @@ def test_a_handshake_that_was_under_way_when_the_version_rose_leads_nowhere() ->
     run(main)
 
 
-def test_a_refused_member_says_so_once_and_tries_again_slowly() -> None:
+def test_a_refused_member_logs_once_and_keeps_retrying() -> None:
     async def main() -> None:
         retry = steady_options(refused_retry_min_s=0.01, refused_retry_max_s=0.02)
         with kept_events() as logs:
@@ -112,7 +114,7 @@ def count_greetings(transport: PeerTransport) -> list[Hello]:
     return seen
 
 
-def test_a_removed_member_is_cut_off_quietly_and_refused() -> None:
+def test_a_removed_peer_is_disconnected_and_refused_without_a_loss_report() -> None:
     async def main() -> None:
         one, two = await pair()
         one.transport.remove_peer(2)
@@ -151,10 +153,10 @@ def test_garbage_closes_only_its_own_connection() -> None:
     async def main() -> None:
         one, two = await pair()
         for garbage in (b"GET / HTTP/1.1\r\n\r\n", MAGIC + b"\xff" * 3000, b"\0" * 100):
-            stranger = await Caller.dial(one.port)
+            stranger = await RawDialer.dial(one.port)
             stranger.writer.write(garbage)
             await stranger.closed_by_other_side()
-        talker = await Caller.accepted(one.port, member_id=3)
+        talker = await RawDialer.accepted(one.port, member_id=3)
         talker.writer.write(encode_frame(FrameType.WELCOME, bytes(26)))
         await talker.closed_by_other_side()
         await wait_until_async(lambda: one.lost == [3])
@@ -165,11 +167,11 @@ def test_garbage_closes_only_its_own_connection() -> None:
 
 
 @pytest.mark.parametrize("sent", [b"", encode_hello(hello())[:20]])
-def test_a_caller_that_never_finishes_its_greeting_is_sent_away(sent: bytes) -> None:
+def test_an_incomplete_handshake_times_out(sent: bytes) -> None:
     async def main() -> None:
         one = await Member(1, options=steady_options(keepalive_s=0.02, handshake_timeout_s=0.5)).start()
         with kept_events() as logs:
-            caller = await Caller.dial(one.port)
+            caller = await RawDialer.dial(one.port)
             caller.writer.write(sent)
             await caller.closed_by_other_side()
         assert [entry["reason"] for entry in logs] == ["handshake timed out"]
@@ -179,7 +181,7 @@ def test_a_caller_that_never_finishes_its_greeting_is_sent_away(sent: bytes) -> 
 
 def test_a_listener_that_never_answers_is_dialled_again() -> None:
     async def main() -> None:
-        answerer = Answerer(welcome=False)
+        answerer = RawListener(welcome=False)
         port = await answerer.start()
         one = (await Member(1, options=steady_options(handshake_timeout_s=0.3)).start()).knows(2, port)
         await wait_until_async(lambda: len(answerer.greetings) >= 3)
@@ -189,7 +191,7 @@ def test_a_listener_that_never_answers_is_dialled_again() -> None:
     run(main)
 
 
-def test_a_listener_that_answers_for_somebody_else_is_left() -> None:
+def test_a_listener_with_the_wrong_member_id_is_not_connected() -> None:
     async def main() -> None:
         two = await Member(2).start()
         one = (await Member(1, options=steady_options(refused_retry_min_s=0.01)).start()).knows(3, two.port)
@@ -202,21 +204,21 @@ def test_a_listener_that_answers_for_somebody_else_is_left() -> None:
 def test_unauthenticated_connections_are_bounded_by_dropping_the_oldest() -> None:
     async def main() -> None:
         one = await Member(1, options=steady_options(handshake_timeout_s=NEVER_S, max_unauthenticated=3)).start()
-        strangers = [await Caller.dial(one.port) for _ in range(4)]
+        strangers = [await RawDialer.dial(one.port) for _ in range(4)]
         await strangers[0].closed_by_other_side()
-        await Caller.accepted(one.port)
+        await RawDialer.accepted(one.port)
         await strangers[1].closed_by_other_side()
         await wait_until_async(lambda: len(one.transport._links) == 3)
 
     run(main)
 
 
-def test_a_long_frame_in_transit_keeps_its_sender_informed() -> None:
-    """Its pings wait behind the frame, so the receiver speaks up by itself."""
+def test_the_receiver_of_a_long_frame_sends_unsolicited_pongs() -> None:
+    """The sender's pings are queued behind the frame, so it would otherwise time out."""
 
     async def main() -> None:
         one = await Member(1, options=steady_options(keepalive_s=0.02)).start()
-        caller = await Caller.accepted(one.port)
+        caller = await RawDialer.accepted(one.port)
         caller.writer.write(encode_frame(FrameType.DATA, bytes(100_000))[:50_000])
         assert await caller.read_frame() == (FrameType.PONG, bytes(8))
 

@@ -1,4 +1,4 @@
-"""The member protocol as bytes: layouts, the table of allowed frames, every reason to refuse a caller, garbage."""
+"""The peer protocol's encoding: frame layouts, allowed frames, refusal reasons and malformed input."""
 
 import itertools
 import struct
@@ -38,7 +38,7 @@ from plasmacloud.rpc.peer.wire import (
 
 OPEN = listener_open(1000)
 TABLES = [LISTENER_GREETING, DIALER_GREETING, DIALER_OPEN, OPEN]
-US = Identity(
+LOCAL_IDENTITY = Identity(
     cluster_id=0xC1,
     member_id=0xA,
     incarnation=77,
@@ -78,11 +78,11 @@ def test_hello_bytes_never_change() -> None:
         "0100 0300"  # versions 1 to 3
         "c100000000000000 0b00000000000000 0500000000000000 0a00000000000000"  # cluster, member, incarnation, receiver
         "02 6e32"  # name
-        "f100000000000000 02 0400000000000000 0300000000000000"  # behind what version 1 had: store id, the lives before
+        "f100000000000000 02 0400000000000000 0300000000000000"  # added after version 1: store ID, earlier incarnations
     )
 
 
-def test_the_address_follows_what_was_there_before_and_is_left_out_where_there_is_no_room() -> None:
+def test_the_address_is_appended_to_a_hello_and_omitted_if_it_does_not_fit() -> None:
     plain, with_address = encode_hello(hello()), encode_hello(hello(address="h:1"))
     assert with_address[len(MAGIC) + 5 :] == plain[len(MAGIC) + 5 :] + b"\x03h:1"
     crowded = hello(name="n" * 255, earlier=tuple(range(MAX_EARLIER, 0, -1)), address="h" * 200 + ":1")
@@ -92,14 +92,14 @@ def test_the_address_follows_what_was_there_before_and_is_left_out_where_there_i
     assert decode_hello(payload + b"\x05h:1").address == "", "cut short"
 
 
-def test_answer_bytes_never_change() -> None:
+def test_welcome_and_refusal_bytes_never_change() -> None:
     assert encode_welcome(Welcome(3, 0xC1, 0xA, 77, 0xF0, (76,))) == bytes.fromhex(
         "2b000000 02 0300 c100000000000000 0a00000000000000 4d00000000000000 f000000000000000 01 4c00000000000000"
     )
     assert encode_refusal(PeerRefusal(RefusalCode.CLUSTER, "no")) == bytes.fromhex("03000000 03 02 6e6f")
 
 
-def test_data_and_pings_come_out_as_they_went_in() -> None:
+def test_data_and_ping_frames_round_trip() -> None:
     stream = encode_frame(FrameType.DATA, b"") + encode_stamp(FrameType.PING, 9) + encode_frame(FrameType.DATA, b"xyz")
     frames = parse(OPEN, stream)
     assert frames == [(FrameType.DATA, b""), (FrameType.PING, struct.pack("<Q", 9)), (FrameType.DATA, b"xyz")]
@@ -121,14 +121,14 @@ def test_data_and_pings_come_out_as_they_went_in() -> None:
         st.sampled_from(["", "10.0.0.1:2380", "[::1]:2380"]),
     )
 )
-def test_hello_round_trip(original: Hello) -> None:
+def test_a_hello_round_trips_and_ignores_trailing_fields(original: Hello) -> None:
     ((kind, payload),) = parse(LISTENER_GREETING, encode_hello(original), magic=True)
     assert kind == FrameType.HELLO
     assert decode_hello(payload) == original
     assert decode_hello(payload + b"a field of a later version") == original
 
 
-def test_texts_of_strangers_are_clipped_and_printable() -> None:
+def test_refusal_reasons_are_truncated_and_sanitized() -> None:
     frame = encode_refusal(PeerRefusal(RefusalCode.SENDER, "é" * 2000))
     ((_, payload),) = parse(DIALER_GREETING, frame)
     assert decode_refusal(payload) == PeerRefusal(RefusalCode.SENDER, "é" * (MAX_REASON_BYTES // 2))
@@ -171,7 +171,7 @@ def test_frames_before_the_garbage_are_delivered() -> None:
         next(frames)
 
 
-def test_the_table_may_change_between_two_frames_of_one_read() -> None:
+def test_the_expected_frame_types_can_change_within_one_read() -> None:
     parser = FrameParser(LISTENER_GREETING, magic=True)
     seen = []
     for kind, _ in parser.feed(encode_hello(hello()) + encode_frame(FrameType.DATA, b"x")):
@@ -186,7 +186,7 @@ def chunks_of(data: bytes, cuts: list[int]) -> list[bytes]:
 
 
 def feed_all(expected: Expected, chunks: list[bytes], *, magic: bool) -> tuple[list[tuple[int, bytes]], str | None]:
-    """Frames, and the words of the refusal if there was one. Checks the memory bound on the way."""
+    """Return the frames and the error text, if any, and check the parser's memory bound."""
     parser = FrameParser(expected, magic=magic)
     most = 5 + max(longest for _, longest in expected.values())
     frames: list[tuple[int, bytes]] = []
@@ -228,7 +228,7 @@ def test_any_bytes_in_any_slicing_give_the_same_frames_and_the_same_refusal(
 
 
 @given(st.lists(st.binary(max_size=1000), max_size=10), st.lists(st.integers(0, 10_000), max_size=12))
-def test_frames_survive_any_slicing(payloads: list[bytes], cuts: list[int]) -> None:
+def test_frames_round_trip_for_any_read_boundaries(payloads: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(encode_frame(FrameType.DATA, p) for p in payloads)
     frames, refusal = feed_all(OPEN, chunks_of(stream, cuts), magic=False)
     assert refusal is None
@@ -244,9 +244,9 @@ def test_any_payload_decodes_or_is_refused(payload: bytes) -> None:
             pass
 
 
-def test_a_caller_of_our_cluster_is_welcome_in_the_highest_common_version() -> None:
-    assert US.judge_hello(hello(version_min=1, version_max=3)) == Welcome(3, 0xC1, 0xA, 77, 0xF0, (76,))
-    assert US.judge_hello(hello(version_min=4, version_max=9)) == Welcome(4, 0xC1, 0xA, 77, 0xF0, (76,))
+def test_the_handshake_picks_the_highest_common_version() -> None:
+    assert LOCAL_IDENTITY.judge_hello(hello(version_min=1, version_max=3)) == Welcome(3, 0xC1, 0xA, 77, 0xF0, (76,))
+    assert LOCAL_IDENTITY.judge_hello(hello(version_min=4, version_max=9)) == Welcome(4, 0xC1, 0xA, 77, 0xF0, (76,))
 
 
 @pytest.mark.parametrize(
@@ -260,16 +260,18 @@ def test_a_caller_of_our_cluster_is_welcome_in_the_highest_common_version() -> N
         ({"member_id": 0}, RefusalCode.SENDER, "duplicate member ID 0+"),
     ],
 )
-def test_reasons_to_refuse_a_caller(changes: dict[str, object], code: RefusalCode, words: str) -> None:
-    verdict = US.judge_hello(hello(**changes))
+def test_each_hello_mismatch_has_its_refusal_code_and_reason(
+    changes: dict[str, object], code: RefusalCode, words: str
+) -> None:
+    verdict = LOCAL_IDENTITY.judge_hello(hello(**changes))
     assert isinstance(verdict, PeerRefusal)
     assert verdict.code == code
     with pytest.raises(PeerProtocolError, match=words):
         raise PeerProtocolError(verdict.reason)
 
 
-def test_an_operator_is_told_which_side_has_to_change() -> None:
-    ours = msgspec.structs.replace(US, version_min=3, version_max=3)
+def test_a_version_refusal_names_the_side_to_upgrade() -> None:
+    ours = msgspec.structs.replace(LOCAL_IDENTITY, version_min=3, version_max=3)
     too_old = ours.judge_hello(hello(version_min=2, version_max=2))
     assert isinstance(too_old, PeerRefusal)
     assert "start it with the version that the other members run" in too_old.reason
@@ -278,78 +280,80 @@ def test_an_operator_is_told_which_side_has_to_change() -> None:
     assert "the called member's plasmacloud is too old" in too_new.reason
 
 
-def test_what_a_member_says_of_its_program_comes_last() -> None:
-    """So members of 0.1.0, which end before it, understand the rest; and of them there is none."""
+def test_release_information_is_an_optional_trailing_field() -> None:
+    """Members of 0.1.0 can therefore parse the other fields, and their own handshakes omit it."""
     release = Release("0.2.0", accepts=2, founding=1)
     for address in ("", "10.0.0.1:2380"):
-        said = hello(address=address, release=release)
-        assert decode_hello(encode_hello(said)[13:]) == said
+        sent = hello(address=address, release=release)
+        assert decode_hello(encode_hello(sent)[13:]) == sent
         assert decode_hello(encode_hello(hello(address=address))[13:]).release is None
     welcome = Welcome(2, 0xC1, 0xA, 7, 8, (5, 6), release)
     assert decode_welcome(encode_welcome(welcome)[5:]) == welcome
     assert decode_welcome(encode_welcome(welcome)[5 : -len(release.encode())]).release is None
 
 
-def test_a_long_past_leaves_room_for_the_program() -> None:
-    said = hello(name="n" * 255, earlier=tuple(range(300, 0, -1)), address="a" * 255, release=Release("0.2.0", 2, 1))
-    payload = encode_hello(said)[13:]
+def test_the_largest_hello_still_includes_the_release() -> None:
+    sent = hello(name="n" * 255, earlier=tuple(range(300, 0, -1)), address="a" * 255, release=Release("0.2.0", 2, 1))
+    payload = encode_hello(sent)[13:]
     assert len(payload) <= MAX_GREETING_BYTES
-    assert decode_hello(payload).release == said.release
+    assert decode_hello(payload).release == sent.release
 
 
-def test_clusters_of_the_same_founders_and_different_founding_versions_are_two() -> None:
-    """A founder that starts for the first time after the others have been upgraded has founded one of its own."""
-    old, new = (msgspec.structs.replace(US, release=Release("0.2.0", 2, founding)) for founding in (1, 2))
+def test_peers_with_different_founding_versions_are_refused() -> None:
+    """An initial member that first starts after the others were upgraded has bootstrapped a separate cluster."""
+    old, new = (msgspec.structs.replace(LOCAL_IDENTITY, release=Release("0.2.0", 2, founding)) for founding in (1, 2))
     refusal = old.judge_hello(hello(release=new.release))
     assert isinstance(refusal, PeerRefusal)
     assert "--join" in refusal.reason
     assert isinstance(old.judge_hello(hello(release=old.release)), Welcome)
-    assert isinstance(old.judge_hello(hello(release=Release("0.2.0", 2, 0))), Welcome), "who joins does not know yet"
-    assert isinstance(old.judge_hello(hello()), Welcome), "0.1.0 does not say"
+    assert isinstance(old.judge_hello(hello(release=Release("0.2.0", 2, 0))), Welcome), (
+        "a joiner does not know the founding version yet"
+    )
+    assert isinstance(old.judge_hello(hello()), Welcome), "0.1.0 sends no founding version"
 
 
-def test_a_greeting_of_the_first_version_is_understood_well_enough_to_be_refused() -> None:
-    """It ends with the name."""
+def test_a_version_1_hello_is_parsed_and_refused() -> None:
+    """A version 1 HELLO ends after the name."""
     old = encode_hello(hello(version_min=1, version_max=1))[13:-25]
-    verdict = US.judge_hello(decode_hello(old))
+    verdict = LOCAL_IDENTITY.judge_hello(decode_hello(old))
     assert isinstance(verdict, PeerRefusal)
     assert verdict.code == RefusalCode.VERSION
     assert (decode_hello(old).store_id, decode_hello(old).earlier) == (0, ())
     assert decode_welcome(encode_welcome(Welcome(1, 2, 3, 4))[5:-9]) == Welcome(1, 2, 3, 4)
 
 
-def test_a_greeting_of_this_version_must_say_which_life_it_is() -> None:
+def test_a_handshake_with_a_truncated_incarnation_history_is_rejected() -> None:
     with pytest.raises(PeerProtocolError, match="HELLO is truncated"):
         decode_hello(encode_hello(hello())[13:-1])
     with pytest.raises(PeerProtocolError, match="WELCOME is truncated"):
         decode_welcome(encode_welcome(Welcome(2, 2, 3, 4))[5:-1])
 
 
-def test_a_greeting_carries_the_claim_that_is_judged() -> None:
+def test_hello_and_welcome_carry_the_identity_claim() -> None:
     assert hello().claim == PeerClaim(member_id=0xB, store_id=0xF1, incarnation=5, earlier=(4, 3))
     assert Welcome(2, 1, 0xA, 77, 0xF0, (76,)).claim == PeerClaim(0xA, 0xF0, 77, (76,))
-    assert US.hello_to(0xB).claim == PeerClaim(0xA, 0xF0, 77, (76,))
+    assert LOCAL_IDENTITY.hello_to(0xB).claim == PeerClaim(0xA, 0xF0, 77, (76,))
 
 
-def test_the_longest_greeting_fits_and_leaves_out_the_oldest_lives() -> None:
+def test_a_hello_drops_the_oldest_incarnations_beyond_the_limit() -> None:
     ((_, payload),) = parse(
         LISTENER_GREETING, encode_hello(hello(name="n" * 999, earlier=tuple(range(1000, 0, -1)))), magic=True
     )
     assert decode_hello(payload).earlier == tuple(range(1000, 1000 - MAX_EARLIER, -1))
 
 
-def test_a_removed_member_is_told_so() -> None:
-    verdict = US.judge_hello(hello(), sender_removed=True)
+def test_the_hello_of_a_removed_member_is_refused_as_removed() -> None:
+    verdict = LOCAL_IDENTITY.judge_hello(hello(), sender_removed=True)
     assert verdict == PeerRefusal(RefusalCode.REMOVED, "member 000000000000000b was removed from the cluster")
 
 
-def test_impossible_versions_are_garbage() -> None:
+def test_an_inverted_version_range_is_a_protocol_error() -> None:
     ((_, payload),) = parse(LISTENER_GREETING, encode_hello(hello(version_min=3, version_max=2)), magic=True)
     with pytest.raises(PeerProtocolError, match="invalid version range 3 to 2"):
         decode_hello(payload)
 
 
 @pytest.mark.parametrize("welcome", [Welcome(5, 0xC1, 0xB, 1), Welcome(3, 0xC2, 0xB, 1), Welcome(3, 0xC1, 0xD, 1)])
-def test_a_welcome_that_contradicts_the_greeting_is_refused(welcome: Welcome) -> None:
+def test_a_welcome_from_the_wrong_member_or_cluster_is_rejected(welcome: Welcome) -> None:
     with pytest.raises(PeerProtocolError, match="expected member 000000000000000b in cluster 00000000000000c1"):
-        US.check_welcome(welcome, 0xB)
+        LOCAL_IDENTITY.check_welcome(welcome, 0xB)

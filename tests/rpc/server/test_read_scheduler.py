@@ -1,5 +1,4 @@
-"""ReadScheduler of the event loop, shared by connections: counted in turns and requests on a loop and a clock of the
-test's."""
+"""Connections share the event loop's time budget fairly. The tests use a fake loop and clock."""
 
 from __future__ import annotations
 
@@ -30,8 +29,8 @@ BUDGET_S = 0.1
 SHARE = SHARE_FRAMES // 2  # requests
 
 
-class Loop:
-    """ReadScheduler are counted, time passes only while requests are handled."""
+class FakeLoop:
+    """An event loop that the test steps. Time passes only while requests are handled."""
 
     def __init__(self) -> None:
         self.now = 50.0
@@ -41,7 +40,7 @@ class Loop:
         self._soon.append(callback)
 
     def turn(self) -> float:
-        """One turn; how long it took."""
+        """Run one iteration and return its duration."""
         began = self.now
         soon, self._soon = self._soon, []
         for callback in soon:
@@ -53,11 +52,11 @@ class Loop:
         return not self._soon
 
 
-class Crowd:
+class Clients:
     """Connections of one server, and what it has handled, in order: (connection, stream)."""
 
     def __init__(self, connections: int, limits: Limits) -> None:
-        self.loop = Loop()
+        self.loop = FakeLoop()
         self.turns = ReadScheduler(self.loop.call_soon, lambda: self.loop.now, BUDGET_S)
         self.handled: list[tuple[int, int]] = []
         self.shed: bool = False
@@ -88,168 +87,168 @@ class Crowd:
             wire.lose()
 
 
-PATIENT = Limits(max_line_s=1e9)  # that limit is about the real clock, and most tests are not
+NO_QUEUE_TIMEOUT = Limits(max_line_s=1e9)  # This limit uses the real clock, which most of these tests do not.
 
 
-def on_crowd(connections: int, test: Callable[[Crowd], None], limits: Limits = PATIENT) -> None:
+def with_clients(connections: int, test: Callable[[Clients], None], limits: Limits = NO_QUEUE_TIMEOUT) -> None:
     async def main() -> None:
-        crowd = Crowd(connections, limits)
-        test(crowd)
-        crowd.lose()
+        clients = Clients(connections, limits)
+        test(clients)
+        clients.lose()
 
     run(main())
 
 
-def test_what_fits_into_the_budget_is_handled_at_once() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 40)
-        crowd.send(1, 40)
-        assert len(crowd.handled) == 80
-        assert crowd.turns.throttled == 0
-        assert not crowd.paused(0)
-        assert not crowd.paused(1)
-        crowd.loop.turn()
-        assert crowd.loop.idle, "an idle server has no turns"
+def test_requests_within_the_budget_are_handled_immediately() -> None:
+    def test(clients: Clients) -> None:
+        clients.send(0, 40)
+        clients.send(1, 40)
+        assert len(clients.handled) == 80
+        assert clients.turns.throttled == 0
+        assert not clients.paused(0)
+        assert not clients.paused(1)
+        clients.loop.turn()
+        assert clients.loop.idle, "an idle server has no turns"
 
-    on_crowd(2, test)
+    with_clients(2, test)
 
 
-def test_a_turn_is_no_longer_than_its_budget_and_one_share() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 1000)
-        assert crowd.loop.now - 50.0 <= BUDGET_S + SHARE * COST_S, "what has arrived in the first turn"
-        assert crowd.paused(0), "the client is slowed down"
+def test_a_loop_iteration_exceeds_its_budget_by_at_most_one_share() -> None:
+    def test(clients: Clients) -> None:
+        clients.send(0, 1000)
+        assert clients.loop.now - 50.0 <= BUDGET_S + SHARE * COST_S, "what has arrived in the first turn"
+        assert clients.paused(0), "the client is slowed down"
         turns = 0
-        while len(crowd.handled) < 1000:
-            assert crowd.loop.turn() <= BUDGET_S + SHARE * COST_S
+        while len(clients.handled) < 1000:
+            assert clients.loop.turn() <= BUDGET_S + SHARE * COST_S
             turns += 1
         assert turns <= 1000 * COST_S / BUDGET_S
-        crowd.loop.turn()
-        assert not crowd.paused(0)
-        assert crowd.handled == [(0, stream) for stream in range(1, 2000, 2)], "in order, each once"
+        clients.loop.turn()
+        assert not clients.paused(0)
+        assert clients.handled == [(0, stream) for stream in range(1, 2000, 2)], "in order, each once"
 
-    on_crowd(1, test)
+    with_clients(1, test)
 
 
 def test_a_client_that_floods_does_not_hold_up_another() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 1000)
-        crowd.send(1, 1)  # in the same turn, behind the flood
-        assert crowd.handled_by(1) == 0
-        crowd.loop.turn()
-        assert crowd.handled_by(1) == 1, "in the next turn, whatever the other one still has"
-        assert crowd.handled_by(0) < 300
+    def test(clients: Clients) -> None:
+        clients.send(0, 1000)
+        clients.send(1, 1)  # in the same turn, behind the flood
+        assert clients.handled_by(1) == 0
+        clients.loop.turn()
+        assert clients.handled_by(1) == 1, "in the next turn, whatever the other one still has"
+        assert clients.handled_by(0) < 300
 
-    on_crowd(2, test)
+    with_clients(2, test)
 
 
-def test_floods_get_equal_shares() -> None:
-    def test(crowd: Crowd) -> None:
+def test_flooding_connections_get_equal_shares() -> None:
+    def test(clients: Clients) -> None:
         for connection in range(10):
-            crowd.send(connection, 500)
+            clients.send(connection, 500)
         for _ in range(25):
-            crowd.loop.turn()
-        rest = [crowd.handled_by(connection) for connection in range(1, 10)]
+            clients.loop.turn()
+        rest = [clients.handled_by(connection) for connection in range(1, 10)]
         assert max(rest) - min(rest) <= SHARE
-        assert crowd.handled_by(0) - min(rest) <= BUDGET_S / COST_S + SHARE, "the first had the first turn"
-        while not crowd.loop.idle:
-            crowd.loop.turn()
-        assert len(crowd.handled) == 5000
+        assert clients.handled_by(0) - min(rest) <= BUDGET_S / COST_S + SHARE, "the first had the first turn"
+        while not clients.loop.idle:
+            clients.loop.turn()
+        assert len(clients.handled) == 5000
 
-    on_crowd(10, test)
+    with_clients(10, test)
 
 
 def test_a_new_connection_queues_behind_waiting_ones() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 500)
-        crowd.send(1, 500)
-        crowd.loop.turn()
-        before = len(crowd.handled)
-        crowd.send(2, 10)
-        assert len(crowd.handled) == before
-        crowd.loop.turn()
-        assert crowd.handled_by(2) == 10
+    def test(clients: Clients) -> None:
+        clients.send(0, 500)
+        clients.send(1, 500)
+        clients.loop.turn()
+        before = len(clients.handled)
+        clients.send(2, 10)
+        assert len(clients.handled) == before
+        clients.loop.turn()
+        assert clients.handled_by(2) == 10
 
-    on_crowd(3, test)
+    with_clients(3, test)
 
 
-def test_half_a_request_waits_for_its_other_half_and_not_for_a_turn() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 150)
+def test_a_connection_with_only_a_partial_request_resumes_reading() -> None:
+    def test(clients: Clients) -> None:
+        clients.send(0, 150)
         whole = request(301, UNARY, b"x")
-        crowd.wires[0].connection.data_received(whole[:-1])  # read before the transport was paused
-        while not crowd.loop.idle:
-            crowd.loop.turn()
-        assert crowd.handled_by(0) == 150
-        assert not crowd.paused(0)
-        crowd.wires[0].send(whole[-1:])
-        assert crowd.handled[-1] == (0, 301)
+        clients.wires[0].connection.data_received(whole[:-1])  # read before the transport was paused
+        while not clients.loop.idle:
+            clients.loop.turn()
+        assert clients.handled_by(0) == 150
+        assert not clients.paused(0)
+        clients.wires[0].send(whole[-1:])
+        assert clients.handled[-1] == (0, 301)
 
-    on_crowd(1, test)
-
-
-def test_a_connection_that_is_lost_in_line_is_forgotten() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 500)
-        crowd.send(1, 500)
-        crowd.wires[0].connection.connection_lost(None)
-        handled = crowd.handled_by(0)
-        while not crowd.loop.idle:
-            crowd.loop.turn()
-        assert crowd.handled_by(0) == handled
-        assert crowd.handled_by(1) == 500
-        assert len(crowd.turns) == 0
-
-    on_crowd(2, test)
+    with_clients(1, test)
 
 
-def test_a_client_that_does_not_read_is_not_read_either_when_its_turn_has_passed() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 150)
-        crowd.wires[0].connection.pause_writing()
-        while not crowd.loop.idle:
-            crowd.loop.turn()
-        assert crowd.handled_by(0) == 150
-        assert crowd.paused(0)
-        crowd.wires[0].connection.resume_writing()
-        assert not crowd.paused(0)
+def test_a_lost_connection_is_removed_from_the_queue() -> None:
+    def test(clients: Clients) -> None:
+        clients.send(0, 500)
+        clients.send(1, 500)
+        clients.wires[0].connection.connection_lost(None)
+        handled = clients.handled_by(0)
+        while not clients.loop.idle:
+            clients.loop.turn()
+        assert clients.handled_by(0) == handled
+        assert clients.handled_by(1) == 500
+        assert len(clients.turns) == 0
 
-    on_crowd(1, test)
+    with_clients(2, test)
+
+
+def test_reading_stays_paused_while_the_client_does_not_read_replies() -> None:
+    def test(clients: Clients) -> None:
+        clients.send(0, 150)
+        clients.wires[0].connection.pause_writing()
+        while not clients.loop.idle:
+            clients.loop.turn()
+        assert clients.handled_by(0) == 150
+        assert clients.paused(0)
+        clients.wires[0].connection.resume_writing()
+        assert not clients.paused(0)
+
+    with_clients(1, test)
 
 
 def test_other_tasks_wait_at_most_one_budget_under_client_load() -> None:
     """Heartbeats, ticks and finished disk writes are callbacks of the loop, as this beat is."""
 
-    def test(crowd: Crowd) -> None:
+    def test(clients: Clients) -> None:
         beats: list[float] = []
 
         def beat() -> None:
-            beats.append(crowd.loop.now)
-            if len(crowd.handled) < 8000:
-                crowd.loop.call_soon(beat)
+            beats.append(clients.loop.now)
+            if len(clients.handled) < 8000:
+                clients.loop.call_soon(beat)
 
-        crowd.loop.call_soon(beat)
+        clients.loop.call_soon(beat)
         for connection in range(16):
-            crowd.send(connection, 500)
-        while not crowd.loop.idle:
-            crowd.loop.turn()
-        assert len(crowd.handled) == 8000
+            clients.send(connection, 500)
+        while not clients.loop.idle:
+            clients.loop.turn()
+        assert len(clients.handled) == 8000
         longest = max(later - earlier for earlier, later in pairwise(beats))
         assert longest <= BUDGET_S + 2 * SHARE * COST_S
 
-    on_crowd(16, test)
+    with_clients(16, test)
 
 
 @pytest.mark.parametrize("secured", [False, True])
-def test_over_real_sockets_everything_put_off_is_answered(tmp_path: Path, secured: bool) -> None:
-    """No budget at all: every share of every connection stands in line, and reading stops and goes on all the time."""
+def test_deferred_requests_are_all_answered_over_real_sockets(tmp_path: Path, secured: bool) -> None:
+    """With a zero budget, every share is queued, and reading pauses and resumes constantly."""
     table = ServiceTable()
     table.unary(UNARY, lambda call, body: call.reply(body))
     init_authority(tmp_path)
     issue(tmp_path, "server", ["127.0.0.1"])
 
     async def main() -> None:
-        server = Server(table, limits=PATIENT)
+        server = Server(table, limits=NO_QUEUE_TIMEOUT)
         tls = ServerTls(TlsFiles.of(tmp_path, "server")) if secured else None
         host, port = await server.start("127.0.0.1", 0, tls=tls)
         loop = asyncio.get_running_loop()
@@ -274,10 +273,10 @@ def test_over_real_sockets_everything_put_off_is_answered(tmp_path: Path, secure
 
 
 @pytest.mark.parametrize("split", [False, True])
-def test_load_is_shed_without_a_look_at_the_body(split: bool) -> None:
-    def test(crowd: Crowd) -> None:
-        wire = crowd.wires[0]
-        crowd.shed = True
+def test_a_request_is_shed_before_its_body_is_read(split: bool) -> None:
+    def test(clients: Clients) -> None:
+        wire = clients.wires[0]
+        clients.shed = True
         answer = wire.send(headers(1, UNARY)) if split else wire.send(headers(1, UNARY), message(1, b"no protobuf"))
         assert [(frame.kind, frame.flags & END_STREAM) for frame in answer] == [(HEADERS, END_STREAM)]
         fields = wire.fields(answer[0])
@@ -286,32 +285,34 @@ def test_load_is_shed_without_a_look_at_the_body(split: bool) -> None:
         if split:
             assert wire.send(message(1, b"the rest is read and dropped")) == []
         assert not wire.connection.streams
-        assert crowd.handled == []
+        assert clients.handled == []
         assert wire.server.counters.shed == 1
-        crowd.shed = False
+        clients.shed = False
         assert [frame.kind for frame in wire.send(request(3, UNARY, b"x"))] == [HEADERS, DATA, HEADERS]
 
-    on_crowd(1, test)
+    with_clients(1, test)
 
 
-def test_what_has_waited_for_too_long_is_shed() -> None:
-    def test(crowd: Crowd) -> None:
-        crowd.send(0, 1000)
-        wire = crowd.wires[0]
+def test_requests_that_were_queued_too_long_are_shed() -> None:
+    def test(clients: Clients) -> None:
+        clients.send(0, 1000)
+        wire = clients.wires[0]
         wire.taken()
         wire.connection.received_s -= 2e6  # on the connection's clock, which is the real one
         for _ in range(wire.connection.limits.max_line_turns - 1):
-            crowd.loop.turn()
-        served = len(crowd.handled)
+            clients.loop.turn()
+        served = len(clients.handled)
         assert served > 300
-        assert wire.server.counters.shed == 0, "time alone does not count: the process may have stood still"
+        assert wire.server.counters.shed == 0, (
+            "elapsed time alone must not shed, because the process may have been paused"
+        )
         wire.taken()
-        crowd.loop.turn()
+        clients.loop.turn()
         refused = [frame for frame in wire.taken() if frame.kind == HEADERS and frame.flags & END_STREAM]
-        assert len(crowd.handled) == served
+        assert len(clients.handled) == served
         assert wire.server.counters.shed == len(refused) == 1000 - served
-        crowd.loop.turn()
-        crowd.send(0, 1, first=2001)
-        assert crowd.handled[-1] == (0, 2001), "who comes now has not waited"
+        clients.loop.turn()
+        clients.send(0, 1, first=2001)
+        assert clients.handled[-1] == (0, 2001), "a new request must be served"
 
-    on_crowd(1, test, Limits(max_line_s=1e6))
+    with_clients(1, test, Limits(max_line_s=1e6))

@@ -1,7 +1,7 @@
-"""Clients that want to hurt: memory stays bounded, the connection ends with the right code, and others do not notice.
+"""Under abusive clients, memory stays bounded, the connection gets the right error, and other clients are served.
 
-`test_rpc_hostile.py` looks at single faults, frame by frame; here whole attacks run: on a wire, with memory measured,
-and on sockets, beside a client that goes on working.
+`test_rpc_hostile.py` tests single protocol errors. These tests run whole attacks, either on a fake transport while
+measuring memory, or on loopback sockets beside a working client.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ def bomb(encoding: bytes, size: int) -> bytes:
 
 
 @pytest.mark.parametrize("encoding", [b"gzip", b"deflate"])
-def test_a_compression_bomb_is_refused_before_it_has_grown(encoding: bytes) -> None:
+def test_a_compression_bomb_is_refused_with_bounded_memory(encoding: bytes) -> None:
     packed = bomb(encoding, 256 * MIB)
 
     async def test(wire: Wire, service: EchoService) -> None:
@@ -115,7 +115,7 @@ def test_an_hpack_bomb_ends_its_connection_and_holds_no_memory(references: int, 
     assert peaks[1] < MIB
 
 
-def test_ever_new_headers_do_not_fill_the_caches() -> None:
+def test_unique_headers_do_not_grow_the_caches_without_bound() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         def attack(numbers: Iterator[int]) -> None:
             for number in itertools.islice(numbers, 1000):
@@ -136,7 +136,7 @@ def test_ever_new_headers_do_not_fill_the_caches() -> None:
     on_wire(test)
 
 
-def test_thousands_of_streams_are_refused_beyond_the_limit_and_their_frames_are_a_flood() -> None:
+def test_a_flood_of_streams_beyond_the_limit_closes_the_connection() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         opened = wire.send(*[headers(stream, "/test.Echo/HangStream") for stream in range(1, 2 * 100, 2)])
         assert opened == []
@@ -151,7 +151,7 @@ def test_thousands_of_streams_are_refused_beyond_the_limit_and_their_frames_are_
     on_wire(test, Limits(max_concurrent_streams=100, control_burst=500, control_per_s=0))
 
 
-def test_a_writer_of_single_bytes_holds_what_it_sent_and_no_more() -> None:
+def test_single_byte_frames_buffer_no_more_than_was_sent() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         body = b"\0" + (5000).to_bytes(4, "big") + bytes(5000)
         wire.send(headers(1, UNARY))
@@ -164,7 +164,7 @@ def test_a_writer_of_single_bytes_holds_what_it_sent_and_no_more() -> None:
     on_wire(test)
 
 
-def test_window_games_leave_every_window_where_it_belongs() -> None:
+def test_extreme_window_changes_keep_flow_control_consistent() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.send(frames.settings_frame([(4, 0)]))
         wire.send(request(1, UNARY, bytes(3000)))
@@ -188,7 +188,7 @@ def test_window_games_leave_every_window_where_it_belongs() -> None:
     on_wire(test)
 
 
-# On sockets, beside somebody who works
+# On sockets, beside a working client
 
 Attack = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -306,7 +306,7 @@ async def attack_beside_a_client(attack: Attack, check: Callable[..., Awaitable[
 
 
 @pytest.mark.parametrize(("attack", "code"), ATTACKS, ids=lambda a: getattr(a, "__name__", ""))
-def test_floods_end_their_own_connection_and_nobody_elses(attack: Attack, code: ErrorCode) -> None:
+def test_a_flood_closes_only_its_own_connection(attack: Attack, code: ErrorCode) -> None:
     async def check(server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await wait_until_async(lambda: len(server.connections) == 1)
         received = b""

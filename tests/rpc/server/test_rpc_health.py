@@ -19,7 +19,7 @@ def status(body: bytes) -> int:
     return health_pb2.HealthCheckResponse.FromString(body).status
 
 
-def test_check_and_watch() -> None:
+def test_check_and_watch_report_the_serving_status() -> None:
     async def main() -> None:
         health, table = HealthService(), ServiceTable()
         health.register(table)
@@ -48,7 +48,7 @@ def test_check_and_watch() -> None:
 
 
 @pytest.mark.parametrize("bodies", [[], [b"\xff"]])
-def test_a_watch_of_nothing_is_refused(bodies: list[bytes], capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_watch_without_a_valid_request_is_refused(bodies: list[bytes], capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
         health, table = HealthService(), ServiceTable()
         health.register(table)

@@ -1,4 +1,4 @@
-"""What all clients of a server together hold in its memory: bounded, at the cost of those that hold the most."""
+"""The memory held for all clients is bounded by closing the connections that hold the most."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -37,7 +37,7 @@ async def half_a_message(writer: asyncio.StreamWriter, size: int) -> None:
 
 
 async def an_answer_that_is_not_read(writer: asyncio.StreamWriter, size: int) -> None:
-    """There is no window for it."""
+    """Request a reply without granting a flow control window for it."""
     writer.write(frames.PREFACE + frames.settings_frame([(4, 0)]) + frames.SETTINGS_ACK)
     writer.write(call(bytes(size), whole=True))
     await writer.drain()
@@ -103,23 +103,23 @@ def attacked(hostile: Hostile, *, told: bool) -> None:
     run(main())
 
 
-def test_messages_that_never_end() -> None:
+def test_incomplete_messages_count_towards_the_memory_limit() -> None:
     attacked(half_a_message, told=True)
 
 
-def test_calls_without_a_message() -> None:
+def test_streams_without_a_message_count_towards_the_memory_limit() -> None:
     attacked(calls_without_a_message, told=True)
 
 
-def test_answers_that_are_never_read() -> None:
+def test_unread_replies_count_towards_the_memory_limit() -> None:
     attacked(an_answer_that_is_not_read, told=True)
 
 
-def test_plain_requests_that_never_end() -> None:
+def test_incomplete_http1_requests_count_towards_the_memory_limit() -> None:
     attacked(half_an_http1_request, told=False)
 
 
-def test_what_a_connection_held_is_forgotten_with_it() -> None:
+def test_resetting_a_stream_releases_its_memory() -> None:
     async def main() -> None:
         async with serving(EchoService().table, LIMITS) as (server, host, port):
             _, writer = await asyncio.open_connection(host, port)

@@ -1,4 +1,4 @@
-"""Hostile and broken clients, frame by frame: the right code, for the right stream or connection, and no harm."""
+"""Each protocol violation gets the right error code, and affects only its stream or connection."""
 
 import pytest
 from rpc_harness import EchoService, Frame, Wire, goaway_code, headers, message, on_wire, request, status
@@ -52,7 +52,7 @@ def test_partial_messages_of_one_connection_share_a_memory_limit() -> None:
     on_wire(test, Limits(max_buffered_bytes=10_000))
 
 
-def test_unread_messages_count_against_the_same_limit() -> None:
+def test_unread_messages_count_against_the_connection_memory_limit() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         chunk = message(1, bytes(4000), end=False)
         wire.send(headers(1, "/test.Echo/HangStream"), headers(3, "/test.Echo/HangStream"))
@@ -140,7 +140,7 @@ def test_stream_faults_reset_the_stream_and_spare_the_others(data: bytes, code: 
     on_wire(test)
 
 
-def test_frames_crossing_our_reset_and_unknown_ones_are_ignored() -> None:
+def test_frames_for_a_reset_stream_and_unknown_frame_types_are_ignored() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.send(headers(1, UNARY), frames.window_update_frame(1, 0x7FFFFFFF))
         assert wire.send(frames.data_frame(1, b"late"), frames.rst_stream_frame(1, 8)) == []
@@ -156,7 +156,7 @@ def test_frames_crossing_our_reset_and_unknown_ones_are_ignored() -> None:
     on_wire(test)
 
 
-def test_a_refused_body_without_end_is_cut_off_by_size_and_by_time() -> None:
+def test_an_endless_body_of_a_refused_request_is_reset_by_size_or_timeout() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         no_error = b"\0\0\0\0"
         found = wire.send(headers(1, "/nope"), headers(3, "/nope"), *[frames.data_frame(1, bytes(16_000))] * 5)
@@ -180,7 +180,7 @@ def test_a_refused_body_without_end_is_cut_off_by_size_and_by_time() -> None:
     ],
     ids=["ping", "settings", "priority", "unknown", "window update"],
 )
-def test_floods_of_control_frames_are_calmed(flood: bytes) -> None:
+def test_a_flood_of_control_frames_gets_enhance_your_calm(flood: bytes) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         assert goaway_code(wire.send(flood * 50)) is None
         assert goaway_code(wire.send(flood * 200)) is ErrorCode.ENHANCE_YOUR_CALM
@@ -193,7 +193,7 @@ def test_floods_of_control_frames_are_calmed(flood: bytes) -> None:
     [headers(1, UNARY) + frames.data_frame(1, b"") * 200, CONTINUED + frames.frame_header(0, 9, 0, 1) * 200],
     ids=["empty data", "empty continuation"],
 )
-def test_floods_of_empty_frames_are_calmed(flood: bytes) -> None:
+def test_a_flood_of_empty_frames_gets_enhance_your_calm(flood: bytes) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         assert goaway_code(wire.send(flood)) is ErrorCode.ENHANCE_YOUR_CALM
 
@@ -209,7 +209,7 @@ def test_pings_in_proportion_to_requests_are_no_flood() -> None:
     on_wire(test, Limits(control_burst=10, control_per_s=0))
 
 
-def test_rapid_resets_are_calmed_and_reach_the_handlers() -> None:
+def test_rapid_resets_cancel_their_handlers_and_get_enhance_your_calm() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         codes = []
         for stream in range(1, 2000, 2):
@@ -239,7 +239,7 @@ def test_too_many_streams_and_header_blocks_without_end_are_refused() -> None:
 
 
 @pytest.mark.parametrize("line", [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"POST /v3/kv/put HTTP/1.0\r\n\r\n"])
-def test_http1_gets_a_short_answer(line: bytes) -> None:
+def test_http1_on_a_grpc_only_server_gets_505(line: bytes) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.connection.data_received(line)
         (answer,) = wire.transport.writes

@@ -1,4 +1,4 @@
-"""Reflection, asked by grpcio as grpcurl asks: what is served, and every file needed to understand it."""
+"""Server reflection lists the services and returns all descriptors that a client such as grpcurl needs."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from support.wait import DEADLINE_S
 
 
 def table() -> ServiceTable:
-    services = EchoService().table  # has no descriptor, so it is not told
+    services = EchoService().table  # This service has no descriptor, so it is not listed.
 
     def put(call: UnaryCall, body: bytes) -> None:
         request = rpc_pb2.PutRequest.FromString(body)
@@ -107,7 +107,7 @@ def test_an_unknown_symbol_gets_an_error_response(request_: Request, code: Statu
     assert answer.original_request == request_
 
 
-def test_files_by_name_and_types_without_extensions() -> None:
+def test_file_and_extension_number_queries_are_answered() -> None:
     service = ReflectionService(table())
     answer = service.answer(Request(file_by_filename="plasmacloud/rpc/proto/rpc.proto"))
     assert len(answer.file_descriptor_response.file_descriptor_proto) == 3, "rpc.proto and the two that it imports"

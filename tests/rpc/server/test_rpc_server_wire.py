@@ -16,7 +16,7 @@ from support.wait import DEADLINE_S, wait_until_async
 UNARY = "/test.Echo/Unary"
 
 
-def test_a_unary_reply_byte_for_byte() -> None:
+def test_a_unary_reply_has_the_exact_expected_frames() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         found = wire.send(request(1, UNARY, b"hi"))
         block = bytes.fromhex("88 0f10 10") + b"application/grpc"
@@ -56,7 +56,7 @@ def test_late_replies_of_one_loop_iteration_leave_in_one_write() -> None:
     on_wire(test)
 
 
-def test_headers_first_then_all_bodies() -> None:
+def test_interleaved_requests_are_answered_in_the_order_of_their_bodies() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         assert wire.send(headers(1, UNARY), headers(3, UNARY)) == []
         found = wire.send(message(3, b"b"), message(1, b"a"))
@@ -66,7 +66,7 @@ def test_headers_first_then_all_bodies() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 7, 9, 10, 50])
-def test_any_cut_of_the_bytes_gives_the_same_answer(cut: int) -> None:
+def test_replies_do_not_depend_on_read_boundaries(cut: int) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         data = request(1, UNARY, b"one") + request(3, UNARY, b"two")
         found = []
@@ -77,7 +77,7 @@ def test_any_cut_of_the_bytes_gives_the_same_answer(cut: int) -> None:
     on_wire(test)
 
 
-def test_fragmented_padded_prioritised_and_continued_requests() -> None:
+def test_fragmented_padded_and_prioritized_requests_are_served() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         block = request_block(UNARY)
         split = frames.headers_frames(1, block, end_stream=False, max_frame_bytes=10)
@@ -117,7 +117,7 @@ def test_the_block_cache_follows_the_dynamic_table() -> None:
     on_wire(test)
 
 
-def test_failures_of_handlers_are_statuses_and_the_connection_goes_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_handler_failure_becomes_a_status_and_keeps_the_connection_open(capsys: pytest.CaptureFixture[str]) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         found = wire.send(request(1, "/test.Echo/Crash", b""), request(3, "/test.Echo/Fail", b""))
         crash, fail = [wire.fields(f) for f in found if f.kind == HEADERS]
@@ -143,7 +143,9 @@ def test_failures_of_handlers_are_statuses_and_the_connection_goes_on(capsys: py
     ],
     ids=["unknown method", "html", "not quite grpc", "GET", "bad timeout", "large headers"],
 )
-def test_requests_refused_by_their_headers(block: bytes, expected: dict[str, str]) -> None:
+def test_a_request_with_invalid_headers_is_refused_and_its_body_discarded(
+    block: bytes, expected: dict[str, str]
+) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         data = frames.headers_frames(1, block, end_stream=False, max_frame_bytes=16_384)
         found = wire.send(data)
@@ -158,7 +160,7 @@ def test_requests_refused_by_their_headers(block: bytes, expected: dict[str, str
 
 
 @pytest.mark.parametrize("suffix", [b"+proto", b";charset=utf-8"])
-def test_grpc_content_types(suffix: bytes) -> None:
+def test_grpc_content_type_variants_are_accepted(suffix: bytes) -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         data = headers(1, UNARY, content_type=b"application/grpc" + suffix) + message(1, b"")
         assert status(wire, wire.send(data), 1) is StatusCode.OK
@@ -166,7 +168,7 @@ def test_grpc_content_types(suffix: bytes) -> None:
     on_wire(test)
 
 
-def test_compressed_requests() -> None:
+def test_gzip_requests_are_accepted_and_unknown_encodings_refused() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         packed = gzip.compress(b"plain" * 10)
         body = b"\x01" + len(packed).to_bytes(4, "big") + packed
@@ -234,7 +236,7 @@ def test_resets_and_deadlines_cancel_handlers_and_later_replies_are_ignored() ->
     on_wire(test)
 
 
-def test_an_owed_table_size_update_leads_the_next_block() -> None:
+def test_a_pending_table_size_update_starts_the_next_header_block() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.send(frames.settings_frame([(1, 0)]))
         wire.decoder.max_allowed_table_size = 0  # the reference decoder insists on the update

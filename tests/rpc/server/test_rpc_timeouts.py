@@ -1,4 +1,4 @@
-"""How a connection lives and how long it is waited for: both tables, and what the server does when patience ends."""
+"""The connection state table, the connection timeouts, and the server's reaction to each timeout."""
 
 import asyncio
 
@@ -35,7 +35,7 @@ LIMITS = Limits(
 UNARY = "/test.Echo/Unary"
 
 
-def test_the_table_of_a_connections_states() -> None:
+def test_connection_states_only_advance_and_illegal_events_raise() -> None:
     assert {state for state, _ in CONNECTION_TRANSITIONS} == set(S)
     for (before, event), after in CONNECTION_TRANSITIONS.items():
         assert after >= before, "nothing leads back"
@@ -51,7 +51,7 @@ def test_the_table_of_a_connections_states() -> None:
             next_connection_state(state, event)
 
 
-def seen(**changes: object) -> Progress:
+def progress_sample(**changes: object) -> Progress:
     return Progress(
         **{
             "heard_s": 0.0,
@@ -78,12 +78,14 @@ def seen(**changes: object) -> Progress:
         ({"streams": 0}, {"streams": 0, "requests": 2}, 1000, Overdue.IDLE),
     ],
 )
-def test_each_wait_ends_unless_there_is_progress(stuck: dict, moves: dict, after_s: float, overdue: Overdue) -> None:
+def test_each_timeout_fires_unless_there_is_progress(
+    stuck: dict, moves: dict, after_s: float, overdue: Overdue
+) -> None:
     for progress in (False, True):
         timeouts = Timeouts(LIMITS, 0.0)
-        assert timeouts.look(seen(**stuck), 0.0) is None
+        assert timeouts.look(progress_sample(**stuck), 0.0) is None
         almost = after_s - 1.0
-        second = seen(**(moves if progress else stuck), heard_s=almost)
+        second = progress_sample(**(moves if progress else stuck), heard_s=almost)
         assert timeouts.look(second, almost) is None
         verdict = timeouts.look(second._replace(heard_s=after_s + 0.5), after_s + 0.5)
         assert verdict is (None if progress else overdue)
@@ -91,23 +93,23 @@ def test_each_wait_ends_unless_there_is_progress(stuck: dict, moves: dict, after
 
 def test_a_silent_connection_is_pinged_and_then_closed() -> None:
     timeouts = Timeouts(LIMITS, 0.0)
-    assert timeouts.look(seen(), 99.0) is None
-    assert timeouts.look(seen(), 100.0) is Overdue.SILENCE
-    assert timeouts.look(seen(), 104.0) is None, "asked once"
-    assert timeouts.look(seen(heard_s=104.5), 104.9) is None, "answered"
-    assert timeouts.look(seen(heard_s=104.5), 204.5) is Overdue.SILENCE
-    assert timeouts.look(seen(heard_s=104.5), 209.5) is Overdue.PING
+    assert timeouts.look(progress_sample(), 99.0) is None
+    assert timeouts.look(progress_sample(), 100.0) is Overdue.SILENCE
+    assert timeouts.look(progress_sample(), 104.0) is None, "asked once"
+    assert timeouts.look(progress_sample(heard_s=104.5), 104.9) is None, "answered"
+    assert timeouts.look(progress_sample(heard_s=104.5), 204.5) is Overdue.SILENCE
+    assert timeouts.look(progress_sample(heard_s=104.5), 209.5) is Overdue.PING
 
 
-def test_an_answer_within_the_same_tick_of_the_clock_counts() -> None:
+def test_a_ping_reply_within_the_same_clock_tick_counts() -> None:
     timeouts, heard_s = Timeouts(LIMITS, 0.0), 0.0
     for now_s in range(5000):  # far beyond every timer
-        overdue = timeouts.look(seen(heard_s=heard_s), now_s)
+        overdue = timeouts.look(progress_sample(heard_s=heard_s), now_s)
         assert overdue in (None, Overdue.SILENCE)
         heard_s = now_s if overdue else heard_s
 
 
-def test_waiting_calls_get_more_streams_and_never_the_last_ones() -> None:
+def test_blocking_calls_raise_the_stream_limit_and_leave_streams_for_other_calls() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         acknowledged(wire)
         wire.connection.server.services.blocking.add("/test.Echo/Keep")
@@ -124,7 +126,7 @@ def acknowledged(wire: Wire) -> None:
     wire.send(frames.SETTINGS_ACK)
 
 
-def test_a_server_pings_the_silent_and_drops_the_dead() -> None:
+def test_an_unanswered_ping_closes_the_connection_and_cancels_its_calls() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         acknowledged(wire)
         wire.send(request(1, "/test.Echo/Keep", b""))
@@ -164,7 +166,7 @@ def test_an_incomplete_frame_times_out(begun: bytes, after_s: float, code: Error
     on_wire(test, LIMITS)
 
 
-def test_an_idle_connection_is_told_to_go_and_a_call_that_crosses_is_served() -> None:
+def test_an_idle_connection_gets_a_goaway_and_a_racing_call_is_still_served() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         acknowledged(wire)
         wire.send(request(1, UNARY, b""))
@@ -204,7 +206,7 @@ def test_a_client_that_never_reads_is_refused_and_then_closed() -> None:
     on_wire(test, limits)
 
 
-def test_answers_that_nobody_reads_do_not_pile_up() -> None:
+def test_too_many_unread_replies_close_the_connection() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         wire.send(frames.settings_frame([(4, 0)]))
         calls = [request(stream, "/test.Echo/Keep", b"") for stream in range(1, 101, 2)]
@@ -219,7 +221,7 @@ def test_answers_that_nobody_reads_do_not_pile_up() -> None:
 
 
 def test_a_single_response_may_exceed_the_queue_limit() -> None:
-    """A client that lists everything is not to blame for how much that is."""
+    """A client that lists all keys cannot control the size of the reply."""
 
     async def test(wire: Wire, service: EchoService) -> None:
         acknowledged(wire)
@@ -243,7 +245,7 @@ def test_a_single_response_may_exceed_the_queue_limit() -> None:
     on_wire(test, Limits(max_queued_bytes=10_000))
 
 
-def test_the_first_frame_is_settings() -> None:
+def test_a_first_frame_other_than_settings_is_a_protocol_error() -> None:
     async def main() -> None:
         for first in (frames.ping_frame(bytes(8)), frames.SETTINGS_ACK, headers(1, UNARY) + message(1, b"")):
             wire = Wire(EchoService().table, greet=False)
@@ -254,7 +256,7 @@ def test_the_first_frame_is_settings() -> None:
     run(main())
 
 
-def test_too_many_pings_are_named_as_grpc_clients_expect() -> None:
+def test_a_ping_flood_gets_a_goaway_with_too_many_pings() -> None:
     async def test(wire: Wire, service: EchoService) -> None:
         found = wire.send(frames.ping_frame(bytes(8)) * 11)
         (goaway,) = [f for f in found if f.kind == GOAWAY]
@@ -266,7 +268,7 @@ def test_too_many_pings_are_named_as_grpc_clients_expect() -> None:
 def test_a_failed_timeout_check_does_not_affect_other_connections(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    class Odd:
+    class FakeConnection:
         requests = bytes_received = bytes_sent = held_bytes = 0
         streams = ()
         looks = 0
@@ -288,7 +290,7 @@ def test_a_failed_timeout_check_does_not_affect_other_connections(
 
     async def main() -> None:
         server = Server(EchoService().table)
-        fine, broken = Odd(None), Odd(ValueError("a bug"))
+        fine, broken = FakeConnection(None), FakeConnection(ValueError("a bug"))
         server.connections = {fine, broken}
         server._check_connections()
         assert (fine.looks, broken.looks) == (1, 1)
@@ -301,7 +303,7 @@ def test_a_failed_timeout_check_does_not_affect_other_connections(
     assert "connection timeout check failed" in capsys.readouterr().err
 
 
-def test_one_deadline_that_fails_does_not_keep_others_waiting(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_failing_deadline_handler_does_not_block_other_deadlines(capsys: pytest.CaptureFixture[str]) -> None:
     expired: list[str] = []
 
     class Waiting:

@@ -1,4 +1,4 @@
-"""Plain HTTP on the port of gRPC: HTTP/1.1 read by h11, the same pages on HTTP/2, limits, and who is refused."""
+"""Plain HTTP on the gRPC port: HTTP/1.1, the same pages over HTTP/2, limits and refusals."""
 
 import asyncio
 import socket
@@ -116,7 +116,7 @@ def post(body: bytes, *headers: bytes) -> bytes:
     return b"POST /echo HTTP/1.1\r\nHost: x\r\n%sContent-Length: %d\r\n\r\n%s" % (head, len(body), body)
 
 
-def test_pages_errors_and_methods(capsys: pytest.CaptureFixture[str]) -> None:
+def test_http1_requests_get_the_status_for_their_path_and_method(capsys: pytest.CaptureFixture[str]) -> None:
     async def test(pages: Pages, server: Server, port: int) -> None:
         assert await ask(port, GET % b"/hello?you") == (200, b"hello you\n")
         assert await ask(port, GET % b"/nowhere") == (404, b"404 page not found\n")
@@ -129,10 +129,10 @@ def test_pages_errors_and_methods(capsys: pytest.CaptureFixture[str]) -> None:
     assert "secret detail" in capsys.readouterr().err
 
 
-def test_a_connection_serves_one_request_after_the_other_however_they_arrive() -> None:
+def test_pipelined_and_chunked_requests_are_served_in_order() -> None:
     async def test(pages: Pages, server: Server, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.write(post(b"one") + post(b"two") + GET % b"/hello?3")  # sent ahead
+        writer.write(post(b"one") + post(b"two") + GET % b"/hello?3")  # pipelined
         bytewise = b"POST /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nfour\r\n0\r\n\r\n"
         wire = h11.Connection(h11.CLIENT)
         for expected in (b"one", b"two", b"hello 3\n", b"four"):
@@ -183,7 +183,7 @@ def test_expect_100_continue_is_answered_and_other_expectations_are_refused() ->
         (post(b"x", b"Origin: http://elsewhere.example"), 403),
     ],
 )
-def test_what_is_malformed_too_large_or_foreign_is_refused(data: bytes, code: int) -> None:
+def test_malformed_oversized_and_unsupported_requests_are_refused(data: bytes, code: int) -> None:
     async def test(pages: Pages, server: Server, port: int) -> None:
         assert (await ask(port, data))[0] == code
         assert await ask(port, GET % b"/hello") == (200, b"hello \n")
@@ -202,7 +202,7 @@ def test_a_client_that_leaves_cancels_its_request_and_close_lets_requests_finish
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(GET % b"/hello")
         writer.write_eof()
-        assert (await reader.read()).endswith(b"hello \n"), "who has shut its side still reads the answer"
+        assert (await reader.read()).endswith(b"hello \n"), "a half-closed client must still get its response"
         writer.close()
         waiting = asyncio.create_task(ask(port, GET % b"/wait"))
         idle_reader, idle = await asyncio.open_connection("127.0.0.1", port)
@@ -220,7 +220,7 @@ def test_a_client_that_leaves_cancels_its_request_and_close_lets_requests_finish
     on_pages(test)
 
 
-def test_half_requests_idle_connections_and_silent_readers_end() -> None:
+def test_partial_requests_idle_connections_and_stalled_readers_time_out() -> None:
     limits = Limits(frame_timeout_s=10.0, http1_idle_timeout_s=20.0, stall_timeout_s=30.0)
 
     async def test(pages: Pages, server: Server, port: int) -> None:
@@ -249,7 +249,7 @@ def test_half_requests_idle_connections_and_silent_readers_end() -> None:
     on_pages(test, limits)
 
 
-def test_alpn_chooses_http1(tmp_path: Path) -> None:
+def test_http1_is_served_over_tls_with_and_without_alpn(tmp_path: Path) -> None:
     async def main() -> None:
         init_authority(tmp_path)
         issue(tmp_path, "server", ["127.0.0.1"])
@@ -287,7 +287,7 @@ def on_web_wire(test: Callable[[Wire, Pages], Awaitable[None]], limits: Limits |
     run(main())
 
 
-def test_the_same_pages_on_http2() -> None:
+def test_pages_are_also_served_over_http2() -> None:
     async def test(wire: Wire, pages: Pages) -> None:
         wire.send(http2_request(1, b"GET", b"/hello?h2"))
         found = await wire.settle()
@@ -309,7 +309,7 @@ def test_the_same_pages_on_http2() -> None:
     on_web_wire(test)
 
 
-def test_limits_and_resets_of_pages_on_http2() -> None:
+def test_http2_page_requests_obey_the_size_limit_and_resets() -> None:
     async def test(wire: Wire, pages: Pages) -> None:
         found = wire.send(http2_request(1, b"POST", b"/echo", end=False), frames.data_frame(1, bytes(1001)))
         (refusal,) = [f for f in found if f.kind == HEADERS]

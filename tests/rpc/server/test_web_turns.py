@@ -1,4 +1,4 @@
-"""Plain HTTP takes its turns with gRPC, is refused under load where that is safe, and never piles up answers."""
+"""Plain HTTP shares the time budget with gRPC, is shed under load where that is safe, and has bounded buffers."""
 
 from __future__ import annotations
 
@@ -88,17 +88,17 @@ async def turn(turns: int = 1) -> None:
         await asyncio.sleep(0)
 
 
-def answers(transport: FakeTransport) -> list[int]:
+def status_codes(transport: FakeTransport) -> list[int]:
     """The status codes of everything written."""
     text = b"".join(transport.writes)
     return [int(part[:3]) for part in text.split(b"HTTP/1.1 ")[1:]]
 
 
-def test_a_crowd_on_http1_gets_no_more_of_a_turn_than_its_budget() -> None:
+def test_http1_requests_stay_within_the_budget_of_a_loop_iteration() -> None:
     async def main() -> None:
         rig = Rig()
-        crowd = [rig.connect() for _ in range(30)]
-        for connection, _ in crowd:
+        clients = [rig.connect() for _ in range(30)]
+        for connection, _ in clients:
             connection.data_received(GET)
         begun = [0]
         while len(rig.served) < 30:
@@ -106,14 +106,14 @@ def test_a_crowd_on_http1_gets_no_more_of_a_turn_than_its_budget() -> None:
             begun.append(len(rig.served))
             assert begun[-1] - begun[-2] <= 3, "two and the half of one fit into the budget"
             assert len(begun) < 100
-        assert [answers(transport) for _, transport in crowd] == [[200]] * 30
+        assert [status_codes(transport) for _, transport in clients] == [[200]] * 30
         assert rig.server.totals().throttled >= 27
-        assert all(transport.reading for _, transport in crowd)
+        assert all(transport.reading for _, transport in clients)
 
     run(main())
 
 
-def test_a_client_that_sends_ahead_has_one_request_in_a_turn() -> None:
+def test_a_pipelining_client_gets_one_request_per_loop_iteration() -> None:
     async def main() -> None:
         rig = Rig()
         greedy, greedy_transport = rig.connect()
@@ -121,15 +121,15 @@ def test_a_client_that_sends_ahead_has_one_request_in_a_turn() -> None:
         greedy.data_received(GET * 50)
         modest.data_received(GET)
         await turn(6)
-        assert answers(modest_transport) == [200]
-        assert 1 <= len(answers(greedy_transport)) <= 6
+        assert status_codes(modest_transport) == [200]
+        assert 1 <= len(status_codes(greedy_transport)) <= 6
         await turn(200)
-        assert len(answers(greedy_transport)) == 50
+        assert len(status_codes(greedy_transport)) == 50
 
     run(main())
 
 
-def test_pages_on_http2_are_charged_too() -> None:
+def test_http2_page_requests_count_against_the_budget() -> None:
     async def main() -> None:
         rig = Rig()
         wire = Wire(rig.table)
@@ -153,7 +153,7 @@ def test_pages_on_http2_are_charged_too() -> None:
     run(main())
 
 
-def test_writes_by_json_are_shed_before_their_body_is_looked_at() -> None:
+def test_json_writes_are_shed_before_their_body_is_parsed() -> None:
     async def main() -> None:
         rig = Rig(requests_per_turn=1e9)
         rig.shed = True
@@ -167,34 +167,34 @@ def test_writes_by_json_are_shed_before_their_body_is_looked_at() -> None:
         assert rig.server.totals().shed == 1
         connection.data_received(GET)
         await turn(5)
-        assert answers(transport) == [503, 200], "pages about the server are answered"
+        assert status_codes(transport) == [503, 200], "pages about the server are answered"
         rig.shed = False
         connection.data_received(PUT)
         await turn(5)
-        assert answers(transport)[2:] == [200]
+        assert status_codes(transport)[2:] == [200]
         rig.full = True  # told only when the call has begun
         connection.data_received(PUT)
         await turn(5)
-        assert answers(transport)[3:] == [503]
+        assert status_codes(transport)[3:] == [503]
         assert rig.server.totals().shed == 2
 
     run(main())
 
 
-def test_what_has_waited_for_its_turn_for_too_long_is_shed() -> None:
+def test_json_requests_that_were_queued_too_long_are_shed() -> None:
     async def main() -> None:
         rig = Rig(limits=Limits(max_line_s=-1.0, max_line_turns=4), requests_per_turn=1.0)
-        crowd = [rig.connect() for _ in range(12)]
-        for connection, _ in crowd:
+        clients = [rig.connect() for _ in range(12)]
+        for connection, _ in clients:
             connection.data_received(PUT)
         reader, page = rig.connect()
         reader.data_received(GET)
         await turn(60)
-        codes = [answers(transport)[0] for _, transport in crowd]
+        codes = [status_codes(transport)[0] for _, transport in clients]
         assert codes[:4] == [200] * 4
         assert codes[-4:] == [503] * 4
         assert codes == sorted(codes)
-        assert answers(page) == [200], "nobody is told that the server is dead because it has much to do"
+        assert status_codes(page) == [200], "health pages must not be shed"
 
     run(main())
 
@@ -211,7 +211,7 @@ def test_health_requests_are_not_shed() -> None:
     run(main())
 
 
-def test_a_client_that_reads_no_answers_gets_no_more_of_them() -> None:
+def test_a_client_that_does_not_read_is_not_served_further_requests() -> None:
     async def main() -> None:
         rig = Rig(requests_per_turn=1e9)
         connection, transport = rig.connect()
@@ -222,10 +222,10 @@ def test_a_client_that_reads_no_answers_gets_no_more_of_them() -> None:
         for _ in range(5):
             connection.data_received(GET)  # what the transport had already
             await turn(5)
-        assert answers(transport) == [200]
+        assert status_codes(transport) == [200]
         connection.resume_writing()
         await turn(50)
-        assert answers(transport) == [200] * 6
+        assert status_codes(transport) == [200] * 6
         assert transport.reading
 
     run(main())
@@ -244,7 +244,7 @@ def test_an_answer_that_cannot_be_sent_ends_the_connection(capsys: pytest.Captur
 
 
 @pytest.mark.parametrize("rest", [b"", b"GET /pa"])
-def test_requests_in_line_are_answered_when_the_server_closes(rest: bytes) -> None:
+def test_queued_requests_are_answered_during_shutdown(rest: bytes) -> None:
     async def main() -> None:
         rig = Rig(requests_per_turn=1.0)
         ahead = [rig.connect() for _ in range(3)]
@@ -256,7 +256,7 @@ def test_requests_in_line_are_answered_when_the_server_closes(rest: bytes) -> No
         assert not transport.closed
         await turn(30)
         assert transport.closed
-        assert answers(transport) == ([] if rest else [200])
+        assert status_codes(transport) == ([] if rest else [200])
 
     run(main())
 
@@ -311,7 +311,7 @@ def test_large_bodies_are_converted_off_the_event_loop() -> None:
 
 
 def test_large_responses_queue_for_json_conversion(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They would pile up: what makes JSON of them is slower than what reads them."""
+    """JSON conversion is slower than reading from the store, so responses would otherwise accumulate."""
     monkeypatch.setattr(gateway, "_MAX_WAITING_BYTES", 100_000)
     monkeypatch.setattr(gateway, "_MAX_REPLY_BYTES", 300_000)
     rendering, go_on = threading.Event(), threading.Event()
