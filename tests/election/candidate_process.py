@@ -42,7 +42,7 @@ async def main(url: str, election: str, node_id: str, timers_json: str) -> None:
             except StaleEpoch:
                 pass
             except SESSION_FAILURES:
-                writer.terminate()  # it stood still within a transaction, which the server ended
+                writer.terminate()  # The process was paused inside a transaction, which the server then ended.
                 writer = await asyncpg.connect(url)
         await asyncio.sleep(0.005)
 

@@ -14,7 +14,7 @@ from plasmacloud.postgres import PostgresServer
 SCRIPT = Path(__file__).with_name("candidate_process.py")
 
 
-class Crowd:
+class CandidateProcesses:
     """Candidate processes of one election."""
 
     def __init__(self, server: PostgresServer, directory: Path) -> None:
@@ -68,7 +68,7 @@ class Crowd:
         )
 
     async def check_ledger(self) -> None:
-        """No write of an epoch after one of a newer epoch, and each epoch's writes are of one node."""
+        """Assert that no write follows one of a newer epoch, and that each epoch has a single writer."""
         rows = await self.server.fetch("SELECT epoch, node FROM ledger WHERE election = $1 ORDER BY id", self.election)
         epochs = [row[0] for row in rows]
         assert epochs == sorted(epochs)

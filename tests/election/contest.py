@@ -39,7 +39,7 @@ def new_server(
 
 
 def url_of(server: PostgresServer, *, user: str = "plasma", database: str = "postgres") -> str:
-    """With the password, as a file."""
+    """Return the server's URL, including its password file."""
     return f"{server.url(user=user, database=database)}?passfile={server.passfile}"
 
 

@@ -1,6 +1,6 @@
-"""A PostgreSQL on a file system of its own that runs full, and a candidate on it. Run inside of a mount namespace.
+"""Runs a candidate against a PostgreSQL server whose file system fills up. It needs a mount namespace.
 
-Usage: ``full_disk_scene.py DIRECTORY``, where a small file system is mounted there. Prints what it has seen.
+Usage: ``full_disk_scene.py DIRECTORY``, with a small file system mounted there. It prints its observations.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ BLOCK = 1 << 16
 
 
 def fill(ballast: Path) -> None:
-    """Take all the room there is."""
+    """Use up all free space."""
     with ballast.open("ab", buffering=0) as file:
         try:
             while True:

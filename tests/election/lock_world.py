@@ -16,7 +16,7 @@ from plasmacloud.election.timers import Timers
 TINY_S = 1e-6
 
 
-class Mail(NamedTuple):
+class Message(NamedTuple):
     """A message between a node's session and the server. ``body``: an action, a signal, or ``end of session``."""
 
     node: int
@@ -42,20 +42,20 @@ class Node:
         self.rate = rate
         self.offset = offset
         self.frozen = False
-        self.to_server: deque[Mail] = deque()
-        self.to_node: deque[Mail] = deque()
+        self.to_server: deque[Message] = deque()
+        self.to_node: deque[Message] = deque()
 
     def clock(self, now: float) -> float:
         """The node's own time."""
         return self.offset + self.rate * now
 
     def leads(self, now: float) -> bool:
-        """What the node would answer if it were asked at this moment."""
+        """Return whether the node currently considers itself the leader."""
         return self.elector.leads(self.clock(now))
 
 
 class World:
-    """True time, one server, some nodes."""
+    """The global clock, one lock server and its nodes."""
 
     def __init__(self, timers: Timers, rates: list[float], server_rate: float) -> None:
         self.now = 0.0
@@ -74,11 +74,11 @@ class World:
     # -- nodes -----------------------------------------------------------------------------------------------------
 
     def order(self, node: Node, signal: Signal, hold_off_s: float = 0.0) -> None:
-        """RESIGN or STOP, where the elector takes it."""
+        """Send RESIGN or STOP if the elector's state allows it."""
         self._do(node, node.elector.handle(signal, node.clock(self.now), hold_off_s=hold_off_s))
 
     def deliver_to_node(self, node: Node) -> None:
-        """The next message, unless the node is frozen or there is none."""
+        """Deliver the next message, unless the node is frozen or there is none."""
         if node.frozen or not node.to_node:
             return
         mail = node.to_node.popleft()
@@ -90,9 +90,9 @@ class World:
         number = node.elector.session
         for action in actions:
             if action is Action.CUT:
-                node.to_server.append(Mail(node.number, number - 1, "end of session"))
+                node.to_server.append(Message(node.number, number - 1, "end of session"))
             else:
-                node.to_server.append(Mail(node.number, number, action))
+                node.to_server.append(Message(node.number, number, action))
 
     # -- the server ------------------------------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class World:
             self._serve(node, mail, key, session)
         self._grant()
 
-    def _serve(self, node: Node, mail: Mail, key: tuple[int, int], session: ServerSession) -> None:
+    def _serve(self, node: Node, mail: Message, key: tuple[int, int], session: ServerSession) -> None:
         session.done_at = self.now
         if mail.body is Action.ASK:
             session.waiting_since = self.now
@@ -136,13 +136,13 @@ class World:
                 self.holder = None
             self._answer(node, mail, Signal.RELEASED)
 
-    def _raise(self, node: Node, mail: Mail) -> None:
+    def _raise(self, node: Node, mail: Message) -> None:
         if self.holder != (mail.node, mail.session):
             self._answer(node, mail, Signal.EPOCH_FAILED)
             return
         self.epoch = Epoch(1, self.epoch.number + 1)
         self.raised.append((self.epoch, node.number))
-        node.to_node.append(Mail(mail.node, mail.session, Signal.EPOCH_COMMITTED, self.epoch))
+        node.to_node.append(Message(mail.node, mail.session, Signal.EPOCH_COMMITTED, self.epoch))
 
     def _grant(self) -> None:
         if self.holder is None and self.queue:
@@ -156,13 +156,13 @@ class World:
     def _settle(self, key: tuple[int, int], answer: Signal) -> None:
         session = self.sessions[key]
         session.waiting_since, session.done_at = None, self.now
-        self.nodes[key[0]].to_node.append(Mail(*key, answer))
+        self.nodes[key[0]].to_node.append(Message(*key, answer))
 
-    def _answer(self, node: Node, mail: Mail, signal: Signal) -> None:
-        node.to_node.append(Mail(mail.node, mail.session, signal))
+    def _answer(self, node: Node, mail: Message, signal: Signal) -> None:
+        node.to_node.append(Message(mail.node, mail.session, signal))
 
     def end(self, key: tuple[int, int], *, tell: bool) -> None:
-        """The session is over: its lock is free, its place in the queue too."""
+        """End the session, which releases its lock and its place in the queue."""
         if self.sessions.pop(key, None) is None:
             return
         if key in self.queue:
@@ -170,7 +170,7 @@ class World:
         if self.holder == key:
             self.holder = None
         if tell:
-            self.nodes[key[0]].to_node.append(Mail(*key, Signal.SESSION_LOST))
+            self.nodes[key[0]].to_node.append(Message(*key, Signal.SESSION_LOST))
         self._grant()
 
     def terminate(self, key: tuple[int, int]) -> None:
@@ -227,19 +227,19 @@ class World:
     # -- what must hold --------------------------------------------------------------------------------------------
 
     def leaders(self) -> list[Node]:
-        """Who would answer *I lead* at this moment."""
+        """Return the nodes that currently consider themselves the leader."""
         return [node for node in self.nodes if node.leads(self.now)]
 
     def leaders_by_their_timers(self) -> list[Node]:
-        """As `leaders`, without those that have not heard yet that the server ended their session before its time."""
+        """Return `leaders` without the nodes that have not yet learned that the server terminated their session."""
         return [node for node in self.leaders() if (node.number, node.elector.session) not in self.terminated]
 
     def heal(self) -> None:
-        """Everybody runs, and is in time."""
+        """End all faults."""
         for node in self.nodes:
             node.frozen = False
         self.advance(30.0, prompt=True)
 
     def contending(self) -> list[Node]:
-        """Who has not been stopped."""
+        """Return the nodes that have not been stopped."""
         return [n for n in self.nodes if n.elector.state is not State.STOPPED]

@@ -22,7 +22,7 @@ _elections = itertools.count(1)
 
 
 def call(method: str, url: str, body: bytes | None = None, **options: Any) -> Answer:
-    """One request, whatever comes back."""
+    """Send one request and return the response, whatever its status."""
     return asyncio.run(fetch(method, parse_url(url), body=body, timeout_s=DEADLINE_S, **options))
 
 
@@ -40,7 +40,7 @@ class ElectionServer:
         return self.process.log_path.read_text()
 
     def get(self, path: str) -> Any:
-        """The JSON of the answer; None: none."""
+        """Return the response's JSON, or None if there is no response."""
         try:
             return call("GET", self.url + path).json()
         except HttpFailed:
@@ -105,7 +105,7 @@ class Rig:
         return asyncio.run(self.postgres.fetch(text, *arguments))
 
     def stop_servers(self, *, beyond: int = 0) -> None:
-        """All but the first so many."""
+        """Stop all servers except the first ``beyond``."""
         for server in self.servers[beyond:]:
             server.process.stop()
         del self.servers[beyond:]

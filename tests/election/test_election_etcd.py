@@ -33,8 +33,10 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def _supervise(server: ManagedProcess, over: threading.Event) -> None:
-    """Start it again when it ends, as whoever runs etcd does: 3.5.1 panics when a lease is taken away in the middle of
-    a transaction that puts a key under it."""
+    """Restart etcd when it exits, as a service manager would.
+
+    etcd 3.5.1 panics if a lease is revoked during a transaction that attaches a key to it.
+    """
     while not over.wait(0.1):
         if server.returncode is not None:
             server.start()
@@ -54,7 +56,7 @@ def test_a_resigning_leader_is_succeeded_in_the_next_epoch(etcd: str) -> None:
     run(main())
 
 
-def test_a_leader_that_dies_is_succeeded_when_its_lease_is_over(etcd: str) -> None:
+def test_a_dead_leader_is_succeeded_when_its_lease_expires(etcd: str) -> None:
     async def main() -> None:
         async with contest(etcd, "a", "b", election=new_election(), timers=EXPIRING) as (a, b):
             await a.end()
@@ -64,7 +66,7 @@ def test_a_leader_that_dies_is_succeeded_when_its_lease_is_over(etcd: str) -> No
     run(main())
 
 
-def test_a_lease_that_is_taken_away_ends_the_leadership(etcd: str) -> None:
+def test_a_revoked_lease_ends_the_leadership(etcd: str) -> None:
     async def main() -> None:
         election = new_election()
         async with contest(etcd, "a", election=election) as (a,), Client([etcd.removeprefix("etcd://")]) as client:
@@ -118,7 +120,7 @@ def test_a_store_without_leases_is_refused() -> None:
     run(main())
 
 
-def test_a_store_that_is_not_there_is_waited_for() -> None:
+def test_an_unreachable_store_is_reported_and_retried() -> None:
     async def main() -> None:
         (port,) = free_ports(1)
         contender = contend(f"etcd://127.0.0.1:{port}", "a", "e", Timers(connect_timeout=0.5))

@@ -1,4 +1,4 @@
-"""The fence holds where others do not: two real sessions, and a third that raises the epoch between them."""
+"""The fence stops stale writes that naive epoch checks let through, shown with real concurrent sessions."""
 
 import asyncio
 from typing import Any
@@ -88,7 +88,7 @@ def test_a_guarded_write_makes_the_next_epoch_wait(server: PostgresServer) -> No
     run(main())
 
 
-def test_a_guarded_write_that_comes_too_late_is_refused(server: PostgresServer) -> None:
+def test_a_guarded_write_with_a_stale_epoch_is_refused(server: PostgresServer) -> None:
     async def main() -> None:
         election, writer, raiser = await _prepare(server)
         await _raise(raiser, election)
@@ -101,7 +101,7 @@ def test_a_guarded_write_that_comes_too_late_is_refused(server: PostgresServer) 
     run(main())
 
 
-def test_a_guarded_write_that_meets_the_raising_of_the_epoch_waits_and_is_refused(server: PostgresServer) -> None:
+def test_a_guarded_write_during_an_epoch_change_waits_and_is_refused(server: PostgresServer) -> None:
     async def main() -> None:
         election, writer, raiser = await _prepare(server)
 
@@ -137,7 +137,7 @@ def test_the_same_number_on_another_timeline_is_another_epoch(server: PostgresSe
     run(main())
 
 
-def test_an_election_that_is_not_there_has_no_epoch(server: PostgresServer) -> None:
+def test_a_guarded_write_for_an_unknown_election_is_refused(server: PostgresServer) -> None:
     async def main() -> None:
         _, writer, _ = await _prepare(server)
         with pytest.raises(StaleEpoch, match="no election"):
@@ -147,7 +147,7 @@ def test_an_election_that_is_not_there_has_no_epoch(server: PostgresServer) -> N
     run(main())
 
 
-def test_the_sql_for_other_drivers(server: PostgresServer) -> None:
+def test_the_fence_sql_locks_the_row_and_matches_only_the_current_epoch(server: PostgresServer) -> None:
     async def main() -> None:
         election, writer, raiser = await _prepare(server)
         sql = FENCE_SQL
@@ -229,8 +229,8 @@ def test_limit_statements_ends_the_statement_of_a_connected_client(server: Postg
     run(main())
 
 
-def test_a_crowd_of_guarded_writes_does_not_keep_the_next_leader_out(server: PostgresServer) -> None:
-    """Shared locks of the row overlap without end; the next epoch must come through all the same."""
+def test_continuous_guarded_writes_do_not_starve_the_next_leader(server: PostgresServer) -> None:
+    """The shared row locks always overlap, but the epoch change must still get its lock."""
 
     async def main() -> None:
         election = new_election()
@@ -274,7 +274,7 @@ def test_the_audit_is_append_only(server: PostgresServer) -> None:
     run(main())
 
 
-def test_tables_are_made_once_by_servers_that_start_together(server: PostgresServer) -> None:
+def test_concurrent_servers_create_the_schema_once(server: PostgresServer) -> None:
     async def main() -> None:
         admin = await connect(server)
         await admin.execute("CREATE DATABASE together")
@@ -286,5 +286,5 @@ def test_tables_are_made_once_by_servers_that_start_together(server: PostgresSer
     run(main())
 
 
-def test_channels_are_names_that_need_no_quotes() -> None:
+def test_notification_channel_names_need_no_quoting() -> None:
     assert channel("any name; at all").replace("_", "").isalnum()

@@ -25,7 +25,7 @@ def _in_a_small_file_system(directory: Path, *command: str) -> subprocess.Comple
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Path:
+def small_file_system(tmp_path: Path) -> Path:
     try:
         new_server(tmp_path / "unused")
     except ConfigError as error:
@@ -39,8 +39,10 @@ def small(tmp_path: Path) -> Path:
     return directory
 
 
-def test_nobody_leads_on_a_full_disk_and_the_election_goes_on_when_there_is_room(small: Path) -> None:
-    done = _in_a_small_file_system(small, "env", f"PYTHONPATH={SCENE.parents[1]}", sys.executable, str(SCENE))
+def test_a_full_disk_prevents_leadership_until_space_is_freed(small_file_system: Path) -> None:
+    done = _in_a_small_file_system(
+        small_file_system, "env", f"PYTHONPATH={SCENE.parents[1]}", sys.executable, str(SCENE)
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
     assert lines[0] == "leads 1.1"

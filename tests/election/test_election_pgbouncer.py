@@ -1,4 +1,4 @@
-"""A real PgBouncer in the way: refused where it shares sessions, usable where every client has one to itself."""
+"""A real PgBouncer is refused if it shares server sessions, and works in session mode."""
 
 import asyncio
 from collections.abc import Iterator
@@ -44,7 +44,7 @@ def pool(server: PostgresServer, directory: Path, **settings: str):
     return pgbouncer(PROGRAM, server, ROLE, directory, log, ignore_startup_parameters="", **settings)
 
 
-async def _nobody_holds(server: PostgresServer, election: str) -> None:
+async def _wait_until_unlocked(server: PostgresServer, election: str) -> None:
     await until_fetched(
         server,
         "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND classid::bigint = $1 "
@@ -66,7 +66,7 @@ def test_a_pool_that_shares_sessions_is_refused(
             with pytest.raises(PoolerInTheWay) as refusal:
                 await candidate.run()
             assert "session mode" in (refusal.value.hint or "")
-            await _nobody_holds(server, election)
+            await _wait_until_unlocked(server, election)
 
     run(main())
 
@@ -81,7 +81,7 @@ def test_a_pool_in_session_mode_hands_leadership_over(server: PostgresServer, tm
                 await wait_until_async(lambda: b.leads, "b leads")
                 assert b.candidate.leadership.epoch == Epoch(1, 2)
                 await b.candidate.stop()
-            await _nobody_holds(server, election)
+            await _wait_until_unlocked(server, election)
 
     run(main())
 
@@ -102,20 +102,20 @@ def test_a_server_does_all_its_work_through_a_pool_in_session_mode(rig: Rig, tmp
     run(main())
 
 
-def test_a_pool_that_ends_costs_leadership_and_no_epoch_twice(server: PostgresServer, tmp_path: Path) -> None:
+def test_stopping_pgbouncer_ends_leadership_and_frees_the_lock(server: PostgresServer, tmp_path: Path) -> None:
     async def main() -> None:
         election = new_election()
         async with pool(server, tmp_path, pool_mode="session") as url:
             through = contend(url, "a", election)
             await wait_until_async(lambda: through.leads, "a leads")
         await wait_until_async(lambda: not through.leads, "a steps down")
-        await _nobody_holds(server, election)
+        await _wait_until_unlocked(server, election)
         await through.end()
 
     run(main())
 
 
-def test_a_pool_without_room_is_waited_for(server: PostgresServer, tmp_path: Path) -> None:
+def test_a_candidate_waits_while_the_pool_is_exhausted(server: PostgresServer, tmp_path: Path) -> None:
     """Two sessions for each candidate: a pool of three has none left for the second one."""
 
     async def main() -> None:

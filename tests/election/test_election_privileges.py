@@ -1,4 +1,4 @@
-"""The least that servers can do with: what `plasma election schema` grants, and nothing of PostgreSQL's own roles."""
+"""Election servers need only the privileges that `plasma election schema` grants."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ from support.wait import DEADLINE_S, wait_until
 ROLE = "the servers"
 QUOTED = '"the servers"'
 PASSWORD = "theirs"
-ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
+FAILOVER_REQUEST = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
 
 def as_administrator(rig: Rig, text: str, database: str) -> None:
@@ -51,34 +51,34 @@ def prepared(rig: Rig, name: str) -> str:
     return f"postgres://{quote(ROLE)}:{PASSWORD}@127.0.0.1:{rig.postgres.port}/{name}"
 
 
-def test_servers_do_all_their_work(rig: Rig) -> None:
+def test_all_server_operations_work_with_minimal_privileges(rig: Rig) -> None:
     try:
         nodes = leader, follower = rig.pair(backend=prepared(rig, "least"))
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').status == 200
         assert call("GET", f"{follower.url}/v1/probe/a").json()["value"] == "x"
         looked = leader.get("/v1/ha/split-brain")
         assert (looked["detected"], looked["unseen"]) == (False, [])
-        done: dict[str, Any] = leader.post("/v1/ha/failover", ORDER).json()
+        done: dict[str, Any] = leader.post("/v1/ha/failover", FAILOVER_REQUEST).json()
         assert done["new_leader"] == follower.node, done
-        held = follower.post("/v1/ha/split-brain/recover", order("manual-reconcile")).json()
+        held = follower.post("/v1/ha/split-brain/recover", recovery_request("manual-reconcile")).json()
         assert held["epoch"] == "1.3", held
-        # Of each server one that contends and one that looks; who has just resigned may not be back with both.
+        # Each server has a lock session and a state session. One that has just resigned may not have reopened both.
         ended = [action for action in held["actions"] if "ended session" in action]
         assert all(any(f" {node.node} on " in action for action in ended) for node in nodes), held
         assert len(ended) <= 4, held
-        freed = follower.post("/v1/ha/split-brain/recover", order("release")).json()
+        freed = follower.post("/v1/ha/split-brain/recover", recovery_request("release")).json()
         assert freed["leader_id"] in ("n1", "n2"), freed
         assert "not in the database" not in leader.log + follower.log
     finally:
         rig.stop_servers()
 
 
-def order(strategy: str) -> bytes:
+def recovery_request(strategy: str) -> bytes:
     return json.dumps({"strategy": strategy, "operator": "ann", "reason": "drill", "force": True}).encode()
 
 
-def test_counting_replicas_needs_one_more_grant_and_says_so(rig: Rig) -> None:
-    """There is a synchronous replica, which this role may not look at: so the promise about it cannot be checked."""
+def test_counting_replicas_reports_its_missing_grant(rig: Rig) -> None:
+    """The role cannot see the synchronous replica, so it cannot check ``--min-sync-replicas``."""
     backend = prepared(rig, "counted")
     standby = new_server(rig.directory, "standby")
 
@@ -128,7 +128,7 @@ def test_the_audit_is_written_and_cannot_be_changed_by_the_role(rig: Rig) -> Non
     asyncio.run(work())
 
 
-def test_without_the_grants_the_missing_one_is_named(rig: Rig) -> None:
+def test_a_missing_grant_is_named_at_startup(rig: Rig) -> None:
     backend = prepared(rig, "revoked")
     as_administrator(rig, f"REVOKE UPDATE ON leadership_state FROM {QUOTED}", "revoked")
     server = rig.server("n1", election=new_name(), backend=backend)

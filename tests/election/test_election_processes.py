@@ -1,4 +1,4 @@
-"""Candidates as processes that are killed, stopped and frozen: what the server's limits are for."""
+"""Candidate processes are killed, stopped and frozen, which exercises PostgreSQL's session timeouts."""
 
 import asyncio
 import signal
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from candidate_processes import Crowd
+from candidate_processes import CandidateProcesses
 from contest import EXPIRING, STEADY, connect, contend, contest, new_election, run, until_fetched, url_of
 
 from plasmacloud.election.epochs import channel
@@ -18,13 +18,13 @@ from support.wait import wait_until_async
 
 
 @pytest.fixture
-def crowd(server: PostgresServer, tmp_path: Path) -> Iterator[Crowd]:
+def candidates(server: PostgresServer, tmp_path: Path) -> Iterator[CandidateProcesses]:
     run(_make_ledger(server))
-    crowd = Crowd(server, tmp_path)
+    candidates = CandidateProcesses(server, tmp_path)
     try:
-        yield crowd
+        yield candidates
     finally:
-        crowd.end()
+        candidates.end()
 
 
 async def _make_ledger(server: PostgresServer) -> None:
@@ -34,56 +34,56 @@ async def _make_ledger(server: PostgresServer) -> None:
     )
 
 
-def test_a_killed_leader_is_succeeded_at_once_under_the_next_epoch(crowd: Crowd) -> None:
+def test_a_killed_leader_is_succeeded_at_once_under_the_next_epoch(candidates: CandidateProcesses) -> None:
     async def main() -> None:
-        first = crowd.start("a")
-        assert await crowd.led_by("a") == 1
-        crowd.start("b")
-        await crowd.waits("b")
+        first = candidates.start("a")
+        assert await candidates.led_by("a") == 1
+        candidates.start("b")
+        await candidates.waits("b")
         first.kill()
-        assert await crowd.led_by("b") == 2
-        await crowd.check_ledger()
+        assert await candidates.led_by("b") == 2
+        await candidates.check_ledger()
 
     run(main())
 
 
-def test_a_frozen_leader_loses_the_lock_and_finds_out_before_it_writes_again(crowd: Crowd) -> None:
-    """Its kernel still acknowledges everything: only the limit on silent sessions ends it."""
+def test_a_frozen_leader_loses_the_lock_and_finds_out_before_it_writes_again(candidates: CandidateProcesses) -> None:
+    """Its kernel still acknowledges TCP packets, so only the idle session timeout ends its session."""
 
     async def main() -> None:
-        first = crowd.start("a", EXPIRING)
-        await crowd.led_by("a")
-        second = crowd.start("b")
-        await crowd.waits("b")
+        first = candidates.start("a", EXPIRING)
+        await candidates.led_by("a")
+        second = candidates.start("b")
+        await candidates.waits("b")
         first.signal(signal.SIGSTOP)
-        assert await crowd.led_by("b") == 2
+        assert await candidates.led_by("b") == 2
         first.signal(signal.SIGCONT)
-        await crowd.waits("a")  # it has found out, and contends again
+        await candidates.waits("a")  # it has found out, and contends again
         assert "follower" in first.log_path.read_text()
         second.kill()
         await until_fetched(
-            crowd.server,
+            candidates.server,
             "SELECT 1 FROM ledger WHERE election = $1 AND node = 'a' AND epoch = 3",
-            crowd.election,
+            candidates.election,
             what="a writes again",
         )
-        await crowd.check_ledger()
+        await candidates.check_ledger()
 
     run(main())
 
 
-def test_frozen_waiters_do_not_keep_their_place(crowd: Crowd) -> None:
+def test_frozen_waiters_do_not_keep_their_place(candidates: CandidateProcesses) -> None:
     async def main() -> None:
-        async with contest(url_of(crowd.server), "leader", election=crowd.election) as (leader,):
-            frozen = [crowd.start("f1", EXPIRING), crowd.start("f2", EXPIRING)]
-            pids = [await crowd.waits("f1"), await crowd.waits("f2")]
-            live = contend(url_of(crowd.server), "live", crowd.election)
-            await crowd.waits("live")
+        async with contest(url_of(candidates.server), "leader", election=candidates.election) as (leader,):
+            frozen = [candidates.start("f1", EXPIRING), candidates.start("f2", EXPIRING)]
+            pids = [await candidates.waits("f1"), await candidates.waits("f2")]
+            live = contend(url_of(candidates.server), "live", candidates.election)
+            await candidates.waits("live")
             for process in frozen:
                 process.signal(signal.SIGSTOP)
             for pid in pids:
-                await crowd.is_gone(pid, what="a frozen waiter's session is ended")
-            await crowd.waits("live")
+                await candidates.is_gone(pid, what="a frozen waiter's session is ended")
+            await candidates.waits("live")
             await leader.candidate.resign(60.0)
             await wait_until_async(lambda: live.leads, "the live one leads")
             assert live.candidate.leadership.epoch == Epoch(1, 2)
@@ -92,21 +92,21 @@ def test_frozen_waiters_do_not_keep_their_place(crowd: Crowd) -> None:
     run(main())
 
 
-def test_killed_waiters_leave_no_sessions(crowd: Crowd) -> None:
+def test_killed_waiters_leave_no_sessions(candidates: CandidateProcesses) -> None:
     async def main() -> None:
-        async with contest(url_of(crowd.server), "leader", election=crowd.election) as (leader,):
+        async with contest(url_of(candidates.server), "leader", election=candidates.election) as (leader,):
             for node_id in ("g1", "g2", "g3"):
-                ghost = crowd.start(node_id)
-                pid = await crowd.waits(node_id)
+                ghost = candidates.start(node_id)
+                pid = await candidates.waits(node_id)
                 ghost.kill()
-                await crowd.is_gone(pid, what="the ghost is removed")
+                await candidates.is_gone(pid, what="the ghost is removed")
             assert leader.leads
 
     run(main())
 
 
-def test_a_leader_is_told_at_once_when_its_session_is_terminated(server: PostgresServer) -> None:
-    """With keepalives this rare, nothing but the termination itself can tell."""
+def test_a_leader_steps_down_immediately_when_its_session_is_terminated(server: PostgresServer) -> None:
+    """Keepalives are so rare here that only the termination itself can trigger the step-down."""
     from plasmacloud.election.timers import Timers
 
     rare = Timers(keepalive=400.0, demote_after=600.0, session_timeout=900.0)
@@ -128,7 +128,7 @@ def test_a_leader_is_told_at_once_when_its_session_is_terminated(server: Postgre
     run(main())
 
 
-def test_losing_the_other_session_costs_no_leadership(server: PostgresServer) -> None:
+def test_losing_the_state_session_does_not_end_leadership(server: PostgresServer) -> None:
     async def main() -> None:
         election = new_election()
         async with contest(url_of(server), "a", "b", election=election) as (a, b):

@@ -1,4 +1,4 @@
-"""What cannot work is said in words that name it, and ends the candidate; what may pass is waited for."""
+"""Permanent errors stop the candidate with a specific message. Transient errors are retried."""
 
 import asyncio
 import struct
@@ -37,7 +37,7 @@ async def _refused(url: str, kind: type[ElectionRefused], election: str = "e") -
 
 
 @pytest.mark.parametrize("url", ["", "mysql://x/y", "127.0.0.1:5432", "etcd://", "etcd://host:port"])
-def test_urls_that_name_no_store(url: str) -> None:
+def test_an_unsupported_backend_url_is_a_config_error(url: str) -> None:
     with pytest.raises(ConfigError):
         open_backend(url, node_id="a", election="e")
 
@@ -47,11 +47,11 @@ def test_names_must_not_be_empty() -> None:
         open_backend("postgres://h/d", node_id="", election="e")
 
 
-def test_a_url_that_the_driver_cannot_read(server: PostgresServer) -> None:
-    run(_in(_refused("postgres://127.0.0.1:notaport/x", ElectionRefused)))
+def test_a_malformed_url_is_refused(server: PostgresServer) -> None:
+    run(_await(_refused("postgres://127.0.0.1:notaport/x", ElectionRefused)))
 
 
-def test_a_wrong_password(server: PostgresServer) -> None:
+def test_a_wrong_password_is_refused_without_being_shown(server: PostgresServer) -> None:
     async def main() -> None:
         url = f"postgres://plasma:not-it@127.0.0.1:{server.port}/postgres"
         message = await _refused(url, AccessDenied)
@@ -61,15 +61,15 @@ def test_a_wrong_password(server: PostgresServer) -> None:
     run(main())
 
 
-def test_a_role_that_is_not_there(server: PostgresServer) -> None:
-    run(_in(_refused(f"postgres://nobody:x@127.0.0.1:{server.port}/postgres", AccessDenied)))
+def test_an_unknown_role_raises_access_denied(server: PostgresServer) -> None:
+    run(_await(_refused(f"postgres://nobody:x@127.0.0.1:{server.port}/postgres", AccessDenied)))
 
 
-def test_a_database_that_is_not_there(server: PostgresServer) -> None:
-    run(_in(_refused(url_of(server, database="nowhere"), MissingDatabase)))
+def test_an_unknown_database_raises_missing_database(server: PostgresServer) -> None:
+    run(_await(_refused(url_of(server, database="nowhere"), MissingDatabase)))
 
 
-def test_a_role_that_may_not_make_tables_and_one_that_may_not_use_them(server: PostgresServer) -> None:
+def test_missing_schema_and_table_privileges_are_named(server: PostgresServer) -> None:
     async def main() -> None:
         admin = await connect(server)
         await admin.execute("CREATE ROLE guest LOGIN PASSWORD 'pw'")
@@ -92,7 +92,7 @@ def test_a_role_that_may_not_make_tables_and_one_that_may_not_use_them(server: P
     run(main())
 
 
-def test_a_full_disk_is_named_and_waited_for(server: PostgresServer) -> None:
+def test_a_full_disk_is_reported_and_retried(server: PostgresServer) -> None:
     async def main() -> None:
         admin = await connect(server)
         election = new_election()
@@ -115,7 +115,7 @@ def test_a_full_disk_is_named_and_waited_for(server: PostgresServer) -> None:
     run(main())
 
 
-def test_a_server_that_is_not_there_is_waited_for() -> None:
+def test_an_unreachable_server_is_reported_and_retried() -> None:
     async def main() -> None:
         (port,) = free_ports(1)
         contender = contend(f"postgres://x:y@127.0.0.1:{port}/z", "a", "e")
@@ -129,8 +129,8 @@ def test_a_server_that_is_not_there_is_waited_for() -> None:
     run(main())
 
 
-def test_a_server_that_is_too_old() -> None:
-    """It greets as PostgreSQL 13 does, and is asked for nothing after that."""
+def test_an_unsupported_postgresql_version_is_refused() -> None:
+    """The fake server only completes the handshake, as PostgreSQL 13."""
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         (length, code) = struct.unpack("!II", await reader.readexactly(8))
@@ -194,5 +194,5 @@ def test_lock_keys_are_stable_and_of_64_bits() -> None:
     assert (high, low) == (2**32 - 1, 2**32 - 1)
 
 
-async def _in(awaited: object) -> None:
+async def _await(awaited: object) -> None:
     await awaited  # type: ignore[misc]

@@ -15,7 +15,7 @@ from plasmacloud.postgres import PostgresServer, StopMode, copy_from, promote, r
 from reachable_directories import open_to_other_users
 from support.wait import DEADLINE_S, wait_until_async
 
-RARE = Timers(keepalive=400.0, demote_after=600.0, session_timeout=900.0)
+RARE_KEEPALIVES = Timers(keepalive=400.0, demote_after=600.0, session_timeout=900.0)
 
 
 @asynccontextmanager
@@ -34,7 +34,7 @@ def test_a_crash_of_the_server_is_noticed_without_a_keepalive_and_survived(tmp_p
     async def main() -> None:
         async with (
             _own_server(tmp_path) as server,
-            contest(url_of(server), "a", election=new_election(), timers=RARE) as (a,),
+            contest(url_of(server), "a", election=new_election(), timers=RARE_KEEPALIVES) as (a,),
         ):
             await server.stop(StopMode.IMMEDIATE)
             await wait_until_async(lambda: not a.leads, "a steps down")
@@ -70,7 +70,7 @@ def test_a_leader_steps_down_when_its_server_freezes(tmp_path: Path) -> None:
     run(main())
 
 
-def test_an_epoch_that_a_failover_lost_is_not_the_one_that_is_given_again(tmp_path: Path) -> None:
+def test_an_epoch_number_lost_in_a_failover_is_reissued_on_a_later_timeline(tmp_path: Path) -> None:
     """The standby has not received epoch 2 when it is promoted; it gives out 2 again, on a later timeline."""
 
     async def main() -> None:
@@ -144,7 +144,7 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
 
 
 class Proxy:
-    """Forwards connections to a server until it is cut off; then it says nothing any more, to nobody."""
+    """Forwards connections until it is cut off, and then silently drops all traffic."""
 
     def __init__(self, port: int) -> None:
         self.accepted = 0
@@ -180,7 +180,7 @@ class Proxy:
                 writer.write(data)
 
 
-def test_a_leader_that_is_cut_off_gives_up_before_another_leads_and_opens_no_connection_for_it(tmp_path: Path) -> None:
+def test_a_partitioned_leader_steps_down_before_its_successor_leads_without_reconnecting(tmp_path: Path) -> None:
     async def main() -> None:
         election = new_election()
         async with _own_server(tmp_path) as server, Proxy(server.port) as proxy:
@@ -202,7 +202,7 @@ def test_a_leader_that_is_cut_off_gives_up_before_another_leads_and_opens_no_con
                     await asyncio.sleep(0.001)
                     assert not (a.leads and b.leads)
                 assert [name for name, _ in order] == ["a", "b"]
-                assert dict(order)["a"] == 2, "the lock's session and the other one; no third to step down"
+                assert dict(order)["a"] == 2, "stepping down must not need a third connection"
                 assert b.candidate.leadership.epoch == Epoch(1, 2)
                 await b.end()
 

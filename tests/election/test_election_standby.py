@@ -31,31 +31,31 @@ async def _replicated(directory: Path) -> AsyncIterator[tuple[PostgresServer, Po
         await copy_from(primary, standby)
         await standby.start()
         await require_synchronous(primary, standby)
-        await _follows(primary)
+        await _wait_until_synchronous(primary)
         yield primary, standby
     finally:
         await standby.remove()
         await primary.remove()
 
 
-async def _follows(primary: PostgresServer) -> None:
+async def _wait_until_synchronous(primary: PostgresServer) -> None:
     await until_fetched(
         primary, "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'", what="the standby is synchronous"
     )
 
 
-def _both(primary: PostgresServer, standby: PostgresServer) -> str:
+def _multi_host_url(primary: PostgresServer, standby: PostgresServer) -> str:
     """One URL for both; whichever is the primary is used."""
     here, there = (f"127.0.0.1:{server.port}" for server in (primary, standby))
     return url_of(primary).replace(here, f"{here},{there}")
 
 
-async def _numbers(server: PostgresServer, election: str) -> list[tuple[int, int]]:
+async def _epochs(server: PostgresServer, election: str) -> list[tuple[int, int]]:
     rows = await server.fetch("SELECT timeline, epoch FROM leader_epochs WHERE election = $1 ORDER BY epoch", election)
     return [(row[0], row[1]) for row in rows]
 
 
-def test_without_its_standby_nobody_leads_and_with_it_the_election_goes_on(tmp_path: Path) -> None:
+def test_no_new_leader_is_elected_until_the_synchronous_standby_returns(tmp_path: Path) -> None:
     async def main() -> None:
         election = new_election()
         async with _replicated(tmp_path) as (primary, standby):
@@ -72,7 +72,7 @@ def test_without_its_standby_nobody_leads_and_with_it_the_election_goes_on(tmp_p
             await standby.start()
             await wait_until_async(lambda: b.leads, "b leads when commits are confirmed again")
             held = b.candidate.leadership.epoch
-            numbers = await _numbers(primary, election)
+            numbers = await _epochs(primary, election)
             assert [number for _, number in numbers] == list(range(1, len(numbers) + 1))
             assert held == Epoch(*numbers[-1])
             await b.end()
@@ -124,7 +124,7 @@ def test_failover_to_the_synchronous_standby_loses_nothing_and_epochs_go_up(tmp_
         election = new_election()
         async with _replicated(tmp_path) as (primary, standby):
             await primary.execute("CREATE TABLE kept (timeline bigint, epoch bigint, number bigint)")
-            url = _both(primary, standby)
+            url = _multi_host_url(primary, standby)
             a, b = contend(url, "a", election), contend(url, "b", election)
             writers = [Writer(url, election, each) for each in (a, b)]
             try:
@@ -141,7 +141,7 @@ def test_failover_to_the_synchronous_standby_loses_nothing_and_epochs_go_up(tmp_
                 assert second is not None
                 assert second > first
                 assert second.timeline == 2
-                assert second.number > first.number, "a required standby has every epoch that was led with"
+                assert second.number > first.number, "a synchronous standby must have every epoch that had a leader"
                 await wait_until_async(
                     lambda: any(write[0] == 2 for writer in writers for write in writer.acknowledged),
                     "writes are accepted again",
@@ -153,19 +153,19 @@ def test_failover_to_the_synchronous_standby_loses_nothing_and_epochs_go_up(tmp_
             rows = await standby.fetch("SELECT timeline, epoch, number FROM kept")
             kept = {tuple(row) for row in rows}
             assert set(acknowledged) <= kept, "an acknowledged write was lost"
-            numbers = await _numbers(standby, election)
+            numbers = await _epochs(standby, election)
             assert numbers == sorted(numbers)
             assert [number for _, number in numbers] == list(range(1, len(numbers) + 1))
             for each in sorted((a, b), key=lambda each: each.leads):  # else the other one begins another epoch
                 await each.end()
             await rewind_to(primary, standby)
             await primary.start()
-            await asyncio.wait_for(_same_epochs(primary, numbers, election), DEADLINE_S)
+            await asyncio.wait_for(_wait_for_epochs(primary, numbers, election), DEADLINE_S)
 
     run(main())
 
 
-async def _same_epochs(server: PostgresServer, wanted: list[tuple[int, int]], election: str) -> None:
+async def _wait_for_epochs(server: PostgresServer, wanted: list[tuple[int, int]], election: str) -> None:
     """The old primary, rewound, shows the epochs of the new one, and none of its own."""
-    while await _numbers(server, election) != wanted:
+    while await _epochs(server, election) != wanted:
         await asyncio.sleep(0.02)

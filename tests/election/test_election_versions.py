@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from candidate_processes import Crowd
+from candidate_processes import CandidateProcesses
 from contest import EXPIRING, connect, contest, new_election, run, until_fetched, url_of
 from server_rig import Rig, call, running_rig
 
@@ -23,7 +23,7 @@ from plasmacloud.postgres.sessions import SESSION_FAILURES
 from reachable_directories import open_to_other_users
 from support.wait import wait_until, wait_until_async
 
-ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
+FAILOVER_REQUEST = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
 
 PLACES = {
@@ -99,38 +99,38 @@ def test_the_server_ends_an_idle_guarded_transaction(server: PostgresServer) -> 
 
 
 @pytest.mark.release("versions")
-def test_a_frozen_leader_loses_its_lock_and_a_killed_one_at_once(server: PostgresServer, tmp_path: Path) -> None:
+def test_frozen_and_killed_leaders_lose_the_lock(server: PostgresServer, tmp_path: Path) -> None:
     async def main() -> None:
         await server.execute(
             "CREATE TABLE IF NOT EXISTS ledger (id bigint GENERATED ALWAYS AS IDENTITY, election text, node text, "
             "epoch bigint)"
         )
-        crowd = Crowd(server, tmp_path)
+        candidates = CandidateProcesses(server, tmp_path)
         try:
-            first = crowd.start("a", EXPIRING)
-            assert await crowd.led_by("a") == 1
-            second = crowd.start("b")
-            await crowd.waits("b")
+            first = candidates.start("a", EXPIRING)
+            assert await candidates.led_by("a") == 1
+            second = candidates.start("b")
+            await candidates.waits("b")
             first.signal(signal.SIGSTOP)
-            assert await crowd.led_by("b") == 2
+            assert await candidates.led_by("b") == 2
             first.signal(signal.SIGCONT)
-            await crowd.waits("a")
+            await candidates.waits("a")
             second.kill()
             await until_fetched(
                 server,
                 "SELECT 1 FROM ledger WHERE election = $1 AND node = 'a' AND epoch = 3",
-                crowd.election,
+                candidates.election,
                 what="a writes again",
             )
-            await crowd.check_ledger()
+            await candidates.check_ledger()
         finally:
-            crowd.end()
+            candidates.end()
 
     run(main())
 
 
 @pytest.mark.release("versions")
-def test_a_crash_of_the_server_is_survived(server: PostgresServer) -> None:
+def test_a_leader_is_reelected_after_a_postgresql_crash(server: PostgresServer) -> None:
     async def main() -> None:
         async with contest(url_of(server), "a", election=new_election()) as (a,):
             await server.stop(StopMode.IMMEDIATE)
@@ -149,7 +149,7 @@ def test_election_servers_write_and_fail_over(rig: Rig) -> None:
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').json()["epoch"] == "1.1"
         looked = leader.get("/v1/ha/split-brain")
         assert (looked["detected"], looked["unseen"]) == (False, [])
-        done = leader.post("/v1/ha/failover", ORDER).json()
+        done = leader.post("/v1/ha/failover", FAILOVER_REQUEST).json()
         assert (done["new_leader"], done["new_epoch"]) == (follower.node, "1.2")
         assert call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "y"}').status == 409
         leader.process.kill()

@@ -1,4 +1,4 @@
-"""The elector's table, read as examples: what a candidate does next."""
+"""Examples for the elector's transition table."""
 
 import random
 from typing import Any
@@ -18,165 +18,165 @@ def elector(**timers: Any) -> Elector:
 
 
 def following(at: float = 0.0, **timers: Any) -> Elector:
-    """Connected at that time, and asking since."""
-    mind = elector(**timers)
-    mind.handle(Signal.START, at)
-    mind.handle(Signal.CONNECTED, at, session=1)
-    assert mind.tick(at) == [Action.ASK]
-    return mind
+    """Return an elector that connected and requested the lock at time ``at``."""
+    machine = elector(**timers)
+    machine.handle(Signal.START, at)
+    machine.handle(Signal.CONNECTED, at, session=1)
+    assert machine.tick(at) == [Action.ASK]
+    return machine
 
 
 def leading(at: float = 0.0) -> Elector:
-    """Leads since that time, with a lock that was asked for then."""
-    mind = following(at)
-    assert mind.handle(Signal.GRANTED, at, session=1) == [Action.RAISE_EPOCH]
-    mind.handle(Signal.EPOCH_COMMITTED, at, session=1, epoch=FIRST)
-    return mind
+    """Return an elector that requested the lock and became leader at time ``at``."""
+    machine = following(at)
+    assert machine.handle(Signal.GRANTED, at, session=1) == [Action.RAISE_EPOCH]
+    machine.handle(Signal.EPOCH_COMMITTED, at, session=1, epoch=FIRST)
+    return machine
 
 
-def test_from_start_to_leadership() -> None:
-    mind = elector()
-    assert mind.handle(Signal.START, 10.0) == [Action.CONNECT]
-    mind.handle(Signal.CONNECTED, 10.1, session=1)
-    assert mind.tick(10.1) == [Action.ASK]
-    assert mind.handle(Signal.GRANTED, 10.3, session=1) == [Action.RAISE_EPOCH]
-    assert not mind.leads(10.3)
-    mind.handle(Signal.EPOCH_COMMITTED, 10.4, session=1, epoch=FIRST)
-    assert mind.leads(10.4)
-    assert mind.epoch == FIRST
+def test_a_candidate_leads_after_it_has_the_lock_and_a_committed_epoch() -> None:
+    machine = elector()
+    assert machine.handle(Signal.START, 10.0) == [Action.CONNECT]
+    machine.handle(Signal.CONNECTED, 10.1, session=1)
+    assert machine.tick(10.1) == [Action.ASK]
+    assert machine.handle(Signal.GRANTED, 10.3, session=1) == [Action.RAISE_EPOCH]
+    assert not machine.leads(10.3)
+    machine.handle(Signal.EPOCH_COMMITTED, 10.4, session=1, epoch=FIRST)
+    assert machine.leads(10.4)
+    assert machine.epoch == FIRST
 
 
-def test_a_waiter_that_left_the_queue_enters_it_again_at_once() -> None:
-    mind = following()
-    mind.handle(Signal.DENIED, 0.5, session=1)
-    assert mind.tick(0.5) == [Action.ASK]
+def test_a_timed_out_lock_request_is_repeated_immediately() -> None:
+    machine = following()
+    machine.handle(Signal.DENIED, 0.5, session=1)
+    assert machine.tick(0.5) == [Action.ASK]
 
 
-def test_whoever_polls_asks_at_the_pace_of_the_campaign() -> None:
-    mind = following(campaign=0.2)
-    mind.handle(Signal.DENIED, 0.01, session=1)
-    assert mind.next_deadline() == 0.2
-    assert mind.tick(0.2) == [Action.ASK]
+def test_an_early_denial_is_retried_after_the_campaign_interval() -> None:
+    machine = following(campaign=0.2)
+    machine.handle(Signal.DENIED, 0.01, session=1)
+    assert machine.next_deadline() == 0.2
+    assert machine.tick(0.2) == [Action.ASK]
 
 
-def test_time_counts_from_when_the_last_answered_keepalive_was_sent() -> None:
-    mind = leading(at=0.0)
-    assert mind.tick(0.5) == [Action.KEEPALIVE]
-    mind.handle(Signal.ACKED, 0.9, session=1)
-    assert mind.valid_until == 1.5
-    assert mind.leads(1.49)
-    assert not mind.leads(1.5)
+def test_leadership_validity_counts_from_sending_the_last_acknowledged_keepalive() -> None:
+    machine = leading(at=0.0)
+    assert machine.tick(0.5) == [Action.KEEPALIVE]
+    machine.handle(Signal.ACKED, 0.9, session=1)
+    assert machine.valid_until == 1.5
+    assert machine.leads(1.49)
+    assert not machine.leads(1.5)
 
 
-def test_no_second_keepalive_while_one_is_under_way() -> None:
-    mind = leading(at=0.0)
-    assert mind.tick(0.5) == [Action.KEEPALIVE]
-    assert mind.tick(0.99) == []
-    assert mind.tick(1.0) == [Action.CUT]
-    assert mind.state is State.PAUSED
+def test_only_one_keepalive_is_in_flight() -> None:
+    machine = leading(at=0.0)
+    assert machine.tick(0.5) == [Action.KEEPALIVE]
+    assert machine.tick(0.99) == []
+    assert machine.tick(1.0) == [Action.CUT]
+    assert machine.state is State.PAUSED
 
 
-def test_the_clock_alone_ends_leadership_without_timer_or_answer() -> None:
-    mind = leading(at=0.0)
-    assert mind.state is State.LEADING
-    assert not mind.leads(7.0)
+def test_leadership_expires_by_the_clock_without_any_event() -> None:
+    machine = leading(at=0.0)
+    assert machine.state is State.LEADING
+    assert not machine.leads(7.0)
 
 
-def test_an_answer_that_comes_after_a_standstill_is_too_late() -> None:
-    mind = leading(at=0.0)
-    mind.tick(0.5)
-    assert mind.handle(Signal.ACKED, 20.0, session=1) == [Action.CUT]
-    assert not mind.leads(20.0)
-    assert mind.why == "no answer for too long"
+def test_an_acknowledgement_after_expiry_does_not_restore_leadership() -> None:
+    machine = leading(at=0.0)
+    machine.tick(0.5)
+    assert machine.handle(Signal.ACKED, 20.0, session=1) == [Action.CUT]
+    assert not machine.leads(20.0)
+    assert machine.why == "no answer for too long"
 
 
-def test_a_lock_that_was_granted_long_ago_is_not_taken() -> None:
-    mind = following()
-    assert mind.handle(Signal.GRANTED, 1.2, session=1) == [Action.CUT]
-    assert mind.state is State.PAUSED
+def test_a_late_lock_grant_closes_the_session() -> None:
+    machine = following()
+    assert machine.handle(Signal.GRANTED, 1.2, session=1) == [Action.CUT]
+    assert machine.state is State.PAUSED
 
 
-def test_an_epoch_that_is_committed_after_the_time_is_over_is_not_led_with() -> None:
-    mind = following()
-    mind.handle(Signal.GRANTED, 0.1, session=1)
-    assert mind.handle(Signal.EPOCH_COMMITTED, 1.1, session=1, epoch=FIRST) == [Action.CUT]
-    assert mind.epoch is None
+def test_an_epoch_committed_after_expiry_gives_no_leadership() -> None:
+    machine = following()
+    machine.handle(Signal.GRANTED, 0.1, session=1)
+    assert machine.handle(Signal.EPOCH_COMMITTED, 1.1, session=1, epoch=FIRST) == [Action.CUT]
+    assert machine.epoch is None
 
 
-def test_an_epoch_that_hangs_is_given_up_though_the_lock_is_alive() -> None:
-    mind = following()
-    mind.handle(Signal.GRANTED, 0.1, session=1)
+def test_a_hanging_epoch_commit_times_out_despite_keepalives() -> None:
+    machine = following()
+    machine.handle(Signal.GRANTED, 0.1, session=1)
     actions = []
     for tenth in range(2, 30):
-        actions = mind.tick(tenth / 10)
+        actions = machine.tick(tenth / 10)
         if actions == [Action.KEEPALIVE]:
-            mind.handle(Signal.ACKED, tenth / 10, session=1)
+            machine.handle(Signal.ACKED, tenth / 10, session=1)
         if actions == [Action.CUT]:
             break
     assert actions == [Action.CUT]
-    assert mind.why == "the epoch takes too long"
+    assert machine.why == "the epoch takes too long"
 
 
-def test_resigning_gives_up_first_and_holds_off() -> None:
-    mind = leading(at=0.0)
-    assert mind.handle(Signal.RESIGN, 0.2, hold_off_s=5.0) == [Action.RELEASE]
-    assert not mind.leads(0.2)
-    mind.handle(Signal.RELEASED, 0.3, session=1)
-    assert mind.state is State.HELD_OFF
-    assert mind.tick(0.8) == [Action.KEEPALIVE]
-    mind.handle(Signal.ACKED, 0.8, session=1)
+def test_resigning_steps_down_before_the_release_and_then_holds_off() -> None:
+    machine = leading(at=0.0)
+    assert machine.handle(Signal.RESIGN, 0.2, hold_off_s=5.0) == [Action.RELEASE]
+    assert not machine.leads(0.2)
+    machine.handle(Signal.RELEASED, 0.3, session=1)
+    assert machine.state is State.HELD_OFF
+    assert machine.tick(0.8) == [Action.KEEPALIVE]
+    machine.handle(Signal.ACKED, 0.8, session=1)
 
 
-def test_a_lock_that_is_not_given_back_in_time_is_cut_off() -> None:
-    mind = leading(at=0.0)
-    mind.handle(Signal.STOP, 0.2)
-    assert mind.state is State.STOPPING
-    assert mind.tick(1.3) == [Action.CUT]
-    assert mind.state is State.STOPPED
+def test_a_hanging_release_closes_the_session() -> None:
+    machine = leading(at=0.0)
+    machine.handle(Signal.STOP, 0.2)
+    assert machine.state is State.STOPPING
+    assert machine.tick(1.3) == [Action.CUT]
+    assert machine.state is State.STOPPED
 
 
-def test_a_session_that_is_cut_is_sent_nothing_before() -> None:
-    mind = leading(at=0.0)
-    assert mind.handle(Signal.SESSION_LOST, 0.6, session=1) == [Action.CUT]  # a keepalive was due, too
+def test_a_lost_session_is_closed_without_a_final_keepalive() -> None:
+    machine = leading(at=0.0)
+    assert machine.handle(Signal.SESSION_LOST, 0.6, session=1) == [Action.CUT]  # a keepalive was due, too
 
 
-def test_pauses_grow_and_answers_make_them_short_again() -> None:
-    mind = elector(retry_first=0.1, retry_max=1.0)
+def test_reconnect_delays_grow_exponentially_up_to_the_maximum() -> None:
+    machine = elector(retry_first=0.1, retry_max=1.0)
     now = 0.0
-    mind.handle(Signal.START, now)
+    machine.handle(Signal.START, now)
     pauses = []
     for _ in range(6):
-        mind.handle(Signal.CONNECT_FAILED, now, session=mind.session)
-        deadline = mind.next_deadline()
+        machine.handle(Signal.CONNECT_FAILED, now, session=machine.session)
+        deadline = machine.next_deadline()
         assert deadline is not None
         pauses.append(deadline - now)
         now = deadline
-        assert mind.tick(now) == [Action.CONNECT]
+        assert machine.tick(now) == [Action.CONNECT]
     for pause, longest in zip(pauses, [0.1, 0.2, 0.4, 0.8, 1.0, 1.0], strict=True):
         assert longest / 2 <= pause <= longest
 
 
 def test_answers_of_an_earlier_session_are_dropped() -> None:
-    mind = following()
-    mind.handle(Signal.SESSION_LOST, 0.1, session=1)
-    assert mind.handle(Signal.GRANTED, 0.1, session=1) == []
-    assert mind.state is State.PAUSED
+    machine = following()
+    machine.handle(Signal.SESSION_LOST, 0.1, session=1)
+    assert machine.handle(Signal.GRANTED, 0.1, session=1) == []
+    assert machine.state is State.PAUSED
 
 
 @pytest.mark.parametrize("state", list(State))
 @pytest.mark.parametrize("signal", list(Signal))
-def test_what_is_not_in_the_table_raises_and_changes_nothing(state: State, signal: Signal) -> None:
+def test_an_illegal_signal_raises_and_changes_nothing(state: State, signal: Signal) -> None:
     if (state, signal) in TABLE:
         return
-    mind = elector()
-    mind.state = state
-    before = dict(vars(mind))
+    machine = elector()
+    machine.state = state
+    before = dict(vars(machine))
     with pytest.raises(IllegalSignal):
-        mind.handle(signal, 1000.0)
-    assert vars(mind) == before
+        machine.handle(signal, 1000.0)
+    assert vars(machine) == before
 
 
-def test_every_state_can_be_stopped_and_every_session_refused() -> None:
+def test_every_state_handles_stop_and_every_request_handles_a_refusal() -> None:
     for state in State:
         assert (state, Signal.STOP) in TABLE
     for (state, _), step in TABLE.items():
@@ -195,7 +195,7 @@ def test_every_state_can_be_stopped_and_every_session_refused() -> None:
         ({"keepalive": 0.0}, "positive"),
     ],
 )
-def test_timers_that_prove_nothing_are_refused(timers: dict[str, float], complaint: str) -> None:
+def test_unsafe_timer_settings_are_refused(timers: dict[str, float], complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint) as refusal:
         Timers(**timers)
     assert complaint == "positive" or refusal.value.hint

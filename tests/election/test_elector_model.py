@@ -1,8 +1,10 @@
-"""The elector against a model, under arbitrary delays, standstills and clock rates.
+"""The elector is checked against a model with arbitrary delays, process pauses and clock rates.
 
-Two machines. In one, clocks keep to the bounds that the timers state: nobody leads beside anybody else, at any moment,
-but for whoever has not heard yet that the server ended its session before its time. In the other they do not: then two
-may believe that they lead, but only writes of the newest epoch are accepted, and each epoch belongs to one node.
+In the first state machine, clock drift stays within the timers' bounds. There is then at most one leader, except for a
+node that has not yet learned that the server terminated its session.
+
+In the second, drift exceeds the bounds. Two nodes may then consider themselves the leader, but only writes of the
+newest epoch are accepted, and each epoch belongs to one node.
 """
 
 import pytest
@@ -71,11 +73,11 @@ class Contest(RuleBasedStateMachine):
         self.world.deliver_to_node(self.node(number))
 
     @rule(number=NODES)
-    def stands_still(self, number: int) -> None:
+    def pause(self, number: int) -> None:
         self.node(number).frozen = True
 
     @rule(number=NODES)
-    def goes_on(self, number: int) -> None:
+    def resume(self, number: int) -> None:
         self.node(number).frozen = False
 
     @rule(number=NODES, hold_off_s=st.floats(0.0, 3.0))
@@ -125,18 +127,18 @@ class Contest(RuleBasedStateMachine):
 
 
 class ContestOfBadClocks(Contest):
-    """As above with clocks beyond every bound: only the fence is left."""
+    """The same model with excessive clock drift, where only the fence guarantees safety."""
 
     lowest_rate, highest_rate = 0.5, 2.0
 
     @invariant()
     def at_most_one_leads(self) -> None:
-        """Not promised here."""
+        """This invariant does not hold with excessive drift."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", [Contest, ContestOfBadClocks])
-def test_contest(machine: type[Contest]) -> None:
+def test_random_faults_never_let_a_stale_write_pass_the_fence(machine: type[Contest]) -> None:
     bounds = settings(
         max_examples=100,
         stateful_step_count=50,
@@ -146,8 +148,8 @@ def test_contest(machine: type[Contest]) -> None:
     run_state_machine_as_test(machine, settings=bounds)
 
 
-def test_a_session_that_the_server_ends_early_leaves_only_the_fence() -> None:
-    """A leader that cannot hear that its lock was taken away knows it only `demote_after` later."""
+def test_a_terminated_session_allows_two_leaders_briefly_but_only_one_current_epoch() -> None:
+    """A leader that misses the loss of its lock steps down only after `demote_after`."""
     world = World(Timers(), [1.0, 1.0], 1.0)
     world.advance(1.0, prompt=True)
     (old,) = world.leaders()

@@ -1,4 +1,4 @@
-"""Who stops a candidate while it connects leaves no session behind: one may hold the lock."""
+"""Stopping a candidate while it connects leaks no session, which could otherwise hold the lock."""
 
 import asyncio
 import gc
@@ -10,7 +10,7 @@ from plasmacloud.postgres import PostgresServer
 
 def test_a_candidate_that_is_stopped_while_it_connects_closes_what_it_opened(server: PostgresServer) -> None:
     async def main() -> None:
-        for turns in range(0, 120, 6):  # of the event loop: at each of them it is somewhere else
+        for turns in range(0, 120, 6):  # Stop the candidate at a different stage of connecting each time.
             candidate = contend(url_of(server), "a", new_election())
             for _ in range(turns):
                 await asyncio.sleep(0.0005)

@@ -1,4 +1,4 @@
-"""What the server, the database or the role sets for every session: it changes no election, or is refused by name."""
+"""Settings inherited from the server, database or role either do not affect an election or are refused by name."""
 
 import asyncio
 from pathlib import Path
@@ -56,7 +56,7 @@ def limit(server: PostgresServer) -> dict[str, str]:
     return {"transaction_timeout": "300ms"} if server.binaries.major >= TRANSACTION_TIMEOUT_MAJOR else {}
 
 
-def test_a_session_has_the_settings_that_it_relies_on(server: PostgresServer) -> None:
+def test_a_session_overrides_inherited_settings(server: PostgresServer) -> None:
     async def main() -> None:
         # A short timeout could end the session before it has applied its own settings.
         settings = {
@@ -87,8 +87,8 @@ def test_inherited_settings_do_not_disturb_an_election(server: PostgresServer) -
     run(main())
 
 
-def test_an_epoch_that_was_given_out_is_there_after_a_crash(tmp_path: Path) -> None:
-    """Without waiting for the disk, the last commits are lost, and the next leader gets the same epoch."""
+def test_an_epoch_survives_a_crash_with_synchronous_commit_off(tmp_path: Path) -> None:
+    """With asynchronous commits, a crash would lose the epoch, and the next leader would reuse it."""
     open_to_other_users(tmp_path)
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def test_an_epoch_that_was_given_out_is_there_after_a_crash(tmp_path: Path) -> N
     run(main())
 
 
-def test_an_inherited_limit_of_transactions_does_not_replace_that_of_the_fence(server: PostgresServer) -> None:
+def test_an_inherited_transaction_timeout_does_not_override_the_fence_limit(server: PostgresServer) -> None:
     if server.binaries.major < TRANSACTION_TIMEOUT_MAJOR:
         pytest.skip("transaction_timeout came with PostgreSQL 17")
 
@@ -148,7 +148,7 @@ async def refusal(url: str, election: str = "e") -> str:
     return str(refused.value)
 
 
-def test_what_cannot_be_set_is_refused_by_name(server: PostgresServer) -> None:
+def test_settings_that_cannot_be_overridden_are_refused_by_name(server: PostgresServer) -> None:
     async def main() -> None:
         url = await role_with(server, "replicating", session_replication_role="replica")
         assert "session_replication_role" in await refusal(url)
@@ -189,7 +189,7 @@ def test_row_level_security_is_refused_by_name(server: PostgresServer) -> None:
     run(main())
 
 
-def test_a_role_that_may_only_read_is_waited_for(server: PostgresServer) -> None:
+def test_a_read_only_role_is_reported_and_retried(server: PostgresServer) -> None:
     async def main() -> None:
         url = await role_with(server, "reading", default_transaction_read_only="on")
         with pytest.raises(ReadOnly, match="default_transaction_read_only is on"):
@@ -206,7 +206,7 @@ def test_a_role_that_may_only_read_is_waited_for(server: PostgresServer) -> None
     run(main())
 
 
-def test_a_name_that_the_database_has_no_characters_for(server: PostgresServer) -> None:
+def test_a_name_outside_the_database_encoding_is_refused(server: PostgresServer) -> None:
     async def main() -> None:
         admin = await connect(server)
         await admin.execute("CREATE DATABASE western ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
@@ -217,7 +217,7 @@ def test_a_name_that_the_database_has_no_characters_for(server: PostgresServer) 
     run(main())
 
 
-def test_a_lock_that_was_granted_in_the_moment_of_its_timeout(server: PostgresServer) -> None:
+def test_a_lock_granted_just_as_its_wait_times_out_does_not_block_the_election(server: PostgresServer) -> None:
     """PostgreSQL then reports the timeout, and the session has the lock all the same."""
 
     async def main() -> None:

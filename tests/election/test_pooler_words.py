@@ -1,4 +1,4 @@
-"""What is said when a prepared statement is gone: a pooler is named, and asyncpg's advice to hide it is left out."""
+"""A missing prepared statement is diagnosed as a connection pooler, without asyncpg's advice to disable its cache."""
 
 import asyncpg
 import pytest
@@ -10,7 +10,7 @@ from plasmacloud.election.postgres_errors import diagnose
 @pytest.mark.parametrize(
     "kind", [asyncpg.InvalidSQLStatementNameError, asyncpg.DuplicatePreparedStatementError], ids=["26000", "42P05"]
 )
-def test_a_statement_that_another_session_has_names_the_pooler(kind: type[asyncpg.PostgresError]) -> None:
+def test_a_prepared_statement_error_is_diagnosed_as_a_pooler(kind: type[asyncpg.PostgresError]) -> None:
     error = kind('prepared statement "__asyncpg_stmt_7__" does not exist\nHINT: set statement_cache_size to 0')
     found = diagnose(error, "PostgreSQL at db:5432/x")
     assert isinstance(found, PoolerInTheWay)

@@ -1,4 +1,4 @@
-"""Of several database hosts one says nothing, or is not ready yet: the others are used."""
+"""If one of several database hosts is silent or still starting, the others are used."""
 
 import asyncio
 import struct
@@ -32,7 +32,7 @@ async def starting(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -
 
 
 @pytest.mark.parametrize("first", [silent, starting])
-def test_an_election_is_held_on_the_next_host(server: PostgresServer, first: Handler) -> None:
+def test_an_unavailable_first_host_is_skipped(server: PostgresServer, first: Handler) -> None:
     async def main() -> None:
         other = await asyncio.start_server(first, "127.0.0.1", 0)
         port = other.sockets[0].getsockname()[1]
@@ -46,8 +46,8 @@ def test_an_election_is_held_on_the_next_host(server: PostgresServer, first: Han
     run(main())
 
 
-def test_what_one_host_refuses_another_may_still_grant(server: PostgresServer) -> None:
-    """A password that is wrong everywhere ends a candidate. Where one host is silent, nobody knows yet."""
+def test_a_refusal_is_permanent_only_if_all_hosts_refuse(server: PostgresServer) -> None:
+    """A wrong password is not conclusive while another host is unreachable."""
 
     async def main() -> None:
         wrong = f"postgres://plasma:wrong@127.0.0.1:{server.port}"

@@ -1,4 +1,4 @@
-"""The audit: no entry keeps those behind it out of the database."""
+"""An audit entry that PostgreSQL cannot store as it is does not block later entries."""
 
 import pytest
 from contest import connect, new_election, run, url_of
@@ -10,7 +10,7 @@ from plasmacloud.postgres import PostgresServer
 
 
 @pytest.mark.parametrize("reason", ["a\0b", "\N{SNOWMAN}\0"])
-def test_a_reason_that_the_database_cannot_store_is_written_out(server: PostgresServer, reason: str) -> None:
+def test_an_unstorable_reason_is_escaped_and_later_entries_are_written(server: PostgresServer, reason: str) -> None:
     async def main() -> None:
         election = new_election()
         admin = await connect(server)

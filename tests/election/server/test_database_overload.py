@@ -16,7 +16,7 @@ class VirtualTime(selectors.DefaultSelector):
         return []
 
 
-def test_twice_the_capacity_costs_no_session(monkeypatch):
+def test_overload_refuses_excess_requests_without_reconnecting(monkeypatch):
     connect = AsyncMock(return_value=Mock(is_closed=lambda: False, is_in_transaction=lambda: False))
     monkeypatch.setattr(database, "connect", connect)
     pool = database.Database("", name="test")

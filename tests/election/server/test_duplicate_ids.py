@@ -1,4 +1,4 @@
-"""Two servers under one name: found out, said, and the later one leaves; an earlier run of the same server is none."""
+"""Two servers with the same ID are detected, and the later one exits. A restart is not a duplicate."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ def test_the_later_of_two_duplicates_exits(joined: int, leaves: bool) -> None:
     assert own.must_leave is leaves
 
 
-def test_of_two_exactly_one_leaves_also_when_they_joined_together() -> None:
+def test_exactly_one_of_two_simultaneous_duplicates_exits() -> None:
     one, two = DuplicateDetector(), DuplicateDetector()
     before: ServerIncarnation | None = None
     for _ in range(3):
@@ -74,7 +74,7 @@ def test_split_brain_detection_names_duplicates() -> None:
     assert judge(ElectionSnapshot("jobs", claims[1:], ())) == []
 
 
-def test_names_of_sessions_fit_and_stay_apart() -> None:
+def test_session_names_are_unique_and_fit_in_63_bytes() -> None:
     assert session_name("lock", "scheduler", "n1") == "election lock scheduler n1"
     long = [f"{'election-of-a-long-name' * 3}{i}" for i in range(3)] + ["zürich", "zurich"]
     names = {session_name("state", election, node) for election in long for node in long}
@@ -86,19 +86,19 @@ def test_names_of_sessions_fit_and_stay_apart() -> None:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
+def shared_rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     with running_rig(tmp_path_factory.mktemp("twins")) as rig:
         yield rig
 
 
 @pytest.fixture
-def rig(shared: Rig) -> Iterator[Rig]:
-    """The database of all; the servers that a test starts end with it."""
-    yield shared
-    shared.stop_servers()
+def rig(shared_rig: Rig) -> Iterator[Rig]:
+    """Yield the shared database, and stop the test's servers afterwards."""
+    yield shared_rig
+    shared_rig.stop_servers()
 
 
-def test_the_second_server_with_an_id_ends_and_the_first_one_goes_on(rig: Rig) -> None:
+def test_a_second_server_with_the_same_id_exits_and_the_first_keeps_leading(rig: Rig) -> None:
     election = new_name()
     first = rig.server("n1", election=election)
     first.wait_ready()
@@ -117,8 +117,8 @@ def test_the_second_server_with_an_id_ends_and_the_first_one_goes_on(rig: Rig) -
     )
 
 
-def test_while_both_run_split_brain_detection_finds_them(rig: Rig) -> None:
-    """They write their rows rarely, so that there is time to look before the later one leaves."""
+def test_split_brain_detection_finds_two_running_servers_with_one_id(rig: Rig) -> None:
+    """The long heartbeat interval leaves time for the query before the later server exits."""
     election = new_name()
     slow = ["--quorum-monitor-interval", "20s"]
     first = rig.server("n1", *slow, election=election)
@@ -130,7 +130,7 @@ def test_while_both_run_split_brain_detection_finds_them(rig: Rig) -> None:
     assert [finding["kind"] for finding in looked["findings"]] == ["duplicate-id"], json.dumps(looked)
 
 
-def test_a_server_that_was_killed_comes_back_under_its_name(rig: Rig) -> None:
+def test_a_killed_server_restarts_with_its_id_without_a_duplicate_warning(rig: Rig) -> None:
     election = new_name()
     server = rig.server("n1", election=election)
     server.wait_ready()

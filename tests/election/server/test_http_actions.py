@@ -1,4 +1,4 @@
-"""Orders of an operator: when they are refused, that they are done once, and a replica that really lags."""
+"""Operator requests: failover preconditions, idempotency, and a real lagging replica."""
 
 import asyncio
 import json
@@ -43,7 +43,9 @@ LOST = Verdict(Health.LOST, write_ready=False, read_ready=False, reasons=("gone"
         (LOST, 1, True, QUORUM_LOST),
     ],
 )
-def test_when_a_failover_is_refused(verdict: Verdict, others: int, force: bool, refused: object) -> None:
+def test_failover_preconditions_depend_on_health_successors_and_force(
+    verdict: Verdict, others: int, force: bool, refused: object
+) -> None:
     found = refuse(verdict, others=others, force=force)
     assert (found.kind if found else None) == refused
     assert found is None or found.outcome is ProblemOutcome.NOT_EXECUTED
@@ -63,7 +65,7 @@ def test_a_repeated_call_waits_for_the_first_and_gets_its_answer() -> None:
         first = asyncio.create_task(replies.once("k", {"a": 1}, work))
         second = asyncio.create_task(replies.once("k", {"a": 1}, work))
         await asyncio.sleep(0)
-        first.cancel()  # its caller goes away; the work goes on
+        first.cancel()  # The caller disconnects, but the work continues.
         gate.set()
         assert await second == 1
         assert await replies.once("k", {"a": 1}, work) == 1
@@ -75,7 +77,7 @@ def test_a_repeated_call_waits_for_the_first_and_gets_its_answer() -> None:
 
 
 @pytest.mark.parametrize(("outcome", "runs"), [(ProblemOutcome.NOT_EXECUTED, 2), (ProblemOutcome.UNKNOWN, 1)])
-def test_only_what_may_have_changed_something_is_remembered(outcome: ProblemOutcome, runs: int) -> None:
+def test_a_failure_is_cached_only_if_it_may_have_been_executed(outcome: ProblemOutcome, runs: int) -> None:
     async def main() -> None:
         replies, calls = IdempotencyCache(), 0
 
@@ -119,8 +121,8 @@ def test_possible_successors_are_identified(role: str, age_s: float, alive: bool
     assert (contender.alive(2.0), contender.waits(2.0)) == (alive, waits)
 
 
-class Standing:
-    """A server whose only follower contends again at the third look."""
+class FakeService:
+    """A server whose only follower becomes a candidate again at probe number ``contends_at``."""
 
     def __init__(self, *, alive: int, contends_at: int) -> None:
         self.config = SimpleNamespace(monitor_interval_s=1.0)
@@ -142,7 +144,7 @@ class Standing:
 
 @pytest.mark.parametrize(("alive", "contends_at", "looks"), [(1, 3, 3), (1, 0, 0), (0, 3, 0)])
 def test_a_failover_waits_for_a_successor(alive: int, contends_at: int, looks: int) -> None:
-    service: Any = Standing(alive=alive, contends_at=contends_at)
+    service: Any = FakeService(alive=alive, contends_at=contends_at)
     asyncio.run(_until_somebody_waits(service))
     assert service.looks == looks
 
@@ -157,7 +159,7 @@ def test_a_stalled_failover_reports_a_successor_but_not_its_own_reelection(monke
 
 
 def test_two_immediate_failovers_leave_no_extra_leader_and_no_epoch_gap(tmp_path: Path) -> None:
-    """The second order comes while the first leader still stands back, or just behind that."""
+    """The second request arrives during or just after the first leader's hold-off."""
     order = b'{"operator": "ann", "reason": "drill"}'
     with running_rig(tmp_path) as rig:
         first, second = rig.pair()
@@ -174,7 +176,7 @@ def test_two_immediate_failovers_leave_no_extra_leader_and_no_epoch_gap(tmp_path
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_failover_with_a_replica_far_behind(tmp_path: Path) -> None:
+def test_a_failover_with_a_lagging_replica_is_refused_unless_forced(tmp_path: Path) -> None:
     order = {"operator": "ann", "reason": "drill"}
     with running_rig(tmp_path) as rig:
         standby = new_server(tmp_path, "standby")

@@ -1,4 +1,4 @@
-"""Who may change something: tokens, client certificates, and what is refused before the server starts."""
+"""Authentication of changes by token or client certificate, and validation of those settings."""
 
 import json
 import ssl
@@ -19,38 +19,41 @@ from plasmacloud.common.http_api.token_file import read_token
 from support.wait import DEADLINE_S, wait_until
 
 TOKEN = "0123456789abcdef-secret"
-ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
+FAILOVER_REQUEST = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 UNNAMED = json.dumps({"reason": "drill"}).encode()
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
+def shared_rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     with running_rig(tmp_path_factory.mktemp("guarded")) as rig:
         yield rig
 
 
 @pytest.fixture
-def rig(shared: Rig) -> Iterator[Rig]:
-    """The database of all; the servers that a test starts end with it."""
-    yield shared
-    shared.stop_servers()
+def rig(shared_rig: Rig) -> Iterator[Rig]:
+    """Yield the shared database, and stop the test's servers afterwards."""
+    yield shared_rig
+    shared_rig.stop_servers()
 
 
-def test_a_token_is_asked_for_and_never_shown(rig: Rig, tmp_path: Path) -> None:
+def test_changes_require_the_token_and_it_is_never_disclosed(rig: Rig, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(TOKEN + "\n")
     server = rig.server("n1", "--token-file", str(file), "--log-level", "debug", election=new_name())
     server.wait_ready()
     wait_until(lambda: server.leads, "it leads")
     for wrong in ({}, {"authorization": "Bearer wrong"}, {"authorization": TOKEN}, {"authorization": f"Basic {TOKEN}"}):
-        refused = server.post("/v1/ha/failover", ORDER, **wrong)
+        refused = server.post("/v1/ha/failover", FAILOVER_REQUEST, **wrong)
         assert refused.status == 401
         assert refused.json()["type"] == "urn:plasma:problem:unauthenticated"
         assert refused.headers["www-authenticate"] == "Bearer"
     assert call("PUT", f"{server.url}/v1/probe/a", b'{"value": "x"}').status == 401
     with_token = {"authorization": f"Bearer {TOKEN}"}
     assert call("PUT", f"{server.url}/v1/probe/a", b'{"value": "x"}', headers=with_token).status == 200
-    assert server.post("/v1/ha/failover", ORDER, **with_token).json()["type"] == "urn:plasma:problem:no-contender"
+    assert (
+        server.post("/v1/ha/failover", FAILOVER_REQUEST, **with_token).json()["type"]
+        == "urn:plasma:problem:no-contender"
+    )
     rows = rig.sql(
         "SELECT outcome, details->>'problem' FROM ha_audit WHERE election = $1 ORDER BY id", server.status()["election"]
     )
@@ -79,7 +82,7 @@ def test_a_client_certificate_names_the_operator(rig: Rig, tmp_path: Path) -> No
 
     status = wait_until(leading, "it leads")
     assert status["url"].startswith("https://")
-    assert call("POST", server.url + "/v1/ha/failover", ORDER, tls=anonymous).status == 401
+    assert call("POST", server.url + "/v1/ha/failover", FAILOVER_REQUEST, tls=anonymous).status == 401
     refused = call("POST", server.url + "/v1/ha/failover", UNNAMED, tls=ann)
     assert refused.json()["type"] == "urn:plasma:problem:no-contender"
     rows = rig.sql(
@@ -123,13 +126,13 @@ def test_a_certificate_that_is_replaced_is_served_without_a_restart(rig: Rig, tm
     assert call("GET", server.url + "/livez", tls=ann).status == 200
 
 
-def test_pages_of_other_origins_change_nothing(rig: Rig) -> None:
+def test_cross_origin_requests_are_forbidden(rig: Rig) -> None:
     server = rig.server("n1", election=new_name())
     server.wait_ready()
     wait_until(lambda: server.leads, "it leads")
-    refused = server.post("/v1/ha/failover", ORDER, origin="http://evil.example")
+    refused = server.post("/v1/ha/failover", FAILOVER_REQUEST, origin="http://evil.example")
     assert refused.status == 403
-    own = server.post("/v1/ha/failover", ORDER, origin=server.url)
+    own = server.post("/v1/ha/failover", FAILOVER_REQUEST, origin=server.url)
     assert own.json()["type"] == "urn:plasma:problem:no-contender"
 
 
@@ -152,7 +155,7 @@ def test_a_token_or_a_certificate_is_sufficient() -> None:
         Authenticator(token=TOKEN, certificates=False).admit(authorization="", subject="ann", origin="", host="h")
 
 
-def test_operators_have_names() -> None:
+def test_a_request_needs_a_valid_operator_and_reason() -> None:
     assert check_operator(" ann ", "", "why") == "ann"
     assert check_operator("", "bob", "why") == "bob"
     for operator, reason in (("", "why"), ("x" * 129, "why"), ("a\nb", "why"), ("ann", " "), ("ann", "x" * 1025)):
@@ -160,7 +163,7 @@ def test_operators_have_names() -> None:
             check_operator(operator, "", reason)
 
 
-def test_the_name_in_a_certificate() -> None:
+def test_the_certificate_subject_is_its_common_name_or_dns_name() -> None:
     assert subject_of(None) == ""
     assert subject_of({"subject": ((("organizationName", "o"),), (("commonName", "ann"),))}) == "ann"
     assert subject_of({"subject": (), "subjectAltName": (("DNS", "host"),)}) == "host"

@@ -1,4 +1,4 @@
-"""Hooks: what they are told, and that nothing they do holds anything up."""
+"""Hooks receive the event's details, and a failing or hanging hook blocks nothing."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ from support.wait import DEADLINE_S, wait_until, wait_until_async
 Results = list[tuple[HookEvent, bool]]
 
 
-def facts(event: HookEvent = HookEvent.ELECTED, number: int = 7) -> HookPayload:
+def hook_payload(event: HookEvent = HookEvent.ELECTED, number: int = 7) -> HookPayload:
     return HookPayload(event, "jobs", "n1", "n1", f"1.{number}", number, "2026-01-01T00:00:00+00:00")
 
 
@@ -23,8 +23,8 @@ async def results(hooks: Hooks, seen: Results, count: int) -> Results:
     return seen
 
 
-def play(texts: dict[HookEvent, str], fired: list[HookPayload], *, timeout_s: float = DEADLINE_S) -> Results:
-    """Fire, and wait for as many results."""
+def fire_hooks(texts: dict[HookEvent, str], fired: list[HookPayload], *, timeout_s: float = DEADLINE_S) -> Results:
+    """Fire the events and wait for one result each."""
 
     async def main() -> Results:
         seen: Results = []
@@ -46,7 +46,9 @@ def test_a_command_gets_the_event_in_its_environment_without_a_shell(tmp_path: P
     script.write_text('#!/bin/sh\nenv > "$1"\nprintf "%s" "$2" > "$1.argument"\necho done\n')
     script.chmod(0o755)
     out = tmp_path / "out"
-    assert play({HookEvent.ELECTED: f"{script} {out} '$HOME;ls'"}, [facts()]) == [(HookEvent.ELECTED, True)]
+    assert fire_hooks({HookEvent.ELECTED: f"{script} {out} '$HOME;ls'"}, [hook_payload()]) == [
+        (HookEvent.ELECTED, True)
+    ]
     found = dict(line.partition("=")[::2] for line in out.read_text().splitlines())
     assert found["PLASMA_ELECTION_EVENT"] == "elected"
     assert found["PLASMA_ELECTION_NODE"] == "n1"
@@ -57,18 +59,18 @@ def test_a_command_gets_the_event_in_its_environment_without_a_shell(tmp_path: P
 
 @pytest.mark.parametrize("text", ["/nonexistent/program", "false", "http://127.0.0.1:1/hook", "sh -c 'kill -9 $$'"])
 def test_failures_are_counted_and_the_next_hook_runs(text: str) -> None:
-    fired = [facts(), facts(HookEvent.DEPOSED)]
-    assert play({HookEvent.ELECTED: text, HookEvent.DEPOSED: "true"}, fired) == [
+    fired = [hook_payload(), hook_payload(HookEvent.DEPOSED)]
+    assert fire_hooks({HookEvent.ELECTED: text, HookEvent.DEPOSED: "true"}, fired) == [
         (HookEvent.ELECTED, False),
         (HookEvent.DEPOSED, True),
     ]
 
 
-def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path) -> None:
+def test_a_hanging_hook_is_killed_with_its_children(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
-    assert play({HookEvent.ELECTED: f"sh -c 'sleep 1000 & echo $! $$ > {pids}; wait'"}, [facts()], timeout_s=2.0) == [
-        (HookEvent.ELECTED, False)
-    ]
+    assert fire_hooks(
+        {HookEvent.ELECTED: f"sh -c 'sleep 1000 & echo $! $$ > {pids}; wait'"}, [hook_payload()], timeout_s=2.0
+    ) == [(HookEvent.ELECTED, False)]
     for pid in pids.read_text().split():
         wait_until(
             lambda pid=pid: (
@@ -78,15 +80,15 @@ def test_a_command_that_hangs_is_killed_with_what_it_started(tmp_path: Path) -> 
         )
 
 
-def test_what_a_command_leaves_in_the_background_is_not_stopped_by_its_output(tmp_path: Path) -> None:
-    """Neither while the server runs, which reads no more, nor when it has ended."""
+def test_a_hooks_background_process_can_keep_writing_output(tmp_path: Path) -> None:
+    """The process must neither block on a full pipe nor die when the server stops reading."""
     beat = tmp_path / "beat"
     hook = tmp_path / "hook"
     hook.write_text(
         f"#!/bin/sh\n(for i in 1 2 3 4 5 6 7 8; do head -c 50000 /dev/zero; echo $i >>{beat}; sleep 0.3; done) &\n"
     )
     hook.chmod(0o755)
-    assert play({HookEvent.ELECTED: str(hook)}, [facts()]) == [(HookEvent.ELECTED, True)]
+    assert fire_hooks({HookEvent.ELECTED: str(hook)}, [hook_payload()]) == [(HookEvent.ELECTED, True)]
     wait_until(lambda: beat.exists() and len(beat.read_text().split()) >= 8)
 
 
@@ -108,7 +110,7 @@ def test_a_webhook_gets_the_event_as_json() -> None:
         hook = parse_hook(f"http://127.0.0.1:{port}/won?x=1", what="hook")
         assert hook is not None
         hooks = Hooks({HookEvent.ELECTED: hook}, on_result=lambda event, well: seen.append((event, well)))
-        hooks.fire(facts())
+        hooks.fire(hook_payload())
         head, _, body = (await asyncio.wait_for(received.get(), DEADLINE_S)).partition(b"\r\n\r\n")
         assert head.startswith(b"POST /won?x=1 HTTP/1.1\r\n")
         assert json.loads(body) == {
@@ -134,7 +136,7 @@ def test_when_hooks_are_slower_than_events_the_oldest_are_dropped() -> None:
         assert hook is not None
         hooks = Hooks({HookEvent.ELECTED: hook}, on_result=lambda event, well: seen.append((event, well)))
         for number in range(20):  # all in one step of the event loop: none of them can run before the last is fired
-            hooks.fire(facts(number=number))
+            hooks.fire(hook_payload(number=number))
         assert [well for _, well in seen] == [False] * 4
         assert await results(hooks, seen, 20) == [(HookEvent.ELECTED, False)] * 4 + [(HookEvent.ELECTED, True)] * 16
 

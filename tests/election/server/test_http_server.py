@@ -15,32 +15,32 @@ from server_rig import EXPIRING_FLAGS, ElectionServer, Rig, call, new_name, runn
 from plasmacloud.base.process import free_ports
 from support.wait import DEADLINE_S, wait_until
 
-ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
+FAILOVER_REQUEST = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
+def shared_rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
     with running_rig(tmp_path_factory.mktemp("served")) as rig:
         yield rig
 
 
 @pytest.fixture
-def rig(shared: Rig) -> Iterator[Rig]:
-    """The database of all; the servers that a test starts end with it."""
-    before = len(shared.servers)
-    yield shared
-    shared.stop_servers(beyond=before)
+def rig(shared_rig: Rig) -> Iterator[Rig]:
+    """Yield the shared database, and stop the test's servers afterwards."""
+    before = len(shared_rig.servers)
+    yield shared_rig
+    shared_rig.stop_servers(beyond=before)
 
 
 @pytest.fixture(scope="module")
-def served(shared: Rig) -> ElectionServer:
-    """A server that nothing happens to."""
-    server = shared.server("n1", election=new_name())
+def idle_server(shared_rig: Rig) -> ElectionServer:
+    """A shared server for tests that do not change its state."""
+    server = shared_rig.server("n1", election=new_name())
     server.wait_ready()
     return server
 
 
-def test_one_leads_and_both_know_it(rig: Rig) -> None:
+def test_two_servers_agree_on_one_leader(rig: Rig) -> None:
     leader, follower = rig.pair()
     for node in (leader, follower):
         node.wait_ready()
@@ -66,17 +66,17 @@ def test_one_leads_and_both_know_it(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/health/read-ready", "/v1/ha/status", "/livez", "/readyz", "/metrics"])
-def test_every_get_route_supports_head(served: ElectionServer, path: str) -> None:
-    got, head = call("GET", served.url + path), call("HEAD", served.url + path)
+def test_every_get_route_supports_head(idle_server: ElectionServer, path: str) -> None:
+    got, head = call("GET", idle_server.url + path), call("HEAD", idle_server.url + path)
     assert (head.status, head.body) == (got.status, b"")
     assert head.headers["content-type"] == got.headers["content-type"]
 
 
-def test_curl_gets_a_problem_document_for_an_unknown_path(served: ElectionServer) -> None:
+def test_curl_gets_a_problem_document_for_an_unknown_path(idle_server: ElectionServer) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
-    argv = [curl, "-sS", "-i", f"{served.url}/v1/nowhere"]
+    argv = [curl, "-sS", "-i", f"{idle_server.url}/v1/nowhere"]
     said = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
     head, _, body = said.partition("\n\n")
     assert "404" in head.splitlines()[0]
@@ -101,9 +101,9 @@ def test_curl_gets_a_problem_document_for_an_unknown_path(served: ElectionServer
     ],
 )
 def test_invalid_requests_get_problem_documents(
-    served: ElectionServer, method: str, path: str, body: bytes | None, status: int, kind: str
+    idle_server: ElectionServer, method: str, path: str, body: bytes | None, status: int, kind: str
 ) -> None:
-    answer = call(method, served.url + path, body, headers={"x-request-id": "mine-1"})
+    answer = call(method, idle_server.url + path, body, headers={"x-request-id": "mine-1"})
     problem = answer.json()
     assert (answer.status, problem["type"]) == (status, f"urn:plasma:problem:{kind}")
     assert problem["request_id"] == "mine-1"
@@ -112,16 +112,16 @@ def test_invalid_requests_get_problem_documents(
 
 def test_a_requested_failover_is_audited_and_idempotent(rig: Rig) -> None:
     leader, follower = rig.pair()
-    refused = follower.post("/v1/ha/failover", ORDER)
+    refused = follower.post("/v1/ha/failover", FAILOVER_REQUEST)
     assert refused.status == 409
     assert refused.json()["type"] == "urn:plasma:problem:not-leader"
     assert refused.json()["leader"] == leader.node
     assert refused.json()["leader_url"] == leader.url
-    done = leader.post("/v1/ha/failover", ORDER, idempotency_key="k1").json()
+    done = leader.post("/v1/ha/failover", FAILOVER_REQUEST, idempotency_key="k1").json()
     assert (done["old_leader"], done["new_leader"]) == (leader.node, follower.node)
     assert (done["old_epoch"], done["new_epoch"]) == ("1.1", "1.2")
     assert done["took_ms"] > 0
-    assert leader.post("/v1/ha/failover", ORDER, idempotency_key="k1").json() == done
+    assert leader.post("/v1/ha/failover", FAILOVER_REQUEST, idempotency_key="k1").json() == done
     other = json.dumps({"operator": "ann", "reason": "another"}).encode()
     assert leader.post("/v1/ha/failover", other, idempotency_key="k1").status == 422
     wait_until(lambda: follower.leads, "the new leader knows")
@@ -137,11 +137,11 @@ def test_a_requested_failover_is_audited_and_idempotent(rig: Rig) -> None:
     assert epochs == [(1, leader.node), (2, follower.node)]
 
 
-def test_a_failover_to_nobody_is_refused_unless_forced(rig: Rig) -> None:
+def test_a_failover_without_a_successor_is_refused_unless_forced(rig: Rig) -> None:
     server = rig.server("n1", election=new_name())
     server.wait_ready()
     wait_until(lambda: server.leads, "it leads")
-    refused = server.post("/v1/ha/failover", ORDER)
+    refused = server.post("/v1/ha/failover", FAILOVER_REQUEST)
     assert refused.status == 409
     assert refused.json()["type"] == "urn:plasma:problem:no-contender"
     forced = server.post("/v1/ha/failover", b'{"operator": "ann", "reason": "drill", "force": true}')
@@ -179,7 +179,7 @@ def test_a_frozen_leader_writes_nothing_when_it_wakes(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_resigns_first_and_exits_with_0(rig: Rig, signum: signal.Signals) -> None:
+def test_a_signalled_leader_resigns_and_exits_with_zero(rig: Rig, signum: signal.Signals) -> None:
     leader, follower = rig.pair()
     leader.process.signal(signum)
     assert leader.process.wait(DEADLINE_S) == 0
@@ -194,7 +194,7 @@ def test_a_signal_resigns_first_and_exits_with_0(rig: Rig, signum: signal.Signal
     assert set(gone) == {"n1", "n2"}
 
 
-def test_a_log_that_cannot_be_written_keeps_nobody_from_leading(rig: Rig) -> None:
+def test_an_unwritable_log_does_not_prevent_leadership(rig: Rig) -> None:
     server = rig.server("n1", election=new_name(), start=False)
     server.process.log_path = Path("/dev/full")
     server.process.start()
@@ -218,7 +218,7 @@ def test_a_second_signal_exits_at_once(rig: Rig) -> None:
         rig.postgres.thaw()
 
 
-def test_health_metrics_and_the_openapi_document(rig: Rig) -> None:
+def test_health_metrics_and_openapi_endpoints_are_served(rig: Rig) -> None:
     leader, follower = rig.pair()
     assert call("GET", leader.url + "/livez").body == b"ok\n"
     follower.wait_ready()
@@ -288,7 +288,7 @@ def test_a_server_starts_before_its_database(rig: Rig) -> None:
     ready = call("GET", server.url + "/readyz")
     assert ready.status == 503
     assert "[-]quorum" in ready.body.decode()
-    refused = server.post("/v1/ha/failover", ORDER)
+    refused = server.post("/v1/ha/failover", FAILOVER_REQUEST)
     assert refused.status == 409
 
 
@@ -306,7 +306,7 @@ def test_hooks_are_called_when_leadership_is_won_and_lost(rig: Rig, tmp_path: Pa
     assert told.read_text().splitlines() == ["elected n1 1.1", "deposed n1 1.1"]
 
 
-def test_a_commit_that_nobody_confirms_is_an_unknown_outcome(rig: Rig) -> None:
+def test_an_unconfirmed_synchronous_commit_has_an_unknown_outcome(rig: Rig) -> None:
     """Commits wait for a standby that is not there; the write is in the table all the same."""
     server = rig.server("n1", "--quorum-lost-after", "2s", election=new_name())
     wait_until(lambda: server.leads, "it leads")
@@ -339,7 +339,7 @@ def test_a_write_to_a_database_that_is_gone_was_certainly_not_executed(tmp_path:
         wait_until(lambda: leader.status()["quorum_health"] == "lost", "the quorum is lost")
         answer = call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "y"}')
         assert answer.json()["outcome"] == "not-executed"
-        refused = leader.post("/v1/ha/failover", ORDER)
+        refused = leader.post("/v1/ha/failover", FAILOVER_REQUEST)
         assert refused.json()["outcome"] == "not-executed"
         asyncio.run(rig.postgres.start())
         leader.wait_ready()

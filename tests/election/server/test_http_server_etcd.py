@@ -1,4 +1,4 @@
-"""The election server where the election is held in a replicated store: the same surface, on etcd and on ChainFire."""
+"""The election server offers the same API with etcd or ChainFire as its backend."""
 
 import json
 from pathlib import Path
@@ -9,11 +9,11 @@ from server_rig import EXPIRING_FLAGS, ElectionServer, Rig, call
 from support.store import ChainFire, Etcd, Store
 from support.wait import wait_until
 
-ORDER = json.dumps({"operator": "ann", "reason": "drill"}).encode()
+FAILOVER_REQUEST = json.dumps({"operator": "ann", "reason": "drill"}).encode()
 
 
 @pytest.mark.parametrize("kind", [Etcd, ChainFire])
-def test_lead_write_fail_over(kind: type[Store], tmp_path: Path) -> None:
+def test_fenced_writes_and_failover_work_on_a_lease_backend(kind: type[Store], tmp_path: Path) -> None:
     rig = Rig(tmp_path)
     with kind(tmp_path) as store:
         try:
@@ -21,7 +21,7 @@ def test_lead_write_fail_over(kind: type[Store], tmp_path: Path) -> None:
             written = call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "x"}').json()
             assert written == {"key": "a", "value": "x", "epoch": "0.1", "version": 1}
             assert call("GET", f"{follower.url}/v1/probe/a").json() == written
-            done = leader.post("/v1/ha/failover", ORDER).json()
+            done = leader.post("/v1/ha/failover", FAILOVER_REQUEST).json()
             assert (done["old_leader"], done["new_leader"], done["new_epoch"]) == (leader.node, follower.node, "0.2")
             refused = call("PUT", f"{leader.url}/v1/probe/a", b'{"value": "y"}')
             assert refused.json()["outcome"] == "not-executed"
@@ -33,11 +33,11 @@ def test_lead_write_fail_over(kind: type[Store], tmp_path: Path) -> None:
             rig.stop_servers()
 
 
-def test_chainfire_loses_its_leader_and_then_the_election_does(tmp_path: Path) -> None:
-    """Guarded writes go on behind each."""
+def test_writes_resume_after_a_store_failover_and_an_election_failover(tmp_path: Path) -> None:
+    """The ChainFire leader fails first, and then the election's leader."""
 
     def written_by_the_leader(nodes: list[ElectionServer]) -> str | None:
-        """The epoch of a write that was accepted; None: none was."""
+        """Return the epoch of an accepted write, or None if no node accepted it."""
         for node in nodes:
             if node.leads:
                 answer = call("PUT", f"{node.url}/v1/probe/a", b'{"value": "x"}')

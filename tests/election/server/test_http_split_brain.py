@@ -1,4 +1,4 @@
-"""Split brain: what the judge finds in what was seen, who stays, and two real databases that both take writes."""
+"""Split-brain detection and recovery, on recorded views and on two real writable databases."""
 
 import asyncio
 import json
@@ -49,21 +49,21 @@ def test_consistent_views_give_no_finding() -> None:
     assert kinds(N1, N2, hosts=(DB, HostView(host="db2", problem="connection refused"))) == []
 
 
-def test_a_leader_that_is_gone_contradicts_nothing() -> None:
+def test_a_missing_leader_gives_no_finding() -> None:
     assert kinds(N2, hosts=(change(DB, locked_by=0, locked_as=""),)) == []
 
 
-def test_two_claims() -> None:
+def test_two_leader_claims_are_reported() -> None:
     assert kinds(N1, Claim("n2", "http://n2", True, Epoch(1, 7))) == ["two-leaders"]
     assert kinds(N1, Claim("n2", "http://n2", True, Epoch(1, 6))) == ["two-leaders", "epoch-disagreement"]
 
 
-def test_a_claim_that_the_database_does_not_know() -> None:
+def test_an_epoch_that_differs_from_the_database_is_reported() -> None:
     assert kinds(Claim("n1", "http://n1", True, Epoch(1, 8))) == ["epoch-disagreement"]
     assert kinds(N1, hosts=(change(DB, newest_row=9),)) == ["epoch-disagreement"]
 
 
-def test_a_holder_without_the_lock() -> None:
+def test_a_recorded_leader_without_the_lock_is_reported() -> None:
     nobody = change(DB, locked_by=0, locked_as="")
     assert kinds(N1, hosts=(nobody,)) == ["holder-without-lock"]
     another = change(DB, locked_by=200, locked_as="election lock jobs n2")
@@ -72,7 +72,7 @@ def test_a_holder_without_the_lock() -> None:
     assert kinds(N2, hosts=(stranger,)) == ["lock-held-by-stranger"]
 
 
-def test_two_primaries_and_a_fork() -> None:
+def test_two_primaries_and_timeline_forks_are_reported() -> None:
     old = change(DB, host="db2")
     assert kinds(N1, hosts=(DB, old)) == ["two-primaries"]
     promoted = change(DB, host="db2", timeline=2, epoch=Epoch(2, 8), newest_row=8)
@@ -114,7 +114,7 @@ def test_a_recovery_does_not_report_the_leader_that_it_has_fenced() -> None:
     assert asyncio.run(_wait_for_leader(service, Epoch(1, 1))) == ("n2", Epoch(1, 3))
 
 
-def test_hosts_of_a_url() -> None:
+def test_a_multi_host_url_is_split_into_one_url_per_host() -> None:
     assert split_hosts("postgres://u:p@h1:1,h2/d?target_session_attrs=primary&passfile=x") == [
         ("h1:1", "postgres://u:p@h1:1/d?passfile=x"),
         ("h2", "postgres://u:p@h2/d?passfile=x"),
@@ -128,7 +128,7 @@ def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
         yield rig
 
 
-def order(strategy: str, **more: object) -> bytes:
+def recovery_request(strategy: str, **more: object) -> bytes:
     return json.dumps({"strategy": strategy, "operator": "ann", "reason": "drill", **more}).encode()
 
 
@@ -140,7 +140,10 @@ def test_a_row_that_names_another_holder_is_found_and_repaired(rig: Rig) -> None
     leader, follower = rig.pair()
     election = leader.status()["election"]
     assert follower.get("/v1/ha/split-brain") == {"detected": False, "findings": [], "unseen": [], "held": None}
-    assert follower.post(RECOVER, order("promote-leader")).json()["type"] == "urn:plasma:problem:nothing-to-recover"
+    assert (
+        follower.post(RECOVER, recovery_request("promote-leader")).json()["type"]
+        == "urn:plasma:problem:nothing-to-recover"
+    )
     rig.sql(
         "UPDATE leadership_state SET holder_id = $2, lock_pid = 1 WHERE election = $1 RETURNING 1",
         election,
@@ -151,7 +154,7 @@ def test_a_row_that_names_another_holder_is_found_and_repaired(rig: Rig) -> None
     (finding,) = said["findings"]
     assert finding["kind"] == "holder-without-lock"
     assert finding["evidence"]["locked_as"] == f"election lock {election} {leader.node}"
-    done = follower.post(RECOVER, order("promote-leader")).json()
+    done = follower.post(RECOVER, recovery_request("promote-leader")).json()
     assert done["epoch"] == "1.3"
     assert any("raised the epoch" in action and "1.2" in action for action in done["actions"])
     wait_until(lambda: leader.leads or follower.leads, "one leads again")
@@ -164,8 +167,8 @@ def test_a_row_that_names_another_holder_is_found_and_repaired(rig: Rig) -> None
 def test_elections_are_held_off_until_released(rig: Rig) -> None:
     leader, follower = rig.pair()
     election = leader.status()["election"]
-    assert leader.post(RECOVER, order("release")).status == 409
-    held = leader.post(RECOVER, order("manual-reconcile", force=True)).json()
+    assert leader.post(RECOVER, recovery_request("release")).status == 409
+    held = leader.post(RECOVER, recovery_request("manual-reconcile", force=True)).json()
     assert held["leader_id"] == ""
     assert held["epoch"] == "1.2"
     wait_until(lambda: all(node.status()["held"] == "by ann: drill" for node in (leader, follower)), "both see it")
@@ -175,15 +178,19 @@ def test_elections_are_held_off_until_released(rig: Rig) -> None:
     wait_until(lambda: "held off by ann" in third.log, "it was refused")
     assert not follower.leads
     assert rig.sql("SELECT max(epoch) FROM leader_epochs WHERE election = $1", election) == [(2,)]
-    assert follower.post(RECOVER, order("promote-leader", force=True)).json()["type"].endswith(":elections-held")
-    released = follower.post(RECOVER, order("release")).json()
+    assert (
+        follower.post(RECOVER, recovery_request("promote-leader", force=True))
+        .json()["type"]
+        .endswith(":elections-held")
+    )
+    released = follower.post(RECOVER, recovery_request("release")).json()
     assert released["actions"][0].startswith("released on")
     wait_until(lambda: follower.leads or third.leads, "one leads")
 
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_two_databases_that_take_writes(rig: Rig) -> None:
+def test_two_real_primaries_are_detected_and_the_old_leader_is_fenced(rig: Rig) -> None:
     """A standby is promoted while the old primary lives on: a server on each side leads, and one of them is fenced."""
     standby = new_server(rig.directory, "standby")
 
@@ -210,7 +217,7 @@ def test_two_databases_that_take_writes(rig: Rig) -> None:
         said = observer.get("/v1/ha/split-brain")
         found = {finding["kind"] for finding in said["findings"]}
         assert found == {"two-leaders", "epoch-disagreement", "two-primaries", "timeline-fork"}
-        done = observer.post(RECOVER, order("promote-leader")).json()
+        done = observer.post(RECOVER, recovery_request("promote-leader")).json()
         assert done["leader_id"] == "n2"
         assert any(f"127.0.0.1:{rig.postgres.port} still accepts writes" in action for action in done["actions"])
         wait_until(lambda: "lost leadership" in old.log, "n1 was deposed")

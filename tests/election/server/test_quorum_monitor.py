@@ -47,15 +47,15 @@ async def wait_for_health(watch: PostgresMonitor, health: Health) -> None:
     )
 
 
-def run(directory: Path, scene: "object", **settings: str) -> None:
-    """Play a scene with a server that runs."""
+def run(directory: Path, scenario: "object", **settings: str) -> None:
+    """Run the scenario with a new PostgreSQL server."""
 
     async def main() -> None:
         server = new_server(directory, **settings)
         try:
             await server.create()
             await server.start()
-            await asyncio.wait_for(scene(server), DEADLINE_S)  # type: ignore[operator]
+            await asyncio.wait_for(scenario(server), DEADLINE_S)  # type: ignore[operator]
         finally:
             server.end()
 
@@ -63,7 +63,7 @@ def run(directory: Path, scene: "object", **settings: str) -> None:
 
 
 def test_lost_when_postgresql_stops_and_healthy_when_it_returns(tmp_path: Path) -> None:
-    async def scene(server: PostgresServer) -> None:
+    async def scenario(server: PostgresServer) -> None:
         async with watching(server) as watch:
             await wait_for_health(watch, Health.HEALTHY)
             for mode in (StopMode.FAST, StopMode.IMMEDIATE):
@@ -81,11 +81,11 @@ def test_lost_when_postgresql_stops_and_healthy_when_it_returns(tmp_path: Path) 
         rows = await server.fetch("SELECT from_health, to_health, reason FROM quorum_transitions ORDER BY id")
         assert [row[:2] for row in rows] == [("lost", "healthy"), *[("healthy", "lost"), ("lost", "healthy")] * 3]
 
-    run(tmp_path, scene)
+    run(tmp_path, scenario)
 
 
 def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_path: Path) -> None:
-    async def scene(server: PostgresServer) -> None:
+    async def scenario(server: PostgresServer) -> None:
         async with watching(server, timeout_s=1.0, lost_after_s=1.0) as watch:
             await wait_for_health(watch, Health.HEALTHY)
             watch.transitions.clear()  # With these timers, a busy machine causes transitions of its own.
@@ -102,11 +102,11 @@ def test_a_frozen_server_is_degraded_then_lost_and_never_hangs_the_monitor(tmp_p
                 (Health.LOST, Health.HEALTHY),
             ] or path[:2] == [(Health.HEALTHY, Health.LOST), (Health.LOST, Health.HEALTHY)]
 
-    run(tmp_path, scene)
+    run(tmp_path, scenario)
 
 
-def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
-    async def scene(server: PostgresServer) -> None:
+def test_a_terminated_session_does_not_change_the_health(tmp_path: Path) -> None:
+    async def scenario(server: PostgresServer) -> None:
         async with watching(server) as watch:
             await wait_for_health(watch, Health.HEALTHY)
             end_session = (
@@ -119,11 +119,11 @@ def test_a_session_that_is_ended_is_no_loss_of_quorum(tmp_path: Path) -> None:
                 await watch.next_probe()
             assert len(watch.transitions) == 1
 
-    run(tmp_path, scene)
+    run(tmp_path, scenario)
 
 
 def test_a_read_only_database_is_lost_and_readable(tmp_path: Path) -> None:
-    async def scene(server: PostgresServer) -> None:
+    async def scenario(server: PostgresServer) -> None:
         async with watching(server) as watch:
             await wait_for_health(watch, Health.HEALTHY)
             await server.execute("ALTER SYSTEM SET default_transaction_read_only = on")
@@ -132,13 +132,13 @@ def test_a_read_only_database_is_lost_and_readable(tmp_path: Path) -> None:
             assert "default_transaction_read_only is on" in watch.judge.verdict.reasons[0]
             assert watch.judge.verdict.read_ready
 
-    run(tmp_path, scene)
+    run(tmp_path, scenario)
 
 
-def test_a_logical_subscriber_is_no_replica(tmp_path: Path) -> None:
-    """It may be all that a commit waits for, and nobody can fail over to it."""
+def test_a_logical_subscriber_does_not_count_as_a_replica(tmp_path: Path) -> None:
+    """A subscriber can confirm synchronous commits, but it is not a failover target."""
 
-    async def scene(publisher: PostgresServer) -> None:
+    async def scenario(publisher: PostgresServer) -> None:
         subscriber = new_server(tmp_path, "subscriber")
         try:
             await subscriber.create()
@@ -162,12 +162,12 @@ def test_a_logical_subscriber_is_no_replica(tmp_path: Path) -> None:
         finally:
             subscriber.end()
 
-    run(tmp_path, scene, wal_level="logical")
+    run(tmp_path, scenario, wal_level="logical")
 
 
 @pytest.mark.slow
-def test_synchronous_replicas_lost_and_failed_over_to(tmp_path: Path) -> None:
-    async def scene(primary: PostgresServer) -> None:
+def test_health_follows_the_loss_and_promotion_of_a_synchronous_standby(tmp_path: Path) -> None:
+    async def scenario(primary: PostgresServer) -> None:
         standby = new_server(tmp_path, "standby")
         try:
             await copy_from(primary, standby)
@@ -207,4 +207,4 @@ def test_synchronous_replicas_lost_and_failed_over_to(tmp_path: Path) -> None:
         finally:
             standby.end()
 
-    run(tmp_path, scene)
+    run(tmp_path, scenario)

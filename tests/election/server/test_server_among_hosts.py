@@ -24,7 +24,7 @@ async def in_recovery(url: str) -> bool:
         await database.close()
 
 
-def test_sessions_go_to_the_primary_wherever_it_stands_in_the_url(server: PostgresServer, tmp_path: Path) -> None:
+def test_sessions_use_the_primary_even_if_a_standby_is_listed_first(server: PostgresServer, tmp_path: Path) -> None:
     open_to_other_users(tmp_path)
     standby = new_server(tmp_path, "second")
 

@@ -1,4 +1,4 @@
-"""`plasma election serve --iam`: roles decide about orders, and the election never waits for the identities."""
+"""`plasma election serve --iam` authorizes requests by role, and the election never waits for IAM."""
 
 import json
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from support.store import ChainFire
 from support.wait import wait_until
 
 PASSWORD = "correct horse"
-ORDER = json.dumps({"operator": "somebody else", "reason": "drill"}).encode()
+FAILOVER_REQUEST = json.dumps({"operator": "somebody else", "reason": "drill"}).encode()
 
 
 class Site:
@@ -41,7 +41,7 @@ class Site:
         return server
 
     def token_for(self, server: ElectionServer, name: str, role: str) -> dict[str, str]:
-        """Of a machine with this role for everything, as a header."""
+        """Return the authorization header of a machine account that has this role globally."""
         self.ann.does("iam", "user", "add", name, "--machine")
         self.ann.does("iam", "bind", name, role, "*")
         header = {"authorization": f"Bearer {self.ann.does('token', 'create', '--user', name).strip()}"}
@@ -51,7 +51,7 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def shared_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with running_rig(tmp_path_factory.mktemp("elections")) as rig:
         site = Site(rig, tmp_path_factory.mktemp("site"))
         try:
@@ -62,19 +62,19 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 @pytest.fixture
-def site(shared: Site) -> Iterator[Site]:
-    yield shared
-    shared.rig.stop_servers()
+def site(shared_site: Site) -> Iterator[Site]:
+    yield shared_site
+    shared_site.rig.stop_servers()
 
 
 @pytest.mark.extended
-def test_what_each_role_may_do(site: Site) -> None:
+def test_each_role_allows_exactly_its_election_requests(site: Site) -> None:
     server = site.server("n1", new_name())
     wait_until(lambda: server.leads, "it leads")
     recovery = json.dumps({"strategy": "promote-leader", "reason": "drill"}).encode()
     calls = {
         "read": ("GET", "/v1/ha/quorum", None),
-        "fail over": ("POST", "/v1/ha/failover", ORDER),
+        "fail over": ("POST", "/v1/ha/failover", FAILOVER_REQUEST),
         "probe": ("PUT", "/v1/probe/a", b'{"value": "x"}'),
         "recover": ("POST", "/v1/ha/split-brain/recover", recovery),
     }
@@ -96,10 +96,10 @@ def test_an_anonymous_caller_learns_only_the_leader(site: Site) -> None:
         assert call("GET", server.url + path).status == 200
     for path in ("/v1/ha/quorum", "/v1/ha/nodes", "/v1/ha/split-brain", "/v1/probe/a", "/metrics"):
         assert call("GET", server.url + path).status == 401
-    assert server.post("/v1/ha/failover", ORDER).status == 401
+    assert server.post("/v1/ha/failover", FAILOVER_REQUEST).status == 401
 
 
-def test_the_command_line_sends_the_login_by_itself(site: Site) -> None:
+def test_the_cli_sends_the_stored_login(site: Site) -> None:
     election = new_name()
     nodes = [site.server(name, election) for name in ("n1", "n2")]
     wait_until(lambda: any(node.leads for node in nodes), "one leads")
@@ -128,12 +128,12 @@ def test_requests_are_authorized_while_the_store_is_down(site: Site) -> None:
     viewer = site.token_for(server, "screen", "viewer")
     site.store.stop()
     try:
-        assert server.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":no-contender")
-        assert server.post("/v1/ha/failover", ORDER, **viewer).status == 403
+        assert server.post("/v1/ha/failover", FAILOVER_REQUEST, **operator).json()["type"].endswith(":no-contender")
+        assert server.post("/v1/ha/failover", FAILOVER_REQUEST, **viewer).status == 403
         later = site.rig.server("n1", "--iam", "--endpoints", ",".join(site.store.endpoints), election=new_name())
         later.wait_ready()
         wait_until(lambda: later.leads, "one that starts now leads, too")
-        assert later.post("/v1/ha/failover", ORDER, **operator).json()["type"].endswith(":identities-stale")
+        assert later.post("/v1/ha/failover", FAILOVER_REQUEST, **operator).json()["type"].endswith(":identities-stale")
     finally:
         site.store.start()
-    wait_until(lambda: later.post("/v1/ha/failover", ORDER, **operator).status == 409, "it finds the store")
+    wait_until(lambda: later.post("/v1/ha/failover", FAILOVER_REQUEST, **operator).status == 409, "it finds the store")
