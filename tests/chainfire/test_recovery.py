@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 from survivor import SEGMENT_BYTES, THREE, keys, make_survivor, start
-from tree_disk import Stopped, TreeDisk, copy_tree
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.chainfire.datadir import open_data_dir
@@ -34,6 +33,7 @@ from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import DirectoryInUse, WrongIdentity
 from plasmacloud.storage.wal_format import Identity
+from support.crashes import CrashHarness
 
 
 @pytest.fixture(autouse=True)
@@ -42,14 +42,14 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(create_log.__kwdefaults__, "segment_bytes", SEGMENT_BYTES)
 
 
-def recover(directory: Path, disk: TreeDisk | None = None) -> RecoveryPlan | None:
+def recover(directory: Path) -> RecoveryPlan | None:
     """The command without its questions. None: an earlier run was finished."""
-    with open_survivor(directory, disk=disk) as survivor:
+    with open_survivor(directory) as survivor:
         if survivor is None or survivor.findings.alone_already:
             return None
         plan = survivor.plan(name=None, peer=None)
         survivor.build(plan)
-    finish(directory, disk=disk)
+    finish(directory)
     return plan
 
 
@@ -204,46 +204,33 @@ def test_something_else_than_a_data_directory_is_refused(tmp_path: Path, missing
         pass
 
 
-@pytest.mark.parametrize("power", ["process killed", "power lost"])
-def test_a_recovery_cut_short_anywhere_is_not_begun_or_can_be_finished(tmp_path: Path, power: str) -> None:
-    old = make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
-    member, image = old.members[0].id, tmp_path / "image"
-    outcomes = set()
-    for stop_at in range(1, 1000):
-        copy_tree(tmp_path / "n1", image)
-        disk = TreeDisk(stop_at)
-        plan = None
-        try:
-            plan = recover(image, disk)
-        except Stopped:
-            pass
-        finally:
-            disk.die()
-        if power == "power lost":
-            disk.lose_names()
-        decided = (image / "install.json").exists() and (image / "member.json.new").exists()
-        if decided:  # neither the old member nor the new one starts now
-            with pytest.raises(BadInstall, match="not finished"):
-                finish_pending(image)
-        again = recover(image, TreeDisk())
-        owner = read_owner(image).identity
+def test_a_recovery_that_a_crash_interrupts_can_be_repeated_or_finished(tmp_path: Path) -> None:
+    crashes = CrashHarness(tmp_path)
+    old = make_survivor(directory := crashes.root / "n1", saved=30, commit=40, last=55)
+    with crashes.recording("repeated"):
+        recover(directory)
+        crashes.acknowledge("finished")
+
+    def run_again() -> str:
+        if (directory / "install.json").exists() and (directory / "member.json.new").exists():
+            with pytest.raises(BadInstall, match="not finished"):  # Neither the old member nor the new one may start.
+                finish_pending(directory)
+        plan = recover(directory)
+        owner = read_owner(directory).identity
         assert owner.cluster_id != old.cluster_id
         with pytest.raises(WrongIdentity):
-            Wal.open(image / "wal", identity=Identity(old.cluster_id, member))
-        wal = Wal.open(image / "wal", identity=owner)
+            Wal.open(directory / "wal", identity=Identity(old.cluster_id, old.members[0].id))
+        wal = Wal.open(directory / "wal", identity=owner, segment_bytes=SEGMENT_BYTES)
         assert (wal.last_index(), wal.hard_state) == (55, HardState(4, 0, 55))
         wal.close()
-        store = StateStore.open(image / "state", identity=owner)
+        store = StateStore.open(directory / "state", identity=owner)
         meta = decode_state_meta({"chainfire": store.meta("chainfire") or b""})
-        assert (meta.applied_index, meta.sessions) == (55, {})
-        assert store.count() == 53
+        assert (meta.applied_index, meta.sessions, store.count()) == (55, {}, 53)
         store.close()
-        assert len(list(image.glob("wal.before-*"))) == 1
-        outcomes.add("finished" if again is None else "again")
-        if plan is not None:
-            break
-    assert stop_at > 20
-    assert outcomes == {"finished", "again"}
+        assert len(list(directory.glob("wal.before-*"))) == 1
+        return "finished" if plan is None else "repeated"
+
+    assert set(crashes.verify(run_again)) == {"finished", "repeated"}
 
 
 # --- snapshots of a member, and new clusters from them ---------------------------------------------------------------
@@ -342,33 +329,26 @@ def test_the_old_cluster_is_not_made_a_second_time(tmp_path: Path) -> None:
     assert not (tmp_path / "again").exists()
 
 
-def test_a_restore_cut_short_anywhere_begins_anew(tmp_path: Path) -> None:
+def test_a_restore_that_a_crash_interrupts_can_be_repeated(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
-    cluster = found_cluster("a=127.0.0.1:31", "new")
-    for stop_at in range(1, 1000):
-        target = tmp_path / f"a{stop_at}"
-        disk = TreeDisk(stop_at)
-        finished = False
-        try:
-            restore_member(snapshot, target, name="a", cluster=cluster, disk=disk)
-            finished = True
-        except Stopped:
-            pass
-        finally:
-            disk.die()
-        disk.lose_names()
-        if not (target / "member.json").exists():
+    crashes, cluster = CrashHarness(tmp_path), found_cluster("a=127.0.0.1:31", "new")
+    with crashes.recording(False):
+        restore_member(snapshot, target := crashes.root / "a", name="a", cluster=cluster)
+        crashes.acknowledge(True)
+
+    def start_or_repeat() -> bool:
+        if not (is_complete := (target / "member.json").exists()):
             if target.exists() and any(target.iterdir()):
                 with pytest.raises(ConfigError, match="not empty"):
                     open_data_dir(target, name="a", cluster_id=1, member_id=1, now_ns=1)
-            restore_member(snapshot, target, name="a", cluster=cluster, disk=TreeDisk())
+            restore_member(snapshot, target, name="a", cluster=cluster)
         machine, wal, store = start(target, cluster, "a")
         assert machine.applied_index == 30
         store.close()
         wal.close()
-        if finished:
-            break
-    assert stop_at > 10
+        return is_complete
+
+    assert set(crashes.verify(start_or_repeat)) == {False, True}
 
 
 def test_a_damaged_snapshot_makes_no_member(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A disk in memory that does what real ones do at the worst moment: power loss, full, failing, lying."""
+"""An in-memory `Disk` that can be full, fail or be damaged. `support.crashes` tests crash points on real files."""
 
 import errno
 import os
@@ -136,16 +136,6 @@ class FaultDisk:
         with self._mutex:
             self.operations.append((operation, path.name))
         self.fault(operation, path)
-
-    def lose_power_at(self, count: int) -> None:
-        """Raise `PowerLoss` in the operation with that number, counted from now."""
-        start = len(self.operations)
-
-        def fault(operation: str, path: Path) -> None:
-            if len(self.operations) - start >= count:
-                raise PowerLoss
-
-        self.fault = fault
 
     def kill_process(self) -> None:
         """The process that used the disk is gone, and its locks with it."""

@@ -1,13 +1,11 @@
 """Installing a snapshot: whatever moment the power goes, the next start has the old state and log or the new."""
 
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from log_model import ALL, IDENTITY, entries
-from tree_disk import Stopped, TreeDisk, copy_tree
 
 from plasmacloud.storage.entry import HardState
 from plasmacloud.storage.install import (
@@ -29,6 +27,7 @@ from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_errors import CorruptLog, DirectoryInUse, WrongIdentity
 from plasmacloud.storage.wal_format import Identity, LogMark
+from support.crashes import CrashHarness
 
 SEGMENT_BYTES = 4096
 OTHER = Identity(0xC2, 9)
@@ -151,60 +150,26 @@ def test_leftovers_are_not_touched_while_the_member_runs(tmp_path: Path, member:
 
 
 @pytest.mark.parametrize("index", [35, 100])
-@pytest.mark.parametrize("power", ["process killed", "power lost"])
-def test_a_stop_at_every_operation(tmp_path: Path, member: Path, index: int, power: str) -> None:
-    snapshot = make_snapshot(tmp_path, index)
+def test_a_crash_during_an_installation_leaves_the_old_member_or_the_new_one(tmp_path: Path, index: int) -> None:
+    crashes, snapshot = CrashHarness(tmp_path), make_snapshot(tmp_path, index)
     new = Member(index, index, index, max(index, 40), HardState(2, 5, index))
-    image = tmp_path / "image"
-    seen = set()
+    make_member(member := crashes.root, 30, 40)
+    with crashes.recording(OLD):
+        begin_install(member, snapshot, identity=IDENTITY)
+        crashes.acknowledge(new)
+        finish_pending(member, segment_bytes=SEGMENT_BYTES)
+        wal = open_log(member)
+        wal.append_blocking(HardState(3, 1, index), [])
+        wal.close()
+        crashes.acknowledge(new._replace(hard_state=HardState(3, 1, index)))
 
-    def install(disk: TreeDisk) -> None:
-        begin_install(image, snapshot, identity=IDENTITY, disk=disk)
-        finish_pending(image, disk=disk)
+    def start() -> Member:
+        finish_pending(member, segment_bytes=SEGMENT_BYTES)
+        assert {path.name for path in member.iterdir()} == {"wal", "state", "member.json"}
+        return look(member)
 
-    for stop_at in range(1, 1000):
-        copy_tree(member, image)
-        disk = TreeDisk(stop_at)
-        finished = _run(install, disk)
-        if power == "power lost":
-            disk.lose_names()
-        done = finished or f"remove {PENDING_NAME}" in disk.operations
-        expected = new if done or (image / PENDING_NAME).exists() else OLD
-        _start_with_stops(image, tmp_path / "again", expected)
-        finish_pending(image)
-        found = look(image)
-        seen.add(found)
-        assert found == expected
-        assert {path.name for path in image.iterdir() if "grave" not in path.name} == {"wal", "state", "member.json"}
-        if finished:
-            break
-    assert stop_at > 15
-    assert seen == {OLD, new}
-
-
-def _run(install: Callable[[TreeDisk], None], disk: TreeDisk) -> bool:
-    try:
-        install(disk)
-    except Stopped:
-        return False
-    finally:
-        disk.die()
-    return True
-
-
-def _start_with_stops(image: Path, again: Path, expected: Member) -> None:
-    """The start that finishes is cut short, too, at a few places."""
-    for stop_at in (1, 2, 4, 7, 11):
-        copy_tree(image, again)
-        disk = TreeDisk(stop_at)
-        _run(lambda disk: _finish(again, disk), disk)
-        disk.lose_names()
-        finish_pending(again)
-        assert look(again) == expected
-
-
-def _finish(directory: Path, disk: TreeDisk) -> None:
-    finish_pending(directory, disk=disk)
+    assert {OLD, new} < set(crashes.verify(start))
+    crashes.verify_restarts(start)
 
 
 def test_a_damaged_snapshot_changes_nothing(tmp_path: Path, member: Path) -> None:

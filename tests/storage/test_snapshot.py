@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from fault_disk import FaultDisk, PowerLoss
+from fault_disk import FaultDisk
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -267,34 +267,6 @@ def test_a_damaged_record_stops_the_snapshot_and_leaves_the_old_one(tmp_path: Pa
         take(store, tmp_path / "snapshot")
     assert verify(tmp_path / "snapshot") == old
     assert {path.name for path in tmp_path.iterdir()} == {"state", "snapshot"}
-    store.close()
-
-
-def test_a_power_loss_at_any_operation_leaves_the_old_snapshot_or_the_new(tmp_path: Path) -> None:
-    store = filled(tmp_path / "state", 600, 2000, map_bytes=1 << 23)
-    target = Path("/data/snapshot")
-    disk = FaultDisk()
-    old = take(store, target, disk=disk)
-    store.commit([], [], {"applied": b"2"})
-    before = disk.copy()
-    new, at = None, 0
-    while new is None:
-        at += 1
-        disk = before.copy()
-        disk.lose_power_at(at)
-        try:
-            new = take(store, target, disk=disk)
-        except PowerLoss:
-            pass
-        for seed in range(3):
-            disk.random.seed(seed)
-            after = disk.power_loss()
-            found = verify(target, disk=after)
-            assert found.index in (1, 2)
-            assert new is None or found == new
-            assert take(store, target, disk=after).index == 2  # whatever lies about
-    assert at > 8
-    assert old.index == 1
     store.close()
 
 

@@ -13,6 +13,7 @@ import msgspec
 
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn, delete, missing, put
 from plasmacloud.cluster import records
@@ -65,8 +66,9 @@ async def register(client: Client, machine: MachineConfig, roles: Sequence[str])
 
 def mark_restored(machine: MachineConfig) -> None:
     """Mark this machine's store as restored from a backup. See `forget_other_machines`."""
-    machine.directory.mkdir(parents=True, exist_ok=True)
+    create_directory_durably(machine.directory)
     (machine.directory / _RESTORED).touch()
+    sync_directory(machine.directory)
 
 
 def is_being_restored(machine: MachineConfig) -> bool:

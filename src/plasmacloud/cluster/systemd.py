@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
 from plasmacloud.cluster.supervisor.releases import runs_from_package
 
@@ -111,7 +111,7 @@ def is_this_process() -> bool:
 def _write_if_changed(file: Path, text: str) -> bool:
     if file.exists() and file.read_text() == text:
         return False
-    file.parent.mkdir(exist_ok=True)
+    create_directory_durably(file.parent)
     write_durably(file, text.encode(), mode=0o644)
     return True
 

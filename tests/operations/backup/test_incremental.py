@@ -1,7 +1,6 @@
 """Incremental backups of a simulated disk: what is read and stored, what comes back, and what pruning deletes."""
 
 import asyncio
-import random
 import threading
 from pathlib import Path
 from typing import Any
@@ -10,66 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
+from simulated_disk import KEY, Disk
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks import blobs
 from plasmacloud.operations.backup.chunks.extents import overlay
-from plasmacloud.operations.backup.chunks.manifest import Manifest
-from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.creation import take_backup, verify_backup
-from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import Backup, Trial
 from plasmacloud.operations.backup.retention import Retention, find_expired
-from plasmacloud.operations.backup.services.vms import save_volume
 from support.wait import DEADLINE_S
 
-KEY, BLOCK, DAY_NS = bytes(32), 64 << 10, 86400 * 10**9
-
-
-class Disk:
-    """A backup source with one volume and change tracking."""
-
-    kind, below = "vm", "vms/a"
-
-    def __init__(self, folder: Path, size_bytes: int = 25 << 20) -> None:
-        self.random, self.place = random.Random(1), FolderDestination(folder)
-        self.data = bytearray(self.random.randbytes(size_bytes))
-        self.sizes, self.incremental, self.changed = {"": size_bytes}, {""}, set[int]()
-        self.fails_at: int | None = None
-
-    def write(self, share: float, *, zeros: bool = False) -> None:
-        blocks = len(self.data) // BLOCK
-        for block in self.random.sample(range(blocks), int(blocks * share)):
-            self.data[block * BLOCK : (block + 1) * BLOCK] = bytes(BLOCK) if zeros else self.random.randbytes(BLOCK)
-            self.changed.add(block)
-
-    async def extents(self, volume: str, *, changed: bool) -> list[tuple[int, int]]:
-        return [(block * BLOCK, BLOCK) for block in sorted(self.changed)] if changed else [(0, len(self.data))]
-
-    async def read(self, volume: str, offset: int, length: int) -> bytes:
-        if self.fails_at is not None and offset >= self.fails_at:
-            raise StorageError("the server died")
-        return bytes(self.data[offset : offset + length])
-
-    async def save_chunks(self, client: Any, writer: ChunkWriter) -> Manifest:
-        base = None if writer.base is None or writer.base.is_fragmented else writer.base
-        file = await save_volume(self, "", writer, base)  # type: ignore[arg-type]
-        self.changed.clear()
-        return await writer.finish(Manifest(source=self.below), {"": file})
-
-    async def try_use(self, client: Any, reader: Any) -> None:
-        pass
-
-    def back_up(self, keep: int = 9, key: bytes | None = KEY) -> Backup:
-        return asyncio.run(take_backup(None, self.place, self, machine="n1", key=key, trial=True, keep=keep))  # type: ignore[arg-type]
-
-    def restored(self, backup: Backup, key: bytes | None = KEY, source: str = below) -> bytes:
-        async def read() -> bytes:
-            async with open_chunks(self.place, backup, key, source) as reader:
-                return b"".join([piece async for piece in reader.read("")])
-
-        return asyncio.run(read())
+DAY_NS = 86400 * 10**9
 
 
 def chunks(folder: Path) -> list[Path]:

@@ -56,8 +56,8 @@ class NbdClient:
         await self._request(_READ, sector, b"")
         return await self._read(SECTOR)
 
-    async def write(self, sector: int, data: bytes) -> None:
-        await self._request(_WRITE, sector, data.ljust(SECTOR, b"\0"))
+    async def write(self, sector: int, data: bytes, *, fua: bool = False) -> None:
+        await self._request(_WRITE, sector, data.ljust(SECTOR, b"\0"), flags=int(fua))
 
     async def fill(self, sector: int, data: bytes) -> None:
         await self._request(_WRITE, sector, data, len(data))
@@ -71,9 +71,9 @@ class NbdClient:
     async def flush(self) -> None:
         await self._request(_FLUSH, 0, b"", 0)
 
-    async def _request(self, kind: int, sector: int, data: bytes, length: int = SECTOR) -> None:
+    async def _request(self, kind: int, sector: int, data: bytes, length: int = SECTOR, flags: int = 0) -> None:
         self._handle += 1
-        header = struct.pack(">IHHQQI", 0x25609513, 0, kind, self._handle, sector * SECTOR, length)
+        header = struct.pack(">IHHQQI", 0x25609513, flags, kind, self._handle, sector * SECTOR, length)
         self._writer.write(header + data)
         _, error, handle = struct.unpack(">IIQ", await self._read(16))
         assert handle == self._handle

@@ -12,76 +12,19 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from drive_rig import DATA, SIZE, Server
 from replica_rig import checksum, write
 
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.storage import health
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk_files import DiskFiles
 from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
-from plasmacloud.vmc.storage.drives.manager import DriveManager
-from plasmacloud.vmc.storage.drives.move import Move
-from plasmacloud.vmc.storage.health import DiskHealth
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.settings import DriveSetting
 from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
 from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.tls import PoolTls
 from support.wait import DEADLINE_S
-
-SIZE = 3 << 20
-DATA = random.Random(0).randbytes(SIZE // 2).ljust(SIZE, b"\0")
-
-
-class Server:
-    """The files of a server that has just started. Each of its drives has the class of its own name."""
-
-    def __init__(self, root, first_drive="a"):
-        self.root, self.faults = root, []
-        settings = [DriveSetting(name, root / name) for name in ("home", "a", "b")]
-        for setting in settings:
-            setting.path.mkdir(parents=True, exist_ok=True)
-        with contextlib.closing(PoolDirectory(root / "home")) as pool:
-            self.manager = DriveManager(SimpleNamespace(files=pool, limit=None), "s", settings, DiskHealth(pool), {})
-        self.check()
-        self.drives = pool.drives
-        self.drives.request_of = lambda *_: VolumeRequest(first_drive)
-        self.drive = {drive.drive_class: drive for drive in pool.drives.all}
-        notes = DiskMetadata(vm="web", uuid="01234567", tracked=True, unflushed=("this boot", 1))
-        notes = pool.notes().get("web-01234567", notes)
-        self.files = DiskFiles(pool, notes, pool.volumes().get("web-01234567", {}), lambda *it: self.faults.append(it))
-
-    def check(self):
-        asyncio.run(self.manager.check())
-
-    def fill(self):
-        self.files.create("", SIZE)
-        assert not write(self.files.group, 0, DATA[: SIZE // 2])
-        return self
-
-    @property
-    def volume(self):
-        return self.files.group.volumes[""]
-
-    @property
-    def is_failing(self):
-        """Whether the server would give up its replica."""
-        return "s" in self.manager.failing_servers(SimpleNamespace(file_status=lambda: self.files))
-
-    def mover(self, target, between_parts=lambda _: None):
-        return Move(self.drives.links, self.drive[target].folder, SimpleNamespace(spend=between_parts))
-
-    def move(self, *arguments):
-        self.mover(*arguments).volume(self.files, "", self.volume)
-
-    def drives_with_data(self):
-        """Empty the trash, and return the drive of each file that is left."""
-        for drive in self.drives.all:
-            self.drives.links.empty_trash(drive.folder)
-        assert not list(self.root.glob("home/trash/*"))
-        return sorted(it.relative_to(self.root).parts[0] for it in self.root.rglob("*.raw") if not it.is_symlink())
 
 
 def test_a_moving_volume_keeps_concurrent_writes_its_checkpoints_and_its_checksums(tmp_path):
@@ -113,18 +56,12 @@ def test_a_moving_volume_keeps_concurrent_writes_its_checkpoints_and_its_checksu
     assert not server.faults
 
 
-class Crash(BaseException):
-    pass
-
-
-@pytest.mark.parametrize("error", [Crash, OSError])
 @pytest.mark.parametrize(("source", "target"), [("home", "a"), ("a", "b"), ("a", "home")])
-def test_an_interruption_at_any_step_leaves_one_whole_file(tmp_path, monkeypatch, source, target, error):
+def test_an_io_error_at_any_step_leaves_one_whole_file(tmp_path, monkeypatch, source, target):
     def failing(function):
         def call(*arguments, **keywords):
-            number = next(calls)
-            if number == step or (number > step and error is Crash):
-                raise error(errno.EIO, "injected")
+            if next(calls) == step:
+                raise OSError(errno.EIO, "injected")
             return function(*arguments, **keywords)
 
         return call
@@ -136,13 +73,13 @@ def test_an_interruption_at_any_step_leaves_one_whole_file(tmp_path, monkeypatch
         server, calls = Server(tmp_path / str(step), source), itertools.count()
         server.files.create("", 4096)
         assert not write(server.files.group, 0, b"before")
-        with monkeypatch.context() as patch, contextlib.suppress(error):
+        with monkeypatch.context() as patch, contextlib.suppress(OSError):
             for name in ("fsync", "rename", "symlink", "unlink", "rmdir", "pwrite"):
                 patch.setattr(os, name, failing(getattr(os, name)))
             server.move(target)
             server.drives_with_data()
         expected = b"before"
-        if error is OSError and not server.faults:
+        if not server.faults:
             assert not write(server.files.group, 0, expected := b"later!")
             for drive in server.drives.all:
                 server.drives.links.empty_trash(drive.folder)

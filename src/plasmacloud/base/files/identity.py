@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 
 MARKER: Final = ".plasma-identity"
 
@@ -65,7 +65,7 @@ def claim_locally(directory: Path, memory: Path, *, what: str) -> str:
         known = file.read_text().strip() if file.exists() else ""
         identity = claim(directory, known, what=what)
         if identity != known:
-            memory.mkdir(parents=True, exist_ok=True)
+            create_directory_durably(memory)
             write_durably(file, identity.encode())
     except OSError as error:
         raise ConfigError(f"cannot record the identity of {directory} in {memory}: {error.strerror}") from error
@@ -87,7 +87,7 @@ def accept_replacement(directory: Path) -> None:
     The directory always gets a new identity, so that the disk it replaced is refused if it ever comes back.
     """
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        create_directory_durably(directory)
         write_durably(directory / MARKER, msgspec.json.encode(_Marker(secrets.token_hex(16), accepted=True)))
         owner = directory.stat()
         if os.geteuid() == 0 and owner.st_uid != 0:  # The service may run as the directory's owner.
@@ -110,7 +110,7 @@ def _read(directory: Path) -> _Marker | None:
 
 def _create(directory: Path) -> _Marker | None:
     """Create the marker. If several machines do that at once in a shared directory, all get the first one's."""
-    directory.mkdir(parents=True, exist_ok=True)
+    create_directory_durably(directory)
     draft = directory / f"{MARKER}.{secrets.token_hex(4)}"
     write_durably(draft, msgspec.json.encode(_Marker(secrets.token_hex(16))))
     try:

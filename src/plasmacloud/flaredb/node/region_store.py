@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.base.files.durable_file import sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.flaredb.errors import RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.groups.group_log import GroupState
@@ -136,6 +137,7 @@ class RegionStore:
         found = {}
         for member in (member for member, has in self.directory.label.members.items() if has):
             try:
+                sync_directory(self.directory.of(member))  # The last process may have ended right after a rename.
                 saved = checkpoints.read_checkpoint(self.directory.of(member))
                 state = msgspec.structs.replace(saved.group, tail=[*saved.group.tail])
                 if state.sequence > self.groups.sequence:

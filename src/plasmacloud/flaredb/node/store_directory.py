@@ -18,7 +18,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.directories import contents
-from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.files.identity import accept_command
 from plasmacloud.flaredb.groups.group_log import GroupWrite
 from plasmacloud.flaredb.records import FORMAT, STORE_BITS, ReplicaOrigin
@@ -26,6 +26,7 @@ from plasmacloud.storage.wal import Wal
 from plasmacloud.storage.wal_format import Identity
 
 _LABEL: Final = "store.json"
+_SEGMENT_BYTES: Final = 16 << 20
 
 
 class StoreLabel(msgspec.Struct):
@@ -53,7 +54,7 @@ class StoreDirectory:
     def __init__(self, path: Path, installation: int | None) -> None:
         self.path = path
         try:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_directory_durably(path, mode=0o700)
             if installation is not None and not (path / _LABEL).exists():
                 if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
                     raise ConfigError(
@@ -61,9 +62,9 @@ class StoreDirectory:
                     )
                 new = StoreLabel(FORMAT, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
                 write_durably(path / _LABEL, msgspec.json.encode(new))
-                sync_directory(path.parent)
             self.label = msgspec.json.decode((path / _LABEL).read_bytes(), type=StoreLabel)
             (path / "regions").mkdir(exist_ok=True)
+            sync_directory(path)  # The last process may also have ended right after it renamed the label.
         except (OSError, msgspec.MsgspecError) as error:
             raise ConfigError(f"cannot use the data directory {path}: {error}") from None
         if self.label.format > FORMAT:
@@ -78,7 +79,7 @@ class StoreDirectory:
         self.wal = Wal.open(
             path / "wal",
             identity=Identity(self.label.installation, self.label.id),
-            segment_bytes=16 << 20,
+            segment_bytes=_SEGMENT_BYTES,
             window_bytes=1 << 20,
         )
         if installation is not None and self.label.format < FORMAT:  # From now on, release 0.2.0 refuses it.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from plasmacloud.base.files.durable_file import create_directory_durably
 from plasmacloud.base.files.identity import claim
 from plasmacloud.flaredb.records import KnownStore, RegionMap, store_of
 
@@ -21,7 +22,7 @@ def claim_directory(path: Path, known: KnownStore | None) -> str:
         remembered = ""
     if not remembered:
         with contextlib.suppress(OSError):  # `claim` reports the error
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_directory_durably(path, mode=0o700)
     return claim(path, remembered, what="FlareDB data directory")
 
 

@@ -24,7 +24,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.directories import contents
-from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.files.free_space import usable_space
 from plasmacloud.lightningstor.data.direct_io import read_direct
 from plasmacloud.lightningstor.data.entry_table import EntryTable
@@ -72,7 +72,7 @@ class PieceFiles:
     def __init__(self, path: Path, installation: str) -> None:
         self.path = path
         with contextlib.ExitStack() as opened:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_directory_durably(path, mode=0o700)
             lock = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
             opened.callback(os.close, lock)
             try:
@@ -197,7 +197,6 @@ def _label(path: Path, installation: str) -> DiskLabel:
         if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
             raise ConfigError(f"{path} is not empty and is not a LightningStor disk", hint="use an empty directory")
         write_durably(file, msgspec.json.encode(label := DiskLabel(FORMAT, secrets.token_hex(6), installation)))
-        sync_directory(path.parent)
     if label.format > FORMAT:
         raise ConfigError(f"{path} was written by a newer release of plasmacloud")
     if label.installation != installation:

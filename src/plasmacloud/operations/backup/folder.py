@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
-from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.base.logging import get_logger
 from plasmacloud.operations.backup.records import FORMAT, NAME, Backup, name_at
 
@@ -66,6 +66,7 @@ class Folder:
             with draft.open("rb+") as file:
                 os.fsync(file.fileno())
             draft.rename(self.data(backup))
+            sync_directory(self.path)
         except OSError as error:
             raise StorageError(f"cannot store the backup in {self.path}: {error.strerror}") from error
         self.describe(backup)
@@ -79,7 +80,7 @@ class Folder:
                 file.flush()
                 os.fsync(file.fileno())
             draft.rename(self.path / f"{backup.name}.json")
-            self._sync()
+            sync_directory(self.path)
         except OSError as error:
             raise StorageError(f"cannot write to {self.path}: {error.strerror}") from error
 
@@ -87,6 +88,7 @@ class Folder:
         """Delete a backup. The metadata goes first, so that a partly deleted backup is ignored."""
         try:
             (self.path / f"{backup.name}.json").unlink(missing_ok=True)
+            sync_directory(self.path)
             self.data(backup).unlink(missing_ok=True)
         except OSError as error:
             raise StorageError(f"cannot remove {backup.name} from {self.path}: {error.strerror}") from error
@@ -95,7 +97,7 @@ class Folder:
     def taking(self) -> Iterator[None]:
         """Lock the folder for a new backup, creating it if necessary. Raises `Busy` if it is locked."""
         try:
-            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_directory_durably(self.path, mode=0o700)
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise ConfigError(f"cannot use the folder {self.path}: {error.strerror}") from error
@@ -110,9 +112,6 @@ class Folder:
             yield
         finally:
             os.close(lock)
-
-    def _sync(self) -> None:
-        sync_directory(self.path)
 
 
 def private(path: str, flags: int) -> int:

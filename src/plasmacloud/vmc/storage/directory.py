@@ -32,7 +32,7 @@ from typing import TypeVar
 import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
-from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.disk_history import History
 from plasmacloud.vmc.model.storage_records import Copies
@@ -93,7 +93,7 @@ def open_lock(directory: Path) -> int:
     """Create the directory and open its lock file, without locking it. Raises `ConfigError`."""
     try:
         for made in ("disks", "images"):
-            (directory / made).mkdir(parents=True, exist_ok=True)
+            create_directory_durably(directory / made)
         return os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise ConfigError(f"cannot use the directory {directory}: {error.strerror}") from error
@@ -164,9 +164,7 @@ class PoolDirectory:
         try:
             if not path.exists():
                 machine = re.sub(r"[^a-z0-9-]", "", socket.gethostname().partition(".")[0].lower())[:40]
-                draft = path.with_suffix(".new")
-                write_durably(draft, f"{machine or 'pool'}-{secrets.token_hex(2)}\n".encode())
-                draft.rename(path)
+                write_durably(path, f"{machine or 'pool'}-{secrets.token_hex(2)}\n".encode(), mode=0o644)
             name = path.read_text().strip()
         except (OSError, ValueError) as error:
             raise ConfigError(f"cannot use {path}: {error}") from error
@@ -295,7 +293,7 @@ class PoolDirectory:
         """Replace a file beside a disk atomically and durably. Raises ``OSError``."""
         self.check_lock()
         draft = self.path(disk).with_suffix(f"{suffix}.new")
-        write_durably(draft, data)
+        write_draft(draft, data)
         draft.rename(draft.with_suffix(""))
         self.sync()
 
@@ -308,6 +306,7 @@ class PoolDirectory:
             if file not in last:
                 self.drives.links.discard(file)
         for file in last:
+            self.sync()
             self.drives.links.discard(file)
         self.sync()
 
@@ -321,7 +320,7 @@ class PoolDirectory:
         sync_directory(self._disks)
 
 
-def write_durably(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
+def write_draft(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
     """Write and sync a file, padded with zeros to ``size_bytes``. On ``OSError``, no file is left."""
     try:
         with path.open("wb") as file:

@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from plasmacloud.base.files.durable_file import sync_directory
+from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 
 _TARGET: Final = re.compile(r".*/plasma-[^/]+/disks/[0-9a-f]{16}/[^/]+")
 
@@ -153,5 +153,5 @@ class Links:
                 entry.unlink()
 
     def _new_entry(self) -> Path:
-        self._trash.mkdir(exist_ok=True)
+        create_directory_durably(self._trash)
         return self._trash / secrets.token_hex(8)

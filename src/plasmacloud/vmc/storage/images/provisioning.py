@@ -25,7 +25,7 @@ from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.guests import caller, linux, ticker
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.directory import write_durably
+from plasmacloud.vmc.storage.directory import write_draft
 from plasmacloud.vmc.storage.engine import reserve
 from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.images.formats import (
@@ -128,11 +128,11 @@ async def make_disk(
         if name in BUILT_IN:
             data, least = BUILT_IN[name]
             size_bytes = volume_size(name, least, size_bytes)
-            await asyncio.to_thread(write_durably, draft, data, size_bytes=size_bytes)
+            await asyncio.to_thread(write_draft, draft, data, size_bytes=size_bytes)
         elif not name or (name == BLANK and is_built_in(directory, name)):
             if not size_bytes:
                 raise ImageError("a blank disk needs a size: delete the VM, and launch it with --disk SIZE")
-            await asyncio.to_thread(write_durably, draft, b"", size_bytes=volume_size(name, 0, size_bytes))
+            await asyncio.to_thread(write_draft, draft, b"", size_bytes=volume_size(name, 0, size_bytes))
         elif (cloned := parse_snapshot_image(name)) is not None:
             source = await _await_snapshot(SnapshotFiles(directory.parent), *cloned, progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)

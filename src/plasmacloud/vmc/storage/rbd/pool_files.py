@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.files.durable_file import create_directory_durably, write_durably
 from plasmacloud.vmc.model.ceph_pools import CephPool
 
 CONFIG: Final = "pool.json"
@@ -34,5 +34,5 @@ def read_config(directory: Path) -> CephPool:
 
 def write_config(directory: Path, config: CephPool) -> None:
     """Store the pool's definition. Raises `OSError`."""
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_directory_durably(directory, mode=0o700)
     write_durably(directory / CONFIG, msgspec.json.encode(config))

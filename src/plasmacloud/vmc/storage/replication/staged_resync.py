@@ -74,6 +74,7 @@ class StagedResync:
         with self._lock, self._group.lock:
             for volume in self._group.volumes.values():
                 volume.stage = Stage(data_path(volume.path).with_suffix(".stage"))
+                self._group.activity.call(sync_directory, data_path(volume.path).parent)
 
     def apply(self, writer: Writer) -> None:
         """Make the staged chunks part of the volumes. Writes may continue meanwhile."""
@@ -107,6 +108,7 @@ class StagedResync:
                 return
             except msgspec.MsgspecError as error:
                 raise OSError(f"{self._index} is damaged: {error}") from error
+            sync_directory(self._index.parent)  # The last process may have ended right after writing the index.
             for name in index.keys() & self._group.volumes.keys():
                 volume = self._group.volumes[name]
                 data_path(volume.path).with_suffix(".stage").stat()  # A new stage would replace the chunks with zeros.
@@ -147,12 +149,14 @@ class StagedResync:
             write_at(stage.file.fileno(), offset, length, None)
 
     def _remove(self) -> None:
+        stages = [data_path(volume.path).with_suffix(".stage") for volume in self._group.volumes.values()]
+        has_stages = any(map(os.path.exists, stages))
         with self._group.lock:
-            if self._index.exists():
-                self._index.unlink()
+            if has_stages or self._index.exists():  # The last process may have ended right after deleting the index.
+                self._index.unlink(missing_ok=True)
                 sync_directory(self._index.parent)
             for volume in self._group.volumes.values():
                 self._has_overflowed |= volume.stage is not None and volume.stage.has_overflowed
                 volume.stage = None
-        for volume in self._group.volumes.values():
-            data_path(volume.path).with_suffix(".stage").unlink(missing_ok=True)
+        for stage in stages:
+            stage.unlink(missing_ok=True)

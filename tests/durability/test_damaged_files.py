@@ -1,0 +1,83 @@
+"""A changed byte in a checksummed file is noticed, wherever it is. It never comes back as other data."""
+
+import contextlib
+import hashlib
+
+import pytest
+from replica_rig import flip
+from simulated_disk import Disk
+from volume_files import opened
+
+from plasmacloud.base.errors import StorageError
+from plasmacloud.flaredb.groups.group_log import GroupState
+from plasmacloud.flaredb.storage import blocks, checkpoints
+from plasmacloud.lightningstor.data.entry_table import EntryTable
+from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
+from plasmacloud.lightningstor.data.stripes import piece_checksum
+from plasmacloud.vmc.storage.integrity.checksum_file import ChecksumFile
+
+
+def damaged(path, length=None):
+    """Yield once for each of the first bytes of a file, while only that byte is changed."""
+    original = path.read_bytes()
+    assert original
+    for offset in range(length or len(original)):
+        flip(path, offset)
+        yield
+        with path.open("r+b") as file:
+            file.write(original)
+
+
+def test_a_damaged_metrics_block_or_checkpoint_is_refused(tmp_path):
+    block = blocks.write_file(tmp_path, "block", b"samples")
+    checkpoints.write_checkpoint(tmp_path, checkpoints.RegionCheckpoint(group=GroupState(sequence=1)))
+    for name, read in ((block.name, block.read), ("checkpoint", checkpoints.read_checkpoint)):
+        for _ in damaged(tmp_path / name):
+            with pytest.raises(blocks.DamagedReplica):
+                read(tmp_path)
+
+
+def test_a_change_log_with_a_damaged_header_knows_no_checkpoint(tmp_path):
+    opened(tmp_path)[0].checkpoint()
+    for _ in damaged(tmp_path / "disk.changes", 24):
+        assert opened(tmp_path)[1].checkpoints() == []
+    assert opened(tmp_path)[1].checkpoints()
+
+
+def test_a_page_of_checksums_is_ignored_if_it_is_damaged_or_belongs_to_another_log(tmp_path):
+    (file := ChecksumFile(tmp_path / "disk.sums", b"identity")).create()
+    file.write(0, 4096, {0: hashlib.sha256().digest()})
+    assert {file.read(0) for _ in damaged(file.path)} == {None}
+    assert ChecksumFile(file.path, b"another").read(0) is None
+    assert file.read(0)
+
+
+def test_a_damaged_piece_of_an_object_has_no_data(tmp_path):
+    with contextlib.closing(PieceFiles(tmp_path, "installation")) as files:
+        data = b"x" * (SMALL_BYTES + 1)
+        files.write([(b"name", piece_checksum(b"name", data), data)])
+        assert files.read_named([b"name"]) == [data]
+        flip(*tmp_path.glob("packs/*"), SMALL_BYTES)
+        assert files.read_named([b"name"]) == [None]
+
+
+def test_a_damaged_copy_of_object_metadata_counts_as_missing(tmp_path):
+    with contextlib.closing(EntryTable(tmp_path)) as table:
+        table.write([(b"a", 1, b"intact"), (b"b", 2, b"to be damaged")])
+    flip(path := tmp_path / "catalog.db", path.read_bytes().index(b"to be damaged"))
+    with contextlib.closing(EntryTable(tmp_path)) as table:
+        assert table.stamps([b"a", b"b"]) == [1, 0]
+        assert table.page(b"a", b"z")[0] == [(b"a", 1, b"intact")]
+
+
+@pytest.mark.parametrize(("pattern", "problem"), [("chunks/*/*", "is corrupt"), ("*.backup", "checksum mismatch")])
+def test_a_backup_is_not_restored_from_a_well_formed_file_of_another_backup(tmp_path, pattern, problem):
+    disk = Disk(tmp_path, 1024)
+    first = disk.back_up()
+    disk.data.reverse()
+    disk.incremental.clear()
+    disk.back_up()
+    own, other = sorted(tmp_path.glob(pattern))
+    own.write_bytes(other.read_bytes())
+    with pytest.raises(StorageError, match=problem):
+        disk.restored(first)

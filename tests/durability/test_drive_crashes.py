@@ -1,0 +1,124 @@
+"""Drive moves and staged resyncs leave one whole volume after a power cut, and no file that is never deleted."""
+
+import pytest
+from disk_rig import SIZE, first_bytes, open_files
+from drive_rig import Server
+from replica_rig import write
+
+from plasmacloud.vmc.storage.drives.links import Links, data_path
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+
+
+def server_with_volume(root, drive):
+    server = Server(root, drive)
+    server.files.create("", SIZE)
+    write(server.files.group, 0, b"a")
+    return server
+
+
+def clean_up(server):
+    """Empty the trash as a restarted server does, and return the volume files that are left on all drives."""
+    links = Links(server.root / "home")
+    links.recover()
+    for drive in server.drives.all:
+        links.empty_trash(drive.folder)
+    return [path for path in server.root.rglob("*.raw") if not path.is_symlink()]
+
+
+@pytest.mark.parametrize(("source", "target"), [("home", "a"), ("a", "b"), ("a", "home")])
+def test_a_move_keeps_the_writes_before_and_after_its_switch(crashes, monkeypatch, source, target):
+    server = server_with_volume(crashes.root, source)
+    volume = server.volume
+    # The move asks this under the write lock, after its preliminary syncs.
+    monkeypatch.setattr(server.files.staged, "is_sealed", lambda: volume.write(CHUNK_BYTES, 1, b"b"))
+    with crashes.recording("a..."):
+        server.move(target)
+        volume.sync()
+        crashes.acknowledge("ab..")
+        write(server.files.group, 0, b"c")
+        volume.sync()
+        crashes.acknowledge("cb..")
+        assert server.drives_with_data() == [target]
+
+    def recover():
+        assert clean_up(server) == [data_path(volume.path)]
+        return first_bytes(volume.path)
+
+    crashes.verify(recover)
+
+
+def test_a_move_of_a_stored_file_survives_a_kill_and_then_a_power_cut(crashes):
+    server = server_with_volume(crashes.root, "a")
+    path = server.volume.path
+    with crashes.recording("a..."):
+        server.mover("b").stored_file(path)
+
+    def recover():
+        assert clean_up(server) == [data_path(path)]
+        return first_bytes(path)
+
+    crashes.verify(recover)
+    crashes.verify_restarts(recover)
+
+
+def test_a_discarded_file_never_leaves_a_dangling_link(crashes):
+    server = server_with_volume(crashes.root, "a")
+    path = server.volume.path
+    with crashes.recording("a..."):
+        server.drives.links.discard(path)
+        server.drives_with_data()
+        crashes.acknowledge([])
+    crashes.verify(lambda: first_bytes(path) if path.is_symlink() else clean_up(server))
+
+
+def test_a_volume_on_a_new_drive_survives_with_its_serial_number(crashes):
+    for name in ("home", "a", "b"):
+        (crashes.root / name).mkdir()
+    with crashes.recording():
+        server = server_with_volume(crashes.root, "a")
+        server.volume.sync()
+        server.files.write_note(generation=1)
+        crashes.acknowledge(("a...", server.files.notes.serial))
+
+    def recover():
+        files = open_files(crashes.root / "home")
+        return (first_bytes(server.volume.path), files.notes.serial) if files.notes.generation else None
+
+    crashes.verify(recover)
+
+
+@pytest.mark.parametrize(("drive", "names"), [("home", ["", "data"]), ("a", [""])])
+def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, names):
+    files = Server(crashes.root, drive).files
+    volumes = [files.create(name, SIZE) for name in names]
+    for volume in volumes:
+        volume.write(0, 1, b"o")
+    files.group.checkpoint()
+    others = len(names) - 1
+
+    class LateWriter:
+        @property
+        def closed(self):
+            """Write after the preliminary sync, which is when the resync asks this."""
+            volumes[0].write(2 * CHUNK_BYTES, 1, b"n")
+            return False
+
+    with crashes.recording(["o..."] * len(names)):
+        files.staged.begin()
+        for volume in volumes:
+            volume.write(0, 1, b"n")
+        files.staged.apply(LateWriter())
+        crashes.acknowledge(["n.n."] + ["n..."] * others)
+        volumes[0].write(0, 1, b"x")
+        volumes[0].sync()
+        crashes.acknowledge(["x.n."] + ["n..."] * others)
+
+    def recover():
+        restarted = open_files(crashes.root / "home")
+        restarted.group.sync()
+        restarted.staged.recover()
+        return [first_bytes(volume.path) for volume in volumes]
+
+    crashes.verify(recover)
+    if not others:
+        crashes.verify_restarts(recover)

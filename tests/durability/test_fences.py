@@ -1,0 +1,169 @@
+"""A fence completes only when the old writer can change nothing more, and no reply outruns a replica."""
+
+import asyncio
+import errno
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from disk_rig import DISK, DiskServer, first_bytes, intercepted, stalled
+from nbd_client import Failed, Gone
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.storage import steps
+from plasmacloud.vmc.storage.replication.state import Adopt, CloseIncoming, Detach, MirrorState, StepDown
+from support.wait import wait_until_async
+
+FIRST = frozenset({1})
+_OBSERVE_S = 0.1
+"""How long something that must wait gets to finish wrongly. On a slow machine the tests miss a bug, but do not fail."""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that runs a test with a primary, its in-sync secondary and a connected guest."""
+
+    async def main(test):
+        async with DiskServer(tmp_path / "primary") as primary, DiskServer(tmp_path / "secondary") as secondary:
+            await primary.serve()
+            await primary.replicate_to(secondary)
+            async with primary.client() as guest:
+                await test(guest, primary=primary, secondary=secondary)
+
+    return lambda test: asyncio.run(main(test))
+
+
+async def is_waiting(task):
+    await asyncio.wait([task], timeout=_OBSERVE_S)
+    return not task.done()
+
+
+def failing(call, server):
+    return intercepted(call, server.path, Mock(side_effect=OSError(errno.EIO, "injected")))
+
+
+@pytest.mark.parametrize(
+    ("role", "step"),
+    [
+        ("primary", steps.Close(FIRST)),
+        ("primary", StepDown(FIRST)),
+        ("secondary", CloseIncoming(FIRST)),
+        ("secondary", Adopt(FIRST, 2)),
+    ],
+    ids=["close", "step down", "close incoming", "take over"],
+)
+def test_a_fence_waits_for_a_write_in_flight_which_is_never_acknowledged(run, role, step):
+    async def test(guest, **servers):
+        server = servers[role]
+        with stalled("pwrite", server.path) as begun:
+            writing = asyncio.create_task(guest.write(0, b"a"))
+            await wait_until_async(begun.is_set)
+            fence = asyncio.create_task(server.do(step))
+            assert await is_waiting(fence)
+            assert server.disk.state().open | server.disk.replica_state().incoming == FIRST
+        await fence
+        assert first_bytes(server.path) == "a..."
+        assert not server.disk.exports()
+        assert not server.pool.exports
+        assert role == "primary" or await is_waiting(writing)
+        await servers["primary"].do(StepDown(servers["primary"].disk.state().open))
+        with pytest.raises(Gone):
+            await writing
+
+    run(test)
+
+
+def test_a_write_that_waits_for_the_lock_during_a_fence_reaches_no_replica(run, monkeypatch):
+    async def test(guest, primary, secondary):
+        group, (export,) = primary.files.group, primary.disk.exports()
+        monkeypatch.setattr(group, "write_batch", Mock(wraps=group.write_batch))
+        with group.lock:
+            writing = asyncio.create_task(guest.write(0, b"a"))
+            await wait_until_async(lambda: group.write_batch.called)
+            fence = asyncio.create_task(primary.do(steps.Close(FIRST)))
+            with pytest.raises(Gone):
+                await writing
+        await fence
+        await wait_until_async(lambda: not export.connections)
+        assert first_bytes(primary.path) == first_bytes(secondary.path) == "...."
+
+    run(test)
+
+
+@pytest.mark.parametrize("role", ["primary", "secondary"])
+@pytest.mark.parametrize("request_kind", ["write", "fua", "flush"])
+def test_a_reply_waits_for_the_drive_of_each_replica(run, role, request_kind):
+    async def test(guest, **servers):
+        await guest.write(0, b"a")
+        with stalled("pwrite" if request_kind == "write" else "fdatasync", servers[role].path):
+            sent = guest.flush() if request_kind == "flush" else guest.write(0, b"b", fua=request_kind == "fua")
+            reply = asyncio.create_task(sent)
+            assert await is_waiting(reply)
+        await reply
+
+    run(test)
+
+
+@pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
+def test_a_write_that_fails_on_the_secondary_is_held_until_that_replica_is_detached(run, call):
+    async def test(guest, primary, secondary):
+        with failing(call, secondary):
+            reply = asyncio.create_task(guest.write(0, b"a", fua=True))
+            await wait_until_async(
+                lambda: reply.done() or primary.disk.mirrors()["secondary"].state is MirrorState.BROKEN
+            )
+        assert await is_waiting(reply)
+        await primary.do(Detach("secondary"))
+        await reply
+
+    run(test)
+
+
+def test_a_failed_sync_fails_all_later_flushes_and_is_recorded(run):
+    async def test(guest, primary, secondary):
+        await guest.write(0, b"a")
+        with failing("fdatasync", primary), pytest.raises(Failed):
+            await guest.flush()
+        with pytest.raises(Failed):
+            await guest.flush()
+        assert primary.disk.state().lost_generation == 1
+        await wait_until_async(lambda: primary.files.notes.failed)
+        assert primary.pool.files.notes()[DISK].unflushed == ("", 1)
+
+    run(test)
+
+
+def test_a_secondary_whose_last_sync_fails_does_not_take_over(run):
+    async def test(guest, primary, secondary):
+        await guest.write(0, b"a")
+        with failing("fdatasync", secondary):
+            await secondary.do(Adopt(FIRST, 2))
+        state = secondary.disk.replica_state()
+        assert (state.failed, state.copied, state.epoch) == (True, True, 1)
+
+    run(test)
+
+
+@pytest.mark.parametrize("terms", [[None, None], [1, None], [1, 2]])
+def test_a_primary_that_was_replaced_before_or_during_a_capture_refuses_it(run, terms):
+    async def test(guest, primary, secondary):
+        primary.pool.term_of = AsyncMock(side_effect=[1, 1, *terms])
+        (await primary.disk.capture()).close()
+        with pytest.raises(PlasmaError, match="not served by this server"):
+            await primary.disk.capture()
+
+    run(test)
+
+
+@pytest.mark.parametrize(
+    "doubt", [{}, {"shared": True}, {"unopened": True}, {"unflushed": ("another boot", 1)}], ids=str
+)
+def test_a_restarted_server_reopens_an_export_only_if_nothing_can_have_superseded_it(tmp_path, doubt):
+    async def main():
+        async with DiskServer(tmp_path) as server:
+            await server.serve()
+            await server.files.note(**doubt)
+        async with DiskServer(tmp_path) as restarted:
+            await restarted.disk.reopen()
+            assert bool(restarted.pool.exports) == (not doubt)
+
+    asyncio.run(main())

@@ -1,0 +1,72 @@
+"""What a guest's NBD request or a replication step has confirmed survives a power cut of every replica."""
+
+import asyncio
+
+import pytest
+from disk_rig import DiskServer, first_bytes, open_files
+
+from plasmacloud.vmc.storage.replication.state import Adopt
+
+
+@pytest.mark.parametrize("mode", ["flush", "fua", "write-through"])
+def test_a_durable_write_survives_on_the_primary_and_on_both_secondaries(crashes, mode):
+    async def record():
+        async with (
+            DiskServer(crashes.root / "a", shared=mode == "write-through") as primary,
+            DiskServer(crashes.root / "b") as second,
+            DiskServer(crashes.root / "c") as third,
+        ):
+            await primary.serve()
+            await primary.replicate_to(second)
+            await primary.replicate_to(third, epoch=2)
+            async with primary.client() as guest:
+                with crashes.recording("...."):
+                    for letter in "ab":
+                        await guest.write(0, letter.encode(), fua=mode == "fua")
+                        if mode == "flush":
+                            await guest.flush()
+                        crashes.acknowledge(f"{letter}...")
+        return primary.path, second.path, third.path
+
+    paths = asyncio.run(record())
+    crashes.verify(lambda: set(map(first_bytes, paths)), accepts=lambda allowed, found: found <= {*allowed})
+
+
+def test_a_new_secondary_counts_as_complete_only_when_its_data_is_durable(crashes, tmp_path):
+    async def record():
+        async with DiskServer(tmp_path / "a") as primary, DiskServer(crashes.root) as secondary:
+            await primary.serve()
+            async with primary.client() as guest:
+                await guest.write(0, b"a")
+            with crashes.recording():
+                await primary.replicate_to(secondary)
+                crashes.acknowledge("a...")
+
+    def recover():
+        files = open_files(crashes.root)
+        return first_bytes(files.group.volumes[""].path) if files.sizes and not files.notes.partial else None
+
+    asyncio.run(record())
+    crashes.verify(recover)
+
+
+@pytest.mark.parametrize("event", ["primary stops", "secondary stops", "secondary takes over"])
+def test_the_metadata_says_that_nothing_is_unflushed_only_when_that_is_true(crashes, event):
+    async def record():
+        async with DiskServer(crashes.root / "primary") as primary, DiskServer(crashes.root / "secondary") as secondary:
+            await primary.serve()
+            await primary.replicate_to(secondary)
+            server = primary if event == "primary stops" else secondary
+            with crashes.recording("may have lost writes"):
+                async with primary.client() as guest:
+                    await guest.write(0, b"a")
+                await (server.disk.stop() if "stops" in event else server.do(Adopt(frozenset({1}), 2)))
+                crashes.acknowledge("a...")
+        return server
+
+    def recover():
+        notes = open_files(crashes.root / server.name).notes
+        return "may have lost writes" if notes.unflushed or notes.boot_id else first_bytes(server.path)
+
+    server = asyncio.run(record())
+    crashes.verify(recover)

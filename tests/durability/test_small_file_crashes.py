@@ -1,0 +1,93 @@
+"""Keys, identities and settings survive a power cut, together with the directory entries that lead to them."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from plasmacloud.base.files.durable_file import durable_file
+from plasmacloud.base.files.identity import accept_replacement, claim, claim_locally
+from plasmacloud.base.files.machine_roster import write_roster
+from plasmacloud.base.pki import init_authority, request_certificate
+from plasmacloud.cli.cluster.from_backup import write_files
+from plasmacloud.cli.common.named_file import private_file
+from plasmacloud.cli.iam.audit import _Memory
+from plasmacloud.cluster import systemd
+from plasmacloud.cluster.acceptance.flush_probe import FlushProbe
+from plasmacloud.cluster.bootstrap import mark_restored
+from plasmacloud.cluster.endpoint_list import write_endpoints
+from plasmacloud.cluster.links.service import _write_addresses
+from plasmacloud.cluster.machine_file import write_machine
+from plasmacloud.cluster.supervisor import releases
+from plasmacloud.iam.client.credentials import write_credentials
+from plasmacloud.operations.backup.encryption import make_key
+from plasmacloud.operations.maintenance import installation
+from plasmacloud.prismnet.credentials import Credentials
+from plasmacloud.vmc.storage.rbd.pool_files import write_config
+
+
+def save_download(root):
+    with private_file(root / "snapshot") as file:
+        file.write(b"data")
+
+
+def probe_flushes(root):
+    (probe := FlushProbe("n1", root)).begin("id", [root / "mount"])
+    probe.write(SimpleNamespace(id="id", number=1))
+
+
+WRITERS = {
+    "keys": lambda root: init_authority(root / "etc" / "pki"),
+    "machine key": lambda root: request_certificate(root / "etc" / "pki", "n1"),
+    "restored keys": lambda root: write_files(root / "etc" / "server.toml", {"pki/ca.key": b"key"}, authority=True),
+    "restore marker": lambda root: mark_restored(SimpleNamespace(directory=root / "data")),
+    "backup key": lambda root: make_key(root / "backup.key"),
+    "configuration": lambda root: write_machine(root / "etc" / "plasma" / "server.toml", 'name = "n1"'),
+    "endpoints": lambda root: write_endpoints(root / "endpoints", ["10.0.0.1:2379"]),
+    "link addresses": lambda root: _write_addresses(root, {"n1": ["10.0.0.1"]}),
+    "roster": lambda root: write_roster(root / "roster", {"key": "n1"}),
+    "drive identity": lambda root: claim_locally(root / "mount" / "pool", root / "memory", what="drive"),
+    "replaced drive": lambda root: accept_replacement(root / "pool"),
+    "claimed replacement": lambda root: (accept_replacement(root), claim(root, "old", what="drive")),
+    "release": lambda root: releases.accept(root, releases.Release("/opt/release")),
+    "unit drop-in": lambda root: systemd._write_if_changed(root / "unit.d" / "drop-in", "text"),
+    "login": lambda _: write_credentials({"token": "secret"}),
+    "audit head": lambda _: (write_credentials({}), _Memory().keep("log", "head")),
+    "network keys": Credentials("authority", "certificate", "key").write_to,
+    "Ceph pool": lambda root: write_config(root / "pool", {"pool": "rbd"}),
+    "download": save_download,
+    "flush probe": probe_flushes,
+}
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_everything_that_a_writer_leaves_is_durable_when_it_returns(crashes, monkeypatch, writer):
+    def tree():
+        return {path: path.is_file() and path.read_bytes() for path in crashes.root.rglob("*")}
+
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(crashes.root))
+    (crashes.root / "mount").mkdir()
+    with crashes.recording(before := tree()):
+        WRITERS[writer](crashes.root)
+        crashes.acknowledge(after := tree())
+    assert after != before
+    crashes.verify(tree, accepts=lambda allowed, found: before in allowed or found == after)
+
+
+def test_an_installed_release_is_complete_once_it_has_its_marker(crashes):
+    program = crashes.root / "release" / "program"
+
+    def install(text):
+        installation._create(program.parent, lambda directory: (directory.mkdir(), program.write_text(text)))
+        return program.read_text()
+
+    with crashes.recording("installed again"):
+        crashes.acknowledge(install("installed once"))
+    crashes.verify(lambda: install("installed again"))
+
+
+def test_an_interrupted_write_leaves_only_the_old_file(tmp_path):
+    file = tmp_path / "key"
+    file.write_text("old")
+    with pytest.raises(KeyboardInterrupt), durable_file(file):
+        raise KeyboardInterrupt
+    assert {path: path.read_text() for path in tmp_path.iterdir()} == {file: "old"}

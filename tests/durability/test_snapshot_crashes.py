@@ -1,0 +1,106 @@
+"""Snapshots, images and the volumes that are made from them are whole or absent after a power cut."""
+
+import asyncio
+import shutil
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+from disk_rig import DISK, open_files
+from drive_rig import Server
+
+from plasmacloud.vmc.model.snapshots import new_snapshot_id
+from plasmacloud.vmc.service.snapshots import copies
+from plasmacloud.vmc.storage.images import provisioning, volume_io
+from plasmacloud.vmc.storage.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.images.importing import _IncomingImage
+from plasmacloud.vmc.storage.images.versions import read_versions
+from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, clone_file
+from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
+from plasmacloud.vmc.storage.snapshots.importing import _receive_volumes
+
+DATA = b"data" * 256
+SNAPSHOT = new_snapshot_id("0" * 32)
+
+
+@pytest.fixture
+def source(tmp_path):
+    (path := tmp_path / "source.raw").write_bytes(DATA)
+    return path
+
+
+def read(path):
+    return path.read_bytes() if path.exists() else None
+
+
+async def receive(path):
+    writes = [SimpleNamespace(volume="", extents=extents) for extents in ([(0, len(DATA))], [])]
+    session = AsyncMock(**{"receive.side_effect": writes, "receive_bytes.return_value": DATA})
+    await _receive_volumes({"": path}, {"": len(DATA)}, session)
+
+
+@pytest.mark.parametrize(("drive", "method"), [("home", "copy"), ("home", "reflink"), ("a", "import")])
+def test_a_snapshot_is_whole_from_its_publication_until_its_removal(crashes, monkeypatch, source, drive, method):
+    monkeypatch.setattr(volume_io, "reflink", shutil.copyfile if method == "reflink" else lambda *_: False)
+    files = SnapshotFiles(crashes.root / "home", Server(crashes.root, drive).drives)
+    with crashes.recording([]):
+        files.begin(SNAPSHOT, DISK)
+        path = files.allocate(SNAPSHOT, DISK, {"": len(DATA)})[""]
+        asyncio.run(receive(path) if method == "import" else clone_file(source, path, CopyProgress()))
+        files.publish(SNAPSHOT)
+        crashes.acknowledge([(DISK, DATA)])
+        files.remove(SNAPSHOT)
+        crashes.acknowledge([])
+    crashes.verify(lambda: [(disk, read(files.path(name, ""))) for name, (disk, _) in files.stored().items()])
+
+
+def test_a_repair_of_a_snapshot_survives(crashes):
+    (path := SnapshotFiles(crashes.root).path(SNAPSHOT, "")).parent.mkdir(parents=True)
+    path.write_bytes(b"damaged")
+    with crashes.recording(b"damaged"), StoredFiles(crashes.root).open(path) as file:
+        file._rewrite(0, b"correct")
+        crashes.acknowledge(b"correct")
+    crashes.verify(path.read_bytes)
+
+
+@pytest.mark.parametrize("image", ["", "linux"])
+def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, source, image):
+    monkeypatch.setattr(provisioning, "obtain_linux_image", AsyncMock(return_value=source))
+    files = open_files(crashes.root)
+
+    async def make():
+        async with files.making("") as target:
+            await provisioning.make_disk(None, files.directory.images, image, 1 << 20, target, progress=str, lock=-1)
+
+    with crashes.recording():
+        asyncio.run(make())
+        crashes.acknowledge((DATA if image else b"").ljust(1 << 20, b"\0"))
+    crashes.verify(lambda: read(files.directory.path(DISK)))
+
+
+def test_an_image_survives_with_its_version_and_stays_deleted(crashes, monkeypatch):
+    (directory := crashes.root / "images").mkdir()
+    catalog = ImageCatalog(None, "pool", directory, None)
+    monkeypatch.setattr(catalog, "_publish", AsyncMock())
+    with crashes.recording((None, [])), catalog.draft("debian") as draft:
+        (incoming := _IncomingImage(draft)).add(DATA)
+        incoming.finish()
+        asyncio.run(catalog.add("debian", draft, ".raw", "v1", replace=False))
+        crashes.acknowledge((DATA, ["debian"]))
+        asyncio.run(catalog.delete("debian"))
+        crashes.acknowledge((None, []))
+    crashes.verify(
+        lambda: (read(directory / "debian.raw"), list(read_versions(directory))),
+        accepts=lambda allowed, found: found in (*allowed, (allowed[-1][0], allowed[0][1])),  # The file changes first.
+    )
+
+
+@pytest.mark.parametrize("kind", ["raw", "qcow2"])
+def test_an_exported_volume_survives(crashes, monkeypatch, source, kind):
+    monkeypatch.setattr(copies, "find_qemu", object)
+    monkeypatch.setattr(copies, "write_image", AsyncMock(side_effect=lambda _, raw, out, kind: shutil.copy(raw, out)))
+    with crashes.recording():
+        asyncio.run(copies.export_volume(FileSource({"": source}), "", crashes.root / "export", kind, lambda *_: None))
+        crashes.acknowledge(DATA)
+    crashes.verify(lambda: read(crashes.root / "export"))

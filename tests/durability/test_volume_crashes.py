@@ -1,0 +1,170 @@
+"""A volume keeps its flushed writes through a power cut, and its change log and checksums stay truthful."""
+
+import errno
+import os
+from unittest.mock import Mock
+
+import pytest
+from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
+from replica_rig import OPEN, checksum, write
+
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
+from plasmacloud.vmc.storage.rollback import restore_volume
+
+
+@pytest.fixture
+def files(crashes):
+    files = open_files(crashes.root)
+    files.create("", SIZE)
+    return files
+
+
+@pytest.mark.parametrize(
+    "persist",
+    [
+        pytest.param(lambda group, volume: group.flush_and_wait(volume), id="flush"),
+        pytest.param(lambda group, _: group.sync(), id="sync"),
+        pytest.param(lambda _, volume: volume.sync_quietly(), id="background sync"),
+        pytest.param(lambda group, _: group.checkpoint(), id="checkpoint"),
+        pytest.param(lambda _, volume: volume.seal(), id="seal"),
+        pytest.param(lambda group, _: group.close(), id="close"),
+        pytest.param(lambda group, _: group.reset(), id="reset"),
+    ],
+)
+def test_writes_and_discards_survive_once_they_are_synced(crashes, files, persist):
+    group, volume = files.group, files.group.volumes[""]
+    with crashes.recording("...."):
+        for data, expected in ((b"a", "a..."), (None, "....")):
+            group.write(OPEN, volume, 0, 1, data, int)
+            persist(group, volume)
+            crashes.acknowledge(expected)
+    crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_a_flush_after_a_restart_covers_the_writes_of_the_killed_process(crashes, files):
+    with crashes.recording("...."):
+        write(files.group, 0, b"a")
+        open_files(crashes.root).group.sync()
+        crashes.acknowledge("a...")
+    crashes.verify(lambda: first_bytes(files.directory.path(DISK)))
+
+
+def test_a_write_that_arrives_during_a_sync_is_covered_by_the_next_one(crashes, files, monkeypatch):
+    volume = files.group.volumes[""]
+    write(files.group, 0, b"a")
+    with crashes.recording("a..."):
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fdatasync", lambda _: write(files.group, 0, b"b"))
+            volume.sync()
+        volume.sync()
+        crashes.acknowledge("b...")
+    crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_growth_a_repair_and_a_rollback_survive(crashes, files, tmp_path):
+    group, volume = files.group, files.group.volumes[""]
+    (snapshot := tmp_path / "snapshot.raw").write_bytes(b"s")
+    volume.sync()
+    with crashes.recording("...."):
+        group.grow(volume, SIZE + CHUNK_BYTES)
+        crashes.acknowledge(".....")
+        volume.rewrite(0, b"r".ljust(CHUNK_BYTES, b"\0"))
+        crashes.acknowledge("r....")
+        restore_volume(group, OPEN, volume, snapshot, 0, int)
+        crashes.acknowledge("s....")
+    crashes.verify(lambda: first_bytes(volume.path))
+
+
+def _write_with_failing_log(group, volume):
+    with intercepted("pwrite", volume.path.with_suffix(".changes"), Mock(side_effect=OSError(errno.EIO, "injected"))):
+        write(group, 2 * CHUNK_BYTES, b"x")
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(lambda group, _: group.checkpoint(), id="checkpoint"),
+        pytest.param(lambda _, volume: checksum(volume), id="checksums"),
+        pytest.param(lambda group, _: group.close(), id="close"),
+        pytest.param(
+            lambda group, volume: (group.checkpoint(), _write_with_failing_log(group, volume)), id="log fails"
+        ),
+    ],
+)
+def test_the_change_log_lists_every_changed_chunk_and_no_stale_checksum_is_valid(crashes, files, event):
+    group, volume = files.group, files.group.volumes[""]
+    write(group, 0, b"a")
+    group.checkpoint()
+    checksum(volume)
+    (first,) = volume.checkpoints()
+    with crashes.recording():
+        write(group, CHUNK_BYTES, b"b")
+        event(group, volume)
+        volume.write(0, 1, b"c")
+
+    def recover():
+        volume = open_files(crashes.root).group.volumes[""]
+        for checkpoint in volume.checkpoints():
+            then, now = "a..." if checkpoint == first else "ab..", first_bytes(volume.path)
+            listed = {chunk for region in volume.regions(checkpoint) for chunk in volume.chunks(checkpoint, region)}
+            assert listed >= {chunk for chunk in range(4) if then[chunk] != now[chunk]}
+        checksums = volume.valid_checksums(range(4), SIZE)
+        assert not mismatches(0, volume.read(0, SIZE), checksums)
+        return bool(checksums and volume.checkpoints())
+
+    assert any(crashes.verify(recover, accepts=lambda *_: True))
+
+
+def test_a_checkpoint_survives_and_lost_checksums_are_computed_again(crashes, files):
+    checksum(files.group.volumes[""])
+    with crashes.recording(0):
+        write(files.group, 0, b"a")
+        files.group.checkpoint()
+        crashes.acknowledge(1)
+        checksum(files.group.volumes[""])
+
+    def recover():
+        checksum(volume := open_files(crashes.root).group.volumes[""])
+        assert volume.valid_checksums(range(1), SIZE) or first_bytes(volume.path) == "...."
+        return len(volume.checkpoints())
+
+    crashes.verify(recover)
+
+
+def test_a_new_pool_keeps_its_volumes_its_generation_and_their_deletion(crashes):
+    directory = crashes.root / "new" / "pool"
+    with crashes.recording(([], 0)):
+        files = open_files(directory)
+        files.create("", SIZE)
+        crashes.acknowledge(([""], 0))
+        for generation in (1, 2):
+            files.write_note(generation=generation)
+            crashes.acknowledge(([""], generation))
+        files.create("data", SIZE)
+        crashes.acknowledge((["", "data"], 2))
+        files.remove_volume("data")
+        crashes.acknowledge(([""], 2))
+    crashes.verify(lambda: (sorted((files := open_files(directory)).sizes), files.notes.generation))
+
+
+def test_a_disk_that_is_being_deleted_never_has_volumes_without_its_generation(crashes, files):
+    files.create("data", SIZE)
+    files.write_note(generation=7)
+    with crashes.recording(7):
+        files.remove()
+        crashes.acknowledge(0)
+
+    def recover():
+        files = open_files(crashes.root)
+        assert files.notes.generation or not files.sizes
+        return files.notes.generation
+
+    crashes.verify(recover)
+
+
+def test_a_server_keeps_the_name_under_which_it_registers(crashes, files):
+    path = crashes.root / "server"
+    with crashes.recording(False):
+        crashes.acknowledge(files.directory.server_name())
+    crashes.verify(lambda: path.exists() and files.directory.server_name())

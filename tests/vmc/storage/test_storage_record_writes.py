@@ -1,0 +1,82 @@
+"""A storage server writes a record only if the reasons for it still hold, and only after its grants have expired."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+from vm_cluster import Cluster
+
+from plasmacloud.base.boot_id import boot_id
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Copies, Export, VmSpec, disk_name
+from plasmacloud.vmc.storage import grant_server
+from plasmacloud.vmc.storage.record_view import RecordView
+from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit
+from plasmacloud.vmc.storage.server import PoolServer
+from plasmacloud.vmc.storage.steps import Write
+
+UUID = "uuid-of-web"
+DISK = disk_name("web", UUID)
+FENCE = Write(Export(uuid=UUID, generation=2, name="export"))
+TAKEN_OVER = Copies(vm="web", uuid=UUID, pool="default", epoch=2, server="b", holders=("a", "b"))
+
+
+class Server(PoolServer):
+    """The record writing of the server "b", on a store in memory whose changes it sees at once."""
+
+    def __init__(self, grants=None):
+        (cluster := Cluster()).launch("web")
+        cluster.settle()
+        cluster.put(COPIES + DISK, Copies(vm="web", uuid=UUID, pool="default", epoch=1, server="a"))
+        self.store, self._server, self._records = cluster.store, "b", RecordView(self, grants)
+        self.store.transactions = 0
+        self.disk = SimpleNamespace(name=DISK, incarnation="1", confirm=AsyncMock(return_value=True), run=AsyncMock())
+        self.rewrite(EXPORTS + "web")
+
+    def rewrite(self, key):
+        self.store.put(key, self.store.view[key].value)
+        self._records.mirror = AsyncMock(current=self.store.view, revision=self.store.revision)
+        return True
+
+    async def txn(self, txn):
+        return SimpleNamespace(succeeded=self.store.commit(txn), header=self.store)
+
+    def commits(self, step):
+        (vm,) = self._records.vms("web")
+        asyncio.run(self._execute(vm, self.disk, step, 0.0))
+        return self.store.transactions == 1
+
+
+@pytest.mark.parametrize(
+    ("step", "key"),
+    [
+        pytest.param(FENCE, COPIES + DISK, id="fence proof of a replaced primary"),
+        pytest.param(Commit(TAKEN_OVER), COPIES + DISK, id="replicas"),
+        pytest.param(Commit(TAKEN_OVER, takes_over=True), COPIES + DISK, id="takeover by a dropped replica"),
+        pytest.param(Commit(TAKEN_OVER, takes_over=True), OWNERS + "web", id="takeover for an old generation"),
+        pytest.param(AmendSpec(VmSpec(name="web", uuid=UUID, image="")), VMS + "web", id="specification"),
+    ],
+)
+def test_a_write_is_refused_if_its_record_changes_after_the_decision(step, key):
+    server = Server()
+    server.disk.confirm.side_effect = lambda: server.rewrite(key)
+    assert not server.commits(step)
+    server.disk.run.assert_not_called()
+    server.disk.confirm.side_effect = None
+    assert server.commits(step)
+
+
+def test_nothing_is_written_unless_the_worker_confirms_the_state_of_the_disk():
+    server = Server()
+    server.disk.confirm.return_value = False
+    assert not server.commits(FENCE)
+
+
+@pytest.mark.parametrize("step", [FENCE, Commit(TAKEN_OVER)], ids=["fence proof", "new replica"])
+def test_a_write_waits_for_the_grants_of_the_previous_process(tmp_path, monkeypatch, step):
+    (marker := tmp_path / "marker").write_text(f"{boot_id()} 1001")
+    monkeypatch.setattr(grant_server, "boottime_s", lambda: 1000)
+    server, waits = Server(grant_server.GrantServer(None, "b", marker)), []
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock(side_effect=lambda s: waits.append((s, server.store.transactions))))
+    assert server.commits(step)
+    assert waits == [(1, 0)]
