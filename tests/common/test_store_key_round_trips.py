@@ -25,8 +25,9 @@ from plasmacloud.operations.backup.selection import Selection
 from plasmacloud.operations.maintenance.departure import forget_directories_of
 from plasmacloud.vmc.ec2.key_pairs import key_id
 from plasmacloud.vmc.ec2.listing import Listing, select
-from plasmacloud.vmc.ec2.records import Record, prefix_of
+from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import ProjectView
+from plasmacloud.vmc.model.ec2_keys import prefix_of
 
 few = settings(max_examples=30, deadline=None)
 

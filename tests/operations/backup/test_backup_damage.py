@@ -20,7 +20,7 @@ from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.coverage import Coverage, describe_gaps
 from plasmacloud.operations.backup.creation import take_backup
 from plasmacloud.operations.backup.destinations import FolderDestination
-from plasmacloud.operations.backup.integrity import check_source, due_for_scrub, verify_backup
+from plasmacloud.operations.backup.integrity import OTHER_KEY, check_source, due_for_scrub, verify_backup
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.records import BY_COMMAND, BY_SCHEDULE, BY_USER, Report
 from plasmacloud.operations.backup.reports import with_listings
@@ -182,6 +182,16 @@ def test_a_wrong_key_is_not_recorded_as_damage(tmp_path):
     backup = asyncio.run(vm.back_up())
     assert "not checked" in asyncio.run(vm.verify(b"1" * 32))[0]
     assert asyncio.run(vm.good()) == [backup]
+
+
+@pytest.mark.parametrize("key", [b"1" * 32, None])
+@pytest.mark.parametrize("lost", ["*.backup", "chunks/*/*"])
+def test_a_backup_under_another_key_fails_only_if_it_is_damaged(tmp_path, key, lost):
+    vm = Vm(tmp_path)
+    asyncio.run(vm.back_up())
+    assert asyncio.run(vm.verify(key)) == [OTHER_KEY]
+    next(tmp_path.glob(lost)).unlink()
+    assert "cannot be restored" in asyncio.run(vm.verify(key))[0]
 
 
 def test_old_backups_are_reread_after_a_month(tmp_path):

@@ -32,10 +32,10 @@ from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2 import images, jobs
 from plasmacloud.vmc.ec2.authentication import read_key
-from plasmacloud.vmc.ec2.records import PREFIX
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.configuration import Configuration
+from plasmacloud.vmc.model.ec2_keys import PREFIX
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.task_history import TaskFilter, read_history

@@ -8,7 +8,7 @@ from botocore.exceptions import ClientError
 from plasmacloud.common.authorization.records import API_TOKENS, CHANGES, PROJECTS, ApiToken, Change, Project
 from plasmacloud.common.network_model.changes import change, end_trial
 from plasmacloud.common.network_model.incarnations import Incarnations
-from plasmacloud.common.network_model.references import unassigned
+from plasmacloud.common.network_model.references import references_to, unassigned
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import (
     FloatingAddress,
@@ -29,16 +29,19 @@ from plasmacloud.lightningstor.metadata.project_quotas import ProjectQuotas
 from plasmacloud.operations.backup.quota import admit_backup
 from plasmacloud.operations.backup.records import BY_SCHEDULE, BY_USER, Backup
 from plasmacloud.vmc.ec2 import call as calls
-from plasmacloud.vmc.ec2.records import derived_id, prefix_of
+from plasmacloud.vmc.ec2.records import derived_id
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
+from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits, read_quota
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
+from plasmacloud.vmc.service.vms import associations
 from plasmacloud.vmc.service.vms.memberships import read_groups
 from plasmacloud.vmc.storage.images import allowance
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from support.cli import Cli
 
 LAN = {"lan": Network("10.0.0.0/24")}
 
@@ -61,7 +64,7 @@ def set_limits(cloud, project, **limits):
 
 
 @pytest.mark.parametrize("confirm", [True, False])
-def test_a_deleted_vm_leaves_no_reference_even_in_an_unconfirmed_change(cloud, confirm):
+def test_a_deleted_vm_keeps_its_declared_references_even_in_an_unconfirmed_change(cloud, confirm):
     project = cloud.add_project()
     web = f"web@{project}"
     add(
@@ -80,10 +83,73 @@ def test_a_deleted_vm_leaves_no_reference_even_in_an_unconfirmed_change(cloud, c
     assert web not in cloud.do(read_state).members
     cloud.do(lambda client: end_trial(client, keep=confirm, project=project))
     topology = cloud.do(read_state).topology
-    assert topology.group[f"ssh@{project}"].members == (f"future@{project}",)
-    assert topology.balancer[f"front@{project}"].members == ()
-    assert topology.floating[web].to == unassigned(web)
+    assert topology.group[f"ssh@{project}"].members == (web, f"future@{project}")
+    assert topology.balancer[f"front@{project}"].members == (web,)
+    assert topology.floating[web].to == web
     assert cloud.do(vms.read_inventory).vms[follower.name].spec.after == ()
+
+
+@pytest.mark.parametrize(("number", "origin"), list(enumerate(["command", "ec2", "ec2 of release 0.4.0"])))
+def test_associations_made_through_the_ec2_api_end_with_their_instance(cloud, number, origin):
+    project = cloud.add_project()
+    web, ec2 = f"web@{project}", cloud.ec2(project)
+    add(
+        cloud,
+        project,
+        network=LAN,
+        router={"gw": Router(("lan",), f"192.0.2.{220 + number}/24")},
+        group={"declared": SecurityGroup(("web",), ("tcp/22",)), "joined": SecurityGroup((), ("tcp/22",))},
+        floating={"www": FloatingAddress(f"192.0.2.{224 + number}", "nobody")},
+        balancer={"front": LoadBalancer("10.0.0.100", 80, ("web",))},
+    )
+    if origin == "command":
+        launch(cloud, web, network="lan")
+    else:
+        subnet = ec2.describe_subnets(Filters=[{"Name": "cidr-block", "Values": ["10.0.0.0/24"]}])["Subnets"][0]
+        named = [{"ResourceType": "instance", "Tags": [{"Key": "Name", "Value": "web"}]}]
+        size = {"InstanceType": "c1m64mb", "MinCount": 1, "MaxCount": 1}
+        ec2.run_instances(ImageId="ticker", SubnetId=subnet["SubnetId"], TagSpecifications=named, **size)
+    instance = ec2.describe_instances()["Reservations"][0]["Instances"][0]["InstanceId"]
+    groups = {it["GroupName"]: it["GroupId"] for it in ec2.describe_security_groups()["SecurityGroups"]}
+    ec2.modify_instance_attribute(InstanceId=instance, Groups=[groups["declared"], groups["joined"]])
+    ec2.associate_address(InstanceId=instance, AllocationId=ec2.describe_addresses()["Addresses"][0]["AllocationId"])
+    assert len(references_to(cloud.do(read_state).topology, web)) == 4
+    kept = {("group", f"declared@{project}"), ("balancer", f"front@{project}")}
+    keys = associations.PREFIX + cloud.do(vms.read_inventory).vms[web].spec.uuid
+    if origin.endswith("0.4.0"):
+        cloud.do(lambda client: client.delete(keys, prefix=True))
+        kept.remove(("group", f"declared@{project}"))
+
+    closed = {"declared": SecurityGroup(("web",)), "joined": SecurityGroup(("web",))}
+    assert add(cloud, project, trial_s=600, group=closed).trial_s
+    cloud.do(lambda client: vms.delete(client, web, force=True))
+    state = cloud.do(read_state)
+    assert references_to(state.topology, web) == references_to(state.confirmed, web) == kept
+    assert state.topology.floating[f"www@{project}"].to == unassigned(f"www@{project}")
+    assert not cloud.do(lambda client: client.get(keys, prefix=True)).kvs
+    cloud.do(lambda client: end_trial(client, keep=False, project=project))
+
+
+def test_the_delete_command_says_where_the_name_stays(cloud, vm_store):
+    project = cloud.add_project()
+    add(cloud, project, network=LAN, group={"ssh": SecurityGroup(("web",), ("tcp/22",))})
+    launch(cloud, f"web@{project}", network="lan", running=False)
+    result = Cli(env={"PLASMA_ENDPOINTS": ",".join(vm_store.endpoints)})("vm", "delete", f"web@{project}")
+    assert result.exit_code == 0, result.output
+    assert f"stays in the security group ssh@{project}" in result.stderr
+
+
+def test_passing_the_default_of_within_equals_omitting_it(cloud, vm_store):
+    name = launch(cloud, f"web@{cloud.add_project()}", running=False).name
+    for flags, timeout_s in (((), 0), (("--within", "5m"), 300), (("--within", "1m"), 0)):
+        Cli(env={"PLASMA_ENDPOINTS": ",".join(vm_store.endpoints)}).ok("vm", "stop", name, *flags)
+        assert cloud.do(vms.read_inventory).vms[name].spec.shutdown_timeout_s == timeout_s
+
+
+def test_a_stopped_vm_that_fits_no_host_is_created_with_a_warning(cloud):
+    warnings = []
+    launch(cloud, f"big@{cloud.add_project()}", memory_mib=1 << 30, running=False, warn=warnings.append)
+    assert any("no host is large enough" in warning for warning in warnings)
 
 
 def test_a_deleted_port_leaves_its_groups(cloud):
@@ -116,6 +182,8 @@ def test_a_clone_is_as_protected_as_its_original(cloud, monkeypatch):
         return cloud.do(read_state).topology.groups_of(name)
 
     assert list(groups_of_clone(f"copy@{project}")) == [f"ssh@{project}"]
+    cloud.do(lambda client: vms.delete(client, f"copy@{project}"))
+    assert cloud.do(read_state).topology.group[f"ssh@{project}"].members == (original.name,)
     with pytest.raises(vms.VmError, match="cannot enforce"):
         groups_of_clone(f"copy@{other}")
     add(cloud, other, network=LAN, group={"ssh": SecurityGroup(allow=("any",))})

@@ -13,7 +13,7 @@ from plasmacloud.flaredb.records import TENANTS
 from plasmacloud.iam import project_contents
 from plasmacloud.lightningstor.records import BUCKETS
 from plasmacloud.prismnet.northbound import desired_rows
-from plasmacloud.vmc.ec2.records import PREFIX as EC2
+from plasmacloud.vmc.model.ec2_keys import PREFIX as EC2
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms import BadName, check_name

@@ -46,7 +46,8 @@ def verify(
 
     With BACKUP, only that backup is verified, and with --of alone the source's newest one.
 
-    Exit code 7 means that a backup cannot be restored, or could not be checked.
+    Exit code 7 means that a backup cannot be restored, or could not be checked. Backups under another key fail only if
+    their checksum is wrong or a chunk is missing, but the key must open the newest backup of the store.
     """
     from plasmacloud.common.tasks.recorder import recording
     from plasmacloud.operations.backup.destinations import stored_sources
@@ -66,7 +67,7 @@ def verify(
                 if single:
                     await _verify_one(client, top.below(of), selection.source(of), name, key, boot=boot)
                 else:
-                    await _verify_all(client, top, selection, sources, key)
+                    task.result = await _verify_all(client, top, selection, sources, key)
         finally:
             await _update_status(client, settings, top, sources)
 
@@ -94,19 +95,27 @@ async def _verify_one(
 
 async def _verify_all(
     client: "Client", top: "BackupDestination", selection: "Selection", sources: list[str], key: bytes | None
-) -> None:
-    from plasmacloud.operations.backup.integrity import check_source
+) -> str:
+    from plasmacloud.operations.backup.integrity import OTHER_KEY, check_source
 
-    verified = problems = 0
+    results = []
     for source in sources:
         async for name, problem in check_source(client, top.below(source), selection.source(source), key):
             click.echo(f"{source or 'store'}: {name}: {problem or 'verified'}")
-            verified, problems = verified + (not problem), problems + bool(problem)
+            results.append(problem)
+    verified, unopened = results.count(""), results.count(OTHER_KEY)
+    problems = len(results) - verified - unopened
     if problems:
         hint = "the next backup stores damaged data again; see `plasma backup status`"
-        raise StorageError(f"{problems} of {verified + problems} backups did not pass", hint=hint)
+        raise StorageError(f"{problems} of {len(results)} backups did not pass", hint=hint)
+    if unopened and not verified:
+        raise StorageError(f"all backups in {top} need another key", hint="pass it with --key-file")
     if not verified:
         raise ConfigError(f"there are no backups in {top}", hint="check the location")
+    if not unopened:
+        return "the backups can be restored"
+    errors.say(summary := f"{verified} of {len(results)} backups were verified; the others need another key")
+    return summary
 
 
 async def _update_status(client: "Client", settings: Settings, top: "BackupDestination", sources: list[str]) -> None:

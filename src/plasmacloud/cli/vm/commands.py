@@ -4,21 +4,23 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NoReturn
 
 import click
-from click.core import ParameterSource
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common import completion
+from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.vm.options import (
+    DEFAULT_WITHIN_S,
+    shutdown_wait_options,
     wait_options,
 )
-from plasmacloud.cli.vm.progress import follow, warn_of_risk
+from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.common.network_model.references import Reference
     from plasmacloud.vmc.model.inventory import Inventory, Vm
     from plasmacloud.vmc.model.records import VmSpec
 
@@ -84,7 +86,7 @@ def start(settings: CloudSettings, name: str, within: float, wait: bool) -> None
 @vm.command(epilog=examples("plasma vm stop web1", "plasma vm stop web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power off without a guest shutdown.")
-@wait_options
+@shutdown_wait_options
 @project_command("name")
 def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
     """Ask a VM's guest to shut down, and wait until it has.
@@ -108,7 +110,7 @@ vm.add_command(stop, "shutdown")
 
 @vm.command(epilog=examples("plasma vm restart web1"))
 @click.argument("name", shell_complete=completion.vms)
-@wait_options
+@shutdown_wait_options
 @project_command("name")
 def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Shut a VM's guest down and start it again.
@@ -159,9 +161,34 @@ def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> Non
 @wait_options
 @project_command("name")
 def delete(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
-    """Permanently delete a stopped VM and its disk."""
+    """Permanently delete a stopped VM and its disk.
 
-    carry_out(settings, name, lambda cloud: cloud.delete(name, force=force), within, wait=wait)
+    Its name stays in the security groups, load balancers and floating addresses in which you have declared it.
+    """
+    from plasmacloud.common.network_model.references import describe_references
+
+    async def order(cloud: "Cloud") -> "VmSpec":
+        before = await _references(cloud, name)
+        spec = await cloud.delete(name, force=force)
+        if before and (kept := await _references(cloud, name)) is not None:
+            if kept:
+                errors.say(safe(f"the name {name} stays in {describe_references(kept)}, for the next VM of that name"))
+            if ended := before - kept:
+                errors.say(safe(f"{name} was removed from {describe_references(ended)}"))
+        return spec
+
+    carry_out(settings, name, order, within, wait=wait)
+
+
+async def _references(cloud: "Cloud", name: str) -> "set[Reference] | None":
+    """Return the topology's references to a VM, or None if they cannot be read, which must not fail a deletion."""
+    from plasmacloud.common.network_model.references import references_to
+    from plasmacloud.common.network_model.state import NetworkState
+
+    try:
+        return references_to(NetworkState((await cloud.state("networks")).view).topology, name)
+    except PlasmaError:
+        return None
 
 
 @vm.command(
@@ -240,8 +267,7 @@ class _Ambiguous(PlasmaError):
 
 def _shutdown_timeout_s(within_s: float) -> float:
     """Return the time that the user has given the guest, or 0 to leave that to the VM and its host."""
-    is_default = click.get_current_context().get_parameter_source("within") is ParameterSource.DEFAULT
-    return 0.0 if is_default else within_s
+    return 0.0 if within_s == DEFAULT_WITHIN_S else within_s
 
 
 def carry_out(

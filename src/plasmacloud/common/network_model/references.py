@@ -1,6 +1,8 @@
-"""Removes the references to a deleted VM or port, so that a successor of the same name inherits nothing. No I/O."""
+"""Finds and removes the topology's references to a VM or port. No I/O."""
 
 import hashlib
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -11,6 +13,27 @@ from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
 
+_TITLES: Final = {"group": "security group", "balancer": "load balancer", "floating": "floating address"}
+
+
+class Reference(NamedTuple):
+    """A resource that names a VM or port."""
+
+    kind: str
+    name: str
+
+
+def references_to(topology: Topology, member: str) -> set[Reference]:
+    return {
+        *(Reference("group", name) for name, it in topology.group.items() if member in it.members),
+        *(Reference("balancer", name) for name, it in topology.balancer.items() if member in it.members),
+        *(Reference("floating", name) for name, it in topology.floating.items() if member == it.to),
+    }
+
+
+def describe_references(references: Iterable[Reference]) -> str:
+    return ", ".join(f"the {_TITLES[kind]} {name}" for kind, name in sorted(references))
+
 
 def unassigned(floating: str) -> str:
     """Return the target of a floating address that leads nowhere. The stored format requires a VM's name there."""
@@ -19,28 +42,30 @@ def unassigned(floating: str) -> str:
 
 def without_members(topology: Topology, names: set[str]) -> Topology:
     """Return the topology in which no group, load balancer or floating address refers to these VMs or ports."""
-
-    def others(members: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(member for member in members if member not in names)
-
-    return replace(
-        topology,
-        group={key: replace(it, members=others(it.members)) for key, it in topology.group.items()},
-        balancer={key: replace(it, members=others(it.members)) for key, it in topology.balancer.items()},
-        floating={
-            key: replace(it, to=unassigned(key)) if it.to in names else it for key, it in topology.floating.items()
-        },
-    )
+    for name in names:
+        topology = _without(topology, name, references_to(topology, name))
+    return topology
 
 
-def release_vm(state: NetworkState, vm: str) -> Txn:
-    """Return the transaction that removes a VM from the confirmed topology and from an unconfirmed change."""
+def _without(topology: Topology, member: str, references: Collection[Reference]) -> Topology:
+    for kind, name in references_to(topology, member).intersection(references):
+        resource = topology.find(kind, name)
+        if kind == "floating":
+            resource = replace(resource, to=unassigned(name))
+        else:
+            resource = replace(resource, members=tuple(it for it in resource.members if it != member))
+        topology = topology.with_one(kind, name, resource)
+    return topology
+
+
+def release_vm(state: NetworkState, vm: str, references: Collection[Reference]) -> Txn:
+    """Return the transaction that removes these references from the confirmed topology and an unconfirmed change."""
     project = project_of(vm)
     topologies = {records.TOPOLOGY: state.confirmed}
     if project in state.trials:
         topologies[trial_key(project)] = state.topology.of_project(project)
     txn = Txn().when(*(mod_revision(key) == state.written_at(key) for key in (records.TOPOLOGY, trial_key(project))))
     for key, before in topologies.items():
-        if vm not in before.port and (after := without_members(before, {vm})) != before:
+        if vm not in before.port and (after := _without(before, vm, references)) != before:
             txn = txn.then(put(key, msgspec.json.encode(after), ignore_lease=key != records.TOPOLOGY))
     return txn

@@ -37,6 +37,10 @@ class SealBroken(StorageError):
     """The file was altered, is incomplete, or was sealed with another key."""
 
 
+class OtherKey(SealBroken):
+    """Not even the start of the file can be decrypted. If its checksum is right, it needs another key."""
+
+
 def make_key(path: Path) -> None:
     """Durably create a key file that only its owner can read. Raises `ConfigError` on failure or if it exists."""
     try:
@@ -92,7 +96,7 @@ def unseal(sealed: BinaryIO, plain: BinaryIO, key: bytes) -> None:
         try:
             plain.write(cipher.decrypt(_nonce(number, last=not following), chunk, None))
         except InvalidTag:
-            raise SealBroken(
+            raise (SealBroken if number else OtherKey)(
                 "the file was altered, is incomplete, or was encrypted with another key",
                 hint="check that --key-file is the key that the backup was made with",
             ) from None

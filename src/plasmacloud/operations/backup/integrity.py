@@ -12,10 +12,20 @@ from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.damage import read_damage, record_damage
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
-from plasmacloud.operations.backup.reading import BackupDamaged, confirm_key, fetched, open_chunks, update_metadata
+from plasmacloud.operations.backup.encryption import OtherKey
+from plasmacloud.operations.backup.reading import (
+    BackupDamaged,
+    confirm_key,
+    fetched,
+    open_chunks,
+    update_metadata,
+    verify_checksum,
+)
 from plasmacloud.operations.backup.records import Backup, Trial
 from plasmacloud.operations.backup.sources import ChunkedSource, FileVerifier, Source, StoreSource
 
+OTHER_KEY: Final = "not checked beyond its checksum, because it needs another key"
+"""The result for a backup that the given key does not open, and that shows no damage without its key."""
 _DAY_NS: Final = 86400 * 10**9
 _READ_ALL_EVERY_NS: Final = 7 * _DAY_NS
 _SCRUB_EVERY_NS: Final = 30 * _DAY_NS
@@ -91,7 +101,8 @@ async def check_source(
     """Read back all backups of a source, and yield the name of each with its problem or an empty string.
 
     The newest backup of the store, and backups that have not passed a test restore, get one. A failed boot check
-    stands, because only booting can refute it.
+    stands, because only booting can refute it. The key must open the newest backup of the store, while any other may
+    yield `OTHER_KEY`.
     """
     backups, intact = [], set[str]()
     try:
@@ -101,6 +112,7 @@ async def check_source(
         yield "metadata", str(error)
     for backup in backups:
         is_tested = backup.trial is not None and (not backup.trial.problem or backup.read_all_ns)
+        is_newest_store = backup is backups[0] and isinstance(subject, StoreSource)
         try:
             if is_tested:
                 result = await scrub_backup(place, subject.below, backup, key if backup.sealed else None, intact)
@@ -109,12 +121,29 @@ async def check_source(
                     async with fetched(place, backup, key) as file:
                         await subject.try_restore(backup, file)
             else:
-                await confirm_key(place, backup, key)
-                result = await verify_backup(place, subject, replace(backup, read_all_ns=0), key, client)
+                own_key = key if backup.sealed or is_newest_store else None
+                await confirm_key(place, backup, own_key)
+                result = await verify_backup(place, subject, replace(backup, read_all_ns=0), own_key, client)
+        except OtherKey as error:
+            yield backup.name, f"not checked: {error}" if is_newest_store else await _check_without_key(place, backup)
         except (PlasmaError, OSError) as error:
             yield backup.name, f"not checked: {error}"
         else:
             yield backup.name, result.problem and f"cannot be restored: {result.problem}"
+
+
+async def _check_without_key(place: BackupDestination, backup: Backup) -> str:
+    """Return the damage that shows without a backup's key, or `OTHER_KEY`."""
+    try:
+        await verify_checksum(place, backup)
+        async with place.blobs() as blobs:
+            missing = await references.read_list(blobs, backup.name) or set()
+            for folder in {chunk.partition("/")[0] for chunk in missing}:
+                missing -= {f"{folder}/{number}" for number in await blobs.names(f"chunks/{folder}")}
+    except (PlasmaError, OSError) as error:
+        return f"{'cannot be restored' if isinstance(error, BackupDamaged) else 'not checked'}: {error}"
+    problem = f"the chunk {min(missing)} is missing" if missing else backup.problem
+    return f"cannot be restored: {problem}" if problem else OTHER_KEY
 
 
 async def _check_chunks(place: BackupDestination, backup: Backup, reader: ChunkReader, trusted: set[str]) -> Backup:

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import io
+import os
 import shutil
 import tempfile
 import time
@@ -18,7 +19,7 @@ from plasmacloud.operations.backup.chunks.damage import record_damage
 from plasmacloud.operations.backup.chunks.manifest import LAYOUT, VERSIONS_LAYOUT, decode_manifest
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.destinations import BackupDestination
-from plasmacloud.operations.backup.encryption import SealBroken, unseal
+from plasmacloud.operations.backup.encryption import OtherKey, SealBroken, unseal
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.backup.records import Backup, Trial
 
@@ -90,12 +91,18 @@ def check_key(backup: Backup, key: bytes | None) -> None:
     The metadata is not authenticated, so only decryption proves that a holder of the key made the backup.
     """
     if backup.sealed and key is None:
-        raise StorageError(f"{backup.name} is encrypted", hint="pass its key with --key-file")
+        raise OtherKey(f"{backup.name} is encrypted", hint="pass its key with --key-file")
     if key is not None and not backup.sealed:
         raise StorageError(
             f"{backup.name} is not encrypted, so the key cannot prove who made it",
             hint="name an encrypted backup from `plasma backup list`; if you trust this one, omit --key-file",
         )
+
+
+async def verify_checksum(place: BackupDestination, backup: Backup) -> None:
+    """Raise `BackupDamaged` if a backup's data file or manifest has changed. This needs no key."""
+    with await asyncio.to_thread(Path(os.devnull).open, "wb") as nowhere:
+        await _read_file(place, backup, None, nowhere)
 
 
 async def confirm_key(place: BackupDestination, backup: Backup, key: bytes | None) -> None:

@@ -174,7 +174,7 @@ async def associate_address(call: Call, asked: AssociateAddress) -> Document:
             raise Ec2Error("Resource.AlreadyAssociated", f"{asked.allocation_id} is already associated")
         return without_address(topology, vm).with_one("floating", name, replace(floating, to=vm))
 
-    await call.edit_network(associated)
+    await call.associate(associated)
     return {"return": True, "associationId": derived_id("eipassoc", name, vm)}
 
 
@@ -186,5 +186,5 @@ async def disassociate_address(call: Call, asked: DisassociateAddress) -> Docume
     else:
         raise Ec2Error("InvalidAssociationID.NotFound", f"the association {asked.association_id!r} does not exist")
     call.authorize(name)
-    await call.edit_network(lambda topology: without_address(topology, floating[name].to))
+    await call.associate(lambda topology: without_address(topology, floating[name].to))
     return {"return": True}

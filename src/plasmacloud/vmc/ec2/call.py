@@ -17,9 +17,11 @@ from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
-from plasmacloud.vmc.ec2.records import Record, derived_id, network_id, prefix_of
+from plasmacloud.vmc.ec2.records import Record, derived_id, network_id
 from plasmacloud.vmc.ec2.view import ProjectView, read_view
+from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.service.vms import Busy
+from plasmacloud.vmc.service.vms.associations import record_associations
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.ec2.jobs import Jobs
@@ -94,6 +96,20 @@ class Call:
     async def edit_network(self, edit: Callable[[Topology], Topology], also: Txn | None = None) -> None:
         """Change the project's topology. EC2 has no way to confirm a change, so there is no trial period."""
         await change(self.client, edit, trial_s=0, actor=self.actor, also=also)
+
+    async def associate(self, edit: Callable[[Topology], Topology]) -> None:
+        """Change the groups or addresses of instances. What the edit adds to an instance ends with it."""
+        changes: list[Txn] = []
+
+        def recording(before: Topology) -> Topology:
+            after = edit(before)
+            changes[:] = (record_associations(it.spec, before, after) for it in self.view.instances.values())
+            return after
+
+        def storing(_incarnations: Mapping[str, Incarnations]) -> Txn:
+            return Txn().then(*(write for txn in changes for write in txn.success))
+
+        await change(self.client, recording, trial_s=0, actor=self.actor, also=storing)
 
     async def create_in_network(
         self, kind: str, name: str, edit: Callable[[Topology], Topology], record: Record

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from plasmacloud.client import mod_revision
 from plasmacloud.common.authorization.projects import short_name
-from plasmacloud.common.network_model.references import without_members
+from plasmacloud.common.network_model.references import references_to
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.instance_types import size_of, type_of
@@ -142,7 +142,7 @@ async def terminate_instances(call: Call, asked: TerminateInstances) -> Document
     view, ids = call.view, list(dict.fromkeys(asked.instance_id))
     instances = [find("instance", view.instances, name) for name in ids if name not in view.terminated]
     for instance in instances:
-        if without_members(view.network.topology, {instance.name}) != view.network.topology:
+        if references_to(view.network.topology, instance.name):
             call.require("network.change", instance.name)
     call.authorize(*(instance.name for instance in instances))
     alive = [instance for instance in instances if not instance.spec.deleted]
@@ -219,7 +219,7 @@ async def modify_instance_attribute(call: Call, asked: ModifyInstanceAttribute) 
     elif (protection := asked.disable_api_termination) is not None:
         await call.update(instance.id, lambda record: replace(record, protected=protection.value))
     elif asked.group_id is not None:
-        await call.edit_network(lambda topology: with_member(topology, name, groups))
+        await call.associate(lambda topology: with_member(topology, name, groups))
     for change in asked.block_device_mapping or ():
         await _set_retention(call, instance, change)
     return {"return": True}

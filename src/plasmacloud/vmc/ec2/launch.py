@@ -18,16 +18,20 @@ from plasmacloud.vmc.ec2.instance_types import size_of
 from plasmacloud.vmc.ec2.instances import instance_documents, reservation
 from plasmacloud.vmc.ec2.key_pairs import key_id
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters
-from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, slug, unique_name
+from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.tags import Tagged
 from plasmacloud.vmc.ec2.view import USER_SUBNET, find
 from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, VolumeType, snapshot_source
+from plasmacloud.vmc.model.admission import host_refusals
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
 from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.ec2_keys import instance_id
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.associations import begin_associations
+from plasmacloud.vmc.service.vms.errors import TooLarge
 
 MAX_COUNT: Final = 50
 _NAME_LENGTH: Final = 40
@@ -252,6 +256,9 @@ class _Launch:
         asked = self._asked
         if self._address and ip_address(spec) != self._address:
             raise Ec2Error("InvalidIPAddress.InUse", f"the address {self._address} is reserved or in use")
+        view = self._call.view
+        for refusal in host_refusals(None, spec, view.inventory) if view.is_strict else ():
+            raise TooLarge(refusal.problem, hint=refusal.hint)  # It is created stopped only to join its groups.
         records = {
             instance_id(spec.uuid): Record(
                 tags=self._tags,
@@ -274,7 +281,7 @@ class _Launch:
                 keep = not ebs.delete_on_termination
                 record = msgspec.structs.replace(record, device=device, keep=keep, snapshot=ebs.snapshot_id)
             records[derived_id("vol", spec.uuid, disk)] = record
-        return self._call.creating(records, asked.client_token, index)
+        return self._call.creating(records, asked.client_token, index).then(*begin_associations(spec).success)
 
     async def join_and_start(self, resource_id: str) -> None:
         """Put a new VM into its security groups and start it. A repeated request completes this after a crash."""
@@ -282,7 +289,7 @@ class _Launch:
         instance = (await call.refresh()).instances.get(resource_id) if self.groups else None
         if instance is not None and not instance.spec.starts and not instance.spec.deleted:
             call.authorize(instance.name)
-            await call.edit_network(lambda topology: with_member(topology, instance.name, self.groups))
+            await call.associate(lambda topology: with_member(topology, instance.name, self.groups))
             await vms.start(call.client, instance.name)
 
 

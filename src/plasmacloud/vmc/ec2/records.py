@@ -12,9 +12,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.common.network_model.incarnations import Incarnations
+from plasmacloud.vmc.model.ec2_keys import ID_DIGITS
 
-PREFIX: Final = "/plasmacloud/ec2/v1/"
-_DIGITS: Final = 17
 _NETWORK_PREFIXES: Final = {"network": "subnet", "group": "sg", "floating": "eipalloc"}
 
 
@@ -53,13 +52,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     digest: str = ""  # of the request that a client token belongs to
 
 
-def prefix_of(project: str) -> str:
-    return f"{PREFIX}{project}/"
-
-
 def derived_id(kind: str, *parts: str) -> str:
     """Return an ID such as ``subnet-0123456789abcdef0`` that depends only on ``parts``."""
-    return f"{kind}-{hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:_DIGITS]}"
+    return f"{kind}-{hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:ID_DIGITS]}"
 
 
 def network_id(incarnations: Incarnations, kind: str, name: str) -> str:
@@ -69,10 +64,6 @@ def network_id(incarnations: Incarnations, kind: str, name: str) -> str:
 
 def random_id(kind: str) -> str:
     return derived_id(kind, secrets.token_hex())
-
-
-def instance_id(vm_uuid: str) -> str:
-    return f"i-{vm_uuid.replace('-', '')[:_DIGITS]}"
 
 
 def slug(text: str, length: int) -> str:

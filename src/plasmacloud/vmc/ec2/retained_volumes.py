@@ -67,7 +67,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
     txn = join_transactions(
         _rewriting(call, holder),
         call.replacing({instance.id: replace(record, final_starts=holder.starts)}),
-        await release_references(call.client, instance.name),
+        await release_references(call.client, instance.spec),
     )
     if not (await call.client.txn(txn)).succeeded:
         raise vms.Busy(f"{instance.id} was changed by another request", hint="try again")

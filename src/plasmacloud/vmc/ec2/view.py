@@ -11,6 +11,7 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.project_limits import (
     ProjectLimits,
     claim,
+    has_strict_defaults,
     keys_of,
     limits_in,
 )
@@ -21,9 +22,10 @@ from plasmacloud.common.network_model.incarnations import INCARNATIONS, incarnat
 from plasmacloud.common.network_model.rules import Direction, Rule, parse_rule
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.vmc.ec2.errors import not_found
-from plasmacloud.vmc.ec2.records import Record, derived_id, instance_id, network_id, prefix_of
+from plasmacloud.vmc.ec2.records import Record, derived_id, network_id
 from plasmacloud.vmc.model import replica_status
 from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
 from plasmacloud.vmc.model.records import Copies, PoolRecord, VmSpec
@@ -113,6 +115,10 @@ class ProjectView:
     @cached_property
     def limits(self) -> ProjectLimits:
         return limits_in(self._stored, self.project)
+
+    @property
+    def is_strict(self) -> bool:
+        return has_strict_defaults(self._stored, self.project)
 
     def id_of(self, kind: str, name: str) -> str:
         """Return the ID of a resource of the topology. It may be another project's network."""

@@ -109,7 +109,7 @@ def may_run(owner: Owner) -> bool:
 
 
 async def delete(client: "Client", name: str, *, force: bool = False, also: Also = None) -> VmSpec:
-    """Delete a VM, its disk and the references to it. A running VM requires ``force``. Raises `VmError`."""
+    """Delete a VM, its disk and its `associations`. A running VM requires ``force``. Raises `VmError`."""
     release = Txn()
 
     async def deleted(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
@@ -119,8 +119,8 @@ async def delete(client: "Client", name: str, *, force: bool = False, also: Also
                 f"{name} is {owner.phase.value}, and its disk would be deleted with it",
                 hint=f"stop {name} first, or force the deletion",
             )
+        release = await release_references(client, spec)
         spec = msgspec.structs.replace(spec, running=False, force=True, deleted=True)
-        release = await release_references(client, name)
         return spec, join_transactions(release, also(spec) if also else Txn())
 
     written = await write_spec(client, name, deleted)

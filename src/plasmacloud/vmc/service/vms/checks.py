@@ -95,9 +95,13 @@ async def admit(
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
         raise QuotaExceeded(refusal.problem, hint=refusal.hint)
-    if not exempt and has_strict_defaults(now.view, spec.project):
-        for refusal in host_refusals(before, spec, now.inventory):
+    is_strict = not exempt and has_strict_defaults(now.view, spec.project)
+    for refusal in host_refusals(before, spec, now.inventory):
+        if is_strict and spec.running:
             raise TooLarge(refusal.problem, hint=refusal.hint)
+        if warn is not None and not spec.running:
+            warn(f"{spec.name} cannot start yet: {refusal.problem}; {refusal.hint}")
+    if is_strict:
         for refusal in disk_refusals(before, spec, now.inventory.pools.get(spec.pool)):
             raise VmError(refusal.problem, hint=refusal.hint)
     try:

@@ -16,12 +16,12 @@ from plasmacloud.common.network_model.changes import check_total_size
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.common.network_model.projects import check_size
-from plasmacloud.common.network_model.references import release_vm
 from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.service.vms.associations import end_associations, record_associations
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
 from plasmacloud.vmc.service.vms.reads import decode_or_none
 
@@ -33,10 +33,10 @@ MAX_FOLLOWERS: Final = 100
 """The number of start dependencies that one transaction removes. A transaction has at most 128 operations."""
 
 
-async def release_references(client: "Client", name: str) -> Txn:
-    """Return the transaction that removes a VM from the topology and from the start dependencies of other VMs."""
+async def release_references(client: "Client", spec: VmSpec) -> Txn:
+    """Return the transaction that ends a VM's associations, and other VMs' start dependencies on it."""
     state = await read_state(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS)
-    return _release_followers(state, name, release_vm(state, name))
+    return _release_followers(state, spec.name, await end_associations(client, state, spec))
 
 
 async def release_remaining_followers(client: "Client", deleted: VmSpec) -> None:
@@ -97,7 +97,8 @@ def join_groups(state: NetworkState, spec: VmSpec, groups: Mapping[str, Security
             check_size(spec.project, state.confirmed.of_project(spec.project), topology.of_project(spec.project))
     except InvalidNetwork as error:
         raise VmError(f"{spec.name} cannot join its security groups: {error}") from error
-    return unchanged(state).then(put(network_records.TOPOLOGY, msgspec.json.encode(topology)))
+    associations = record_associations(spec, state.confirmed, topology).success
+    return unchanged(state).then(*associations, put(network_records.TOPOLOGY, msgspec.json.encode(topology)))
 
 
 def _portable(rules: Iterable[str], direction: Direction) -> tuple[str, ...]:

@@ -1,0 +1,52 @@
+"""Tells the references to a VM that end with it from those that the user has declared in the topology.
+
+A declared reference is to a name, so it also applies to the next VM of that name. An *association* is a reference that
+the EC2 API or a clone has added for one particular VM. Each has an empty key, ``PREFIX/UUID/KIND/NAME``, which is
+written in the same transaction as the topology.
+"""
+
+from typing import Final
+
+import msgspec
+
+from plasmacloud.client import Client, Txn, delete, put
+from plasmacloud.common.network_model.references import Reference, references_to, release_vm
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
+from plasmacloud.vmc.model.records import VmSpec
+
+PREFIX: Final = "/plasmacloud/vmc/associations/v1/"
+
+
+def begin_associations(spec: VmSpec) -> Txn:
+    """Return the transaction which says that all associations of a new EC2 instance will be recorded."""
+    return Txn().then(put(_key(spec), b""))
+
+
+def record_associations(spec: VmSpec, before: Topology, after: Topology) -> Txn:
+    """Return the transaction that makes the references which a change adds to a VM end with that VM."""
+    old, new = references_to(before, spec.name), references_to(after, spec.name)
+    return Txn().then(*(put(_key(spec, it), b"") if it in new else delete(_key(spec, it)) for it in sorted(old ^ new)))
+
+
+async def end_associations(client: Client, state: NetworkState, spec: VmSpec) -> Txn:
+    """Return the transaction that removes a VM's associations from the topology. Raises `ClientError`."""
+    references = references_to(state.topology, spec.name) | references_to(state.confirmed, spec.name)
+    recorded = {kv.key.decode() for kv in await client.get(_key(spec), prefix=True)} if references else set()
+    if references and not spec.deleted and _key(spec) not in recorded and await _is_live_ec2_instance(client, spec):
+        ending = {it for it in references if it.kind != "balancer"}  # Releases up to 0.4.0 recorded nothing.
+    else:
+        ending = {it for it in references if _key(spec, it) in recorded}
+    return release_vm(state, spec.name, ending).then(delete(_key(spec), prefix=True))
+
+
+async def _is_live_ec2_instance(client: Client, spec: VmSpec) -> bool:
+    """Return whether the EC2 API has launched a VM, and has not terminated it."""
+    stored = (await client.get(prefix_of(spec.project) + instance_id(spec.uuid))).first
+    fields = {} if stored is None else msgspec.json.decode(stored.value)
+    return "created_s" in fields and "ended_s" not in fields
+
+
+def _key(spec: VmSpec, reference: Reference | None = None) -> str:
+    return f"{PREFIX}{spec.uuid}/{'/'.join(reference or ())}"
