@@ -19,6 +19,7 @@ from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
+from plasmacloud.vmc.model.migration_settings import lacks_host_stop
 from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord
 from plasmacloud.vmc.service.store_health import store_health_if_known
 
@@ -50,6 +51,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
         unscoped_keys=await _unscoped_keys(client, tls),
+        lacks_host_stop_setting=await lacks_host_stop(client),
         hosts_without_kvm=tuple(host.name for host in await _read(client, HOSTS, HostRecord) if host.kvm_unusable),
     )
 

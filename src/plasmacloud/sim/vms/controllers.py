@@ -26,6 +26,7 @@ def impatient() -> Controller:
 
 def _controller(start_within_s: float) -> Controller:
     rules = Rules(
+        lapse_s=0.0,
         backoff_s=(0.0,) * 5,
         steady_s=0.0,
         start_within_s=start_within_s,

@@ -10,10 +10,10 @@ from typing import Final
 
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.controller.capacity import demand_of_running, host_capacities
-from plasmacloud.vmc.controller.drain import departures, is_moving, is_unsettled, lapse_s
+from plasmacloud.vmc.controller.drain import departures, is_moving, is_unsettled
 from plasmacloud.vmc.controller.evacuation import MIGRATIONS_PER_HOST
 from plasmacloud.vmc.controller.migration import ATTEMPTS, can_migrate
-from plasmacloud.vmc.controller.next_step import Change
+from plasmacloud.vmc.controller.next_step import Change, Rules
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice, conditions_for, fits
@@ -37,7 +37,8 @@ _TICK_S: Final = 1.0
 class HostStops:
     """Decides the moves off stopping hosts and back. Call `observe` first in every round of the controller."""
 
-    def __init__(self) -> None:
+    def __init__(self, rules: Rules) -> None:
+        self._lapse_s = rules.lapse_s
         self._seen: FirstSeen[tuple[str, str, bool]] = FirstSeen()
         self._ages_s: dict[str, float] = {}  # by host: how long it has been stopping, or back
         self._unmigratable: FirstSeen[str] = FirstSeen()
@@ -79,7 +80,7 @@ class HostStops:
             edits = [editor.migrate(inventory.vms[choice.vm], choice, Cause.HOST_DRAINED) for choice in live]
             for choice in (choice for choice in plan if choice.vm in unmigratable):
                 vm = inventory.vms[choice.vm]
-                if not (migrates and is_unsettled(vm, inventory) and now.s < unmigratable[vm.name].s + lapse_s()):
+                if not (migrates and is_unsettled(vm, inventory) and now.s < unmigratable[vm.name].s + self._lapse_s):
                     change = Change(event=Event.DRAINED, reason=f"{host} is stopping", next_host=choice.host or host)
                     edits.append(editor.change(vm, change, since=now, host_lost=False))
             if edits:

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.vmc.controller import drain
 from plasmacloud.vmc.controller.migration import explain_timeout, time_limit_s, transfer
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.lifecycle import Cause, Event, restarts_in_place
@@ -37,6 +38,8 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     """Once every target has been tried, each failed migration adds this to the delay before the next."""
     restart_after_s: float = 15.0
     """How long a host is unable to serve guests before those that are stalled are restarted elsewhere."""
+    lapse_s: float = msgspec.field(default_factory=drain.lapse_s)
+    """See `drain.lapse_s`."""
     unmanaged_s: float = 30.0
     """The same for a host whose agent is silent. The keeper replaces a hung agent well within this time."""
 

@@ -17,7 +17,7 @@ from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.control.reconciler import Decision, View
 from plasmacloud.vmc.controller import returning_hosts
 from plasmacloud.vmc.controller.capacity import demands, host_capacities, reasons_to_leave, reserved_host
-from plasmacloud.vmc.controller.drain import is_unsettled, lapse_s, next_departure
+from plasmacloud.vmc.controller.drain import is_unsettled, next_departure
 from plasmacloud.vmc.controller.evacuation import Evacuations
 from plasmacloud.vmc.controller.host_stops import HostStops, placement_delay_s
 from plasmacloud.vmc.controller.migration import can_migrate, choose_target, has_untried_target
@@ -93,7 +93,7 @@ class Controller:
         self._since_outage_s = since_outage_s
         self._since_quorum_loss_s = since_quorum_loss_s
         self._evacuations = Evacuations(self._rules)
-        self._stops = HostStops()
+        self._stops = HostStops(self._rules)
         self._unmigratable: FirstSeen[str] = FirstSeen()
         self._histories = HostHistories()
         self._gate = ReplicaGate()
@@ -186,7 +186,7 @@ class Controller:
             return [editor.migrate(inventory.vms[choice.vm], choice, Cause.HOST_DRAINED)] if choice else [], []
         vm = inventory.vms[choice.vm]
         assert vm.owner is not None
-        left_s = self._unmigratable.look([vm.name], now)[vm.name].s + lapse_s() - now.s
+        left_s = self._unmigratable.look([vm.name], now)[vm.name].s + self._rules.lapse_s - now.s
         if left_s > 0 and is_unsettled(vm, inventory):
             return [], [left_s]
         reason = f"{vm.owner.host} is drained; moving to {choice.host}"
