@@ -113,6 +113,23 @@ def test_an_operator_can_give_up_an_offline_machine(run):
     run(scenario)
 
 
+def test_the_metrics_store_of_a_removed_machine_counts_until_its_replicas_have_moved(run):
+    def tenant(store):
+        member = 1 << metrics.STORE_BITS | store
+        region = metrics.Region(id=1, first=0, end=1, founders=(), members=(member,))
+        return msgspec.json.encode(metrics.Tenant(name="t", regions=(region,)))
+
+    async def scenario(client):
+        await start(client, "machine")
+        await client.put(metrics.KNOWN + "n9", msgspec.json.encode(metrics.KnownStore(id=9, path="/", identity="i")))
+        await client.put(metrics.TENANTS + "t", tenant(9))
+        assert (await advance(client)).obstacle.endswith(": n9 (offline)")
+        await client.put(metrics.TENANTS + "t", tenant(7))
+        assert (await advance(client)).level == LEVEL
+
+    run(scenario)
+
+
 def test_an_old_server_that_registers_during_the_rise_prevents_it(run, monkeypatch):
     async def scenario(client):
         execute = client.txn

@@ -26,6 +26,7 @@ OBJECT_DISKS: Final = "/plasmacloud/s3/v1/disks/"
 LIVE_OBJECTS: Final = "/plasmacloud/s3/v1/servers/"
 METRICS_STORES: Final = "/plasmacloud/flaredb/v1/known/"
 DRAINED_METRICS: Final = "/plasmacloud/flaredb/v1/drained/"
+TENANTS: Final = "/plasmacloud/flaredb/v1/tenants/"
 LIVE_METRICS: Final = "/plasmacloud/flaredb/v1/stores/"
 LIVE_APIS: Final = "/plasmacloud/servers/v1/"
 API_LEVELS: Final = LIVE_APIS + "levels/"
@@ -50,6 +51,7 @@ MEMBERSHIPS: Final = (
     OBJECT_DISKS,
     METRICS_STORES,
     DRAINED_METRICS,
+    TENANTS,
 )
 """The further prefixes that show the offline servers."""
 
@@ -63,6 +65,8 @@ _ADDED_FIELDS: Final = {
     LIVE_METRICS: ("format", "site_revision"),
 }
 """By registration: a field that release 0.3.0 added, and one that 0.4.0 added."""
+_STORE_IDS: Final = 1 << 26
+"""The low bits of a FlareDB replica's ID identify its store."""
 
 View = Mapping[str, KeyValue]
 
@@ -90,7 +94,7 @@ def _servers(view: View) -> Iterator[Participant]:
         (LIVE_MACHINES, set(_below(view, MACHINES))),
         (LIVE_NETWORK, set(_below(view, NETWORK_HOSTS))),
         (LIVE_OBJECTS, {str(disk["server"]) for disk in disks if "server" in disk}),
-        (LIVE_METRICS, _below(view, METRICS_STORES).keys() - _below(view, DRAINED_METRICS).keys()),
+        (LIVE_METRICS, _metrics_stores(view)),
     ):
         for key, kv in _below(view, prefix).items():
             name = str(_fields(kv).get("name", key))
@@ -103,6 +107,18 @@ def _servers(view: View) -> Iterator[Participant]:
     for key, kv in _below(view, LIVE_APIS).items():
         if not (LIVE_APIS + key).startswith(API_LEVELS):
             yield Participant(key.partition("/")[2], levels.get(kv.lease, UNSTATED_LEVEL), kv.lease)
+
+
+def _metrics_stores(view: View) -> set[str]:
+    """Return the stores that may return. Their records outlive a drain, and the removal of their machine."""
+    regions = (region for kv in _below(view, TENANTS).values() for region in _fields(kv).get("regions", ()))
+    with_replicas = {member % _STORE_IDS for region in regions for member in region["members"]}
+    machines = _below(view, MACHINES)
+    return {
+        name
+        for name, kv in _below(view, METRICS_STORES).items()
+        if _fields(kv).get("id") in with_replicas or not (machines or DRAINED_METRICS + name in view)
+    }
 
 
 def _hosts(view: View) -> Iterator[Participant]:
