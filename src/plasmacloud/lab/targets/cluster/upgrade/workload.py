@@ -27,6 +27,7 @@ class Workload:
 
     async def start(self, image: Path) -> None:
         rig = self._rig
+        await rig.until_protected()
         await rig.plasma(_CLIENT, "image", "import", image, "--as", "guest")
         for vm, host in VMS.items():
             await rig.plasma(_CLIENT, "vm", "launch", "guest", vm, "--memory", "128MiB", "--within", "3m")
