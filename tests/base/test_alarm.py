@@ -35,7 +35,7 @@ async def ringing(make: AlarmFactory, use: Callable[[Alarm], None]) -> float:
         alarm.close()
 
 
-def test_the_kernels_alarm_rings_when_it_is_time_and_not_before(run: Run) -> None:
+def test_a_kernel_alarm_never_fires_early(run: Run) -> None:
     async def main() -> None:
         for delay_s in (0.0, 0.0003, 0.002, 0.0003):
             assert await ringing(KernelAlarm, lambda alarm, delay_s=delay_s: alarm.set(delay_s)) >= delay_s  # type: ignore[misc]
@@ -80,7 +80,7 @@ def test_a_cancelled_alarm_does_not_ring_even_if_it_was_due(run: Run, make: Alar
         rung: list[str] = []
         one, other = make(lambda: rung.append("one")), make(lambda: rung.append("other"))
         one.set(0.001)
-        time.sleep(0.01)  # it is due, and the loop has not looked
+        time.sleep(0.01)  # Let the alarm become due without running the event loop.
         one.cancel()
         other.set(0.001)
         await wait_until_async(lambda: rung)

@@ -1,4 +1,4 @@
-"""Nobody's bytes change while he has a view of them, and the slabs stay few."""
+"""Aligned memory is not reused while a view refers to it, and the number of slabs is bounded."""
 
 import random
 
@@ -17,7 +17,7 @@ def test_a_view_and_its_slices_keep_their_bytes():
             assert view.tobytes() == bytes([byte]) * length
 
 
-def test_slabs_are_used_again_and_there_are_few():
+def test_slabs_are_reused_and_limited_in_number():
     memory = AlignedMemory()
     assert all(is_aligned(memory.take(3 << 20, lead=13)[13:]) for _ in range(100))
     kept = [memory.take(SLAB_BYTES)[:1] for _ in range(MOST_SLABS + 2)]

@@ -19,7 +19,7 @@ REPOSITORY = Path(__file__).parents[2]
 SOURCES = Path(plasmacloud.__file__).parent
 
 
-def a_tree(directory: Path) -> Path:
+def make_source_tree(directory: Path) -> Path:
     """A source tree with what looks like compiled modules of it. Returns its ``plasmacloud``."""
     root = directory / "src" / "plasmacloud"
     for package in PACKAGES:
@@ -34,15 +34,15 @@ def a_tree(directory: Path) -> Path:
     return root
 
 
-def test_what_was_compiled_from_these_sources_is_found(tmp_path: Path) -> None:
-    root = a_tree(tmp_path)
+def test_a_build_of_the_current_sources_is_found(tmp_path: Path) -> None:
+    root = make_source_tree(tmp_path)
     found = find_binaries(root)
     assert found is not None
     assert found.keys() == MODULES.keys()
 
 
 def test_a_changed_source_makes_the_build_stale(tmp_path: Path) -> None:
-    root = a_tree(tmp_path)
+    root = make_source_tree(tmp_path)
     constants = root / "base" / "constants.py"
     constants.write_text("LIMIT = 2\n")  # not compiled itself, but its constants are in what is
     assert find_binaries(root) is None
@@ -53,7 +53,7 @@ def test_a_changed_source_makes_the_build_stale(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("change", ["new", "gone", "renamed"])
 def test_an_added_or_removed_source_makes_the_build_stale(tmp_path: Path, change: str) -> None:
-    root = a_tree(tmp_path)
+    root = make_source_tree(tmp_path)
     constants = root / "base" / "constants.py"
     if change == "new":
         (root / "rpc" / "new.py").write_text("")
@@ -64,15 +64,15 @@ def test_an_added_or_removed_source_makes_the_build_stale(tmp_path: Path, change
     assert find_binaries(root) is None
 
 
-def test_sources_that_nothing_compiled_imports_do_not_count(tmp_path: Path) -> None:
-    root = a_tree(tmp_path)
+def test_unrelated_sources_do_not_make_the_build_stale(tmp_path: Path) -> None:
+    root = make_source_tree(tmp_path)
     (root / "cli").mkdir()
     (root / "cli" / "main.py").write_text("")
     assert find_binaries(root) is not None
 
 
 def test_a_build_that_lacks_a_module_is_ignored(tmp_path: Path) -> None:
-    root = a_tree(tmp_path)
+    root = make_source_tree(tmp_path)
     found = find_binaries(root)
     assert found is not None
     found["plasmacloud.raft.raft"].unlink()
@@ -80,29 +80,29 @@ def test_a_build_that_lacks_a_module_is_ignored(tmp_path: Path) -> None:
 
 
 def test_the_environment_variable_controls_the_use_of_compiled_modules(tmp_path: Path) -> None:
-    assert not use_compiled("0", a_tree(tmp_path))
+    assert not use_compiled("0", make_source_tree(tmp_path))
     with pytest.raises(ConfigError, match="'yes'"):
         use_compiled("yes", tmp_path)
 
 
-def test_modules_are_never_mixed(tmp_path: Path) -> None:
+def test_compiled_modules_are_not_used_after_sources_were_imported(tmp_path: Path) -> None:
     """This process has imported sources already."""
     before = list(sys.meta_path)
-    root = a_tree(tmp_path)
+    root = make_source_tree(tmp_path)
     assert not use_compiled(None, root)
     with pytest.raises(ConfigError, match="imported already"):
         use_compiled("1", root)
     assert sys.meta_path == before
 
 
-def test_asking_for_what_was_never_built_says_what_to_do(tmp_path: Path) -> None:
+def test_requiring_a_missing_build_suggests_dev_compile(tmp_path: Path) -> None:
     code = (
         "import sys; from pathlib import Path; from plasmacloud.base.compiled import use_compiled\n"
         "from plasmacloud.base.errors import ConfigError\n"
         "try: use_compiled('1', Path(sys.argv[1]))\n"
         "except ConfigError as error: print(error.hint)\n"
     )
-    root = a_tree(tmp_path)
+    root = make_source_tree(tmp_path)
     (root / "base" / "constants.py").write_text("")
     done = subprocess.run(
         [sys.executable, "-c", code, str(root)], capture_output=True, text=True, timeout=DEADLINE_S, check=True
@@ -110,7 +110,7 @@ def test_asking_for_what_was_never_built_says_what_to_do(tmp_path: Path) -> None
     assert done.stdout == "run ./dev compile\n"
 
 
-def test_no_compiled_module_has_a_class_that_mypyc_would_make_differently() -> None:
+def test_compiled_modules_use_no_class_keywords_or_structs() -> None:
     """mypyc drops the keywords of a class statement without a word: ``frozen=True`` of a `msgspec.Struct`."""
     for name in MODULES:
         path = SOURCES.parent / (name.replace(".", "/") + ".py")

@@ -12,13 +12,13 @@ PRINT = "from plasmacloud.base.descriptors import raise_descriptor_limit as limi
 
 
 @pytest.mark.parametrize(("soft", "hard"), [(50, 300), (300, 300)])
-def test_the_limit_is_raised_as_far_as_that_is_allowed(soft: int, hard: int) -> None:
+def test_the_soft_limit_is_raised_to_the_hard_limit(soft: int, hard: int) -> None:
     argv = ["prlimit", f"--nofile={soft}:{hard}", sys.executable, "-c", PRINT]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stdout.split() == [str(hard), str(hard)]
 
 
-def test_clients_get_what_is_left_beside_a_reserve() -> None:
+def test_the_connection_limit_leaves_a_descriptor_reserve() -> None:
     assert connections_within(1_000_000, 4096) == 4096
     assert connections_within(4352, 4096) == 4096
     assert connections_within(4351, 4096) == 4095

@@ -1,4 +1,4 @@
-"""A log that cannot be written costs lines, and nothing else: the process neither ends nor waits."""
+"""An unwritable log drops lines, but never stops or blocks the process."""
 
 import os
 import select

@@ -16,7 +16,7 @@ def _restore_logging() -> Iterator[None]:
         yield
 
 
-def test_a_text_line_is_an_event_and_its_facts() -> None:
+def test_a_text_line_has_time_level_component_event_and_fields() -> None:
     out = io.StringIO()
     configure_logging("info", "text", out)
     get_logger("raft").info("became leader", term=3, why="two words")
@@ -25,7 +25,7 @@ def test_a_text_line_is_an_event_and_its_facts() -> None:
     assert rest == 'INFO    raft: became leader term=3 why="two words"'
 
 
-def test_a_json_line_holds_the_same() -> None:
+def test_a_json_line_has_level_component_event_and_fields() -> None:
     out = io.StringIO()
     configure_logging("info", "json", out)
     get_logger("raft").warning("peer lost", peer=7)
@@ -40,14 +40,14 @@ def test_lines_below_the_level_are_not_written() -> None:
     assert out.getvalue() == ""
 
 
-def test_what_controls_a_terminal_is_written_out() -> None:
+def test_terminal_control_characters_are_escaped() -> None:
     out = io.StringIO()
     configure_logging("info", "text", out)
     get_logger("rpc").info("refused", name="\x1b[2J\u202e")
     assert out.getvalue().endswith('name="\\x1b[2J\\u202e"\n')
 
 
-def test_a_line_break_in_a_fact_cannot_forge_a_line() -> None:
+def test_a_line_break_in_a_field_cannot_forge_a_line() -> None:
     out = io.StringIO()
     configure_logging("info", "text", out)
     get_logger("rpc").info("refused", reason="x\nERROR forged")
@@ -72,7 +72,7 @@ def test_an_error_brings_its_traceback() -> None:
         assert json.loads(line)["exception"].endswith("ValueError: why")
 
 
-def test_kept_events_are_written_nowhere() -> None:
+def test_captured_events_are_not_written_to_the_log() -> None:
     out = io.StringIO()
     configure_logging("error", "text", out)
     with kept_events() as events:

@@ -1,4 +1,4 @@
-"""A server that is refused memory ends, wherever that happens; it goes on after any other defect."""
+"""A MemoryError stops a server wherever it occurs, whereas other exceptions do not."""
 
 import subprocess
 import sys

@@ -21,7 +21,7 @@ def pki(tmp_path: Path) -> Path:
     return tmp_path / "pki"
 
 
-def test_keys_are_for_their_owner_alone(pki: Path) -> None:
+def test_private_keys_have_mode_0600(pki: Path) -> None:
     issue(pki, "n1", ["127.0.0.1"])
     for name in ("ca.key", "n1.key"):
         assert stat.S_IMODE((pki / name).stat().st_mode) == 0o600
@@ -45,7 +45,7 @@ def test_openssl_accepts_the_chain_for_its_hosts_and_no_others(pki: Path) -> Non
     assert not accepts("reader", "-purpose", "sslserver")
 
 
-def test_nothing_is_overwritten_by_accident(pki: Path) -> None:
+def test_existing_certificates_are_replaced_only_on_request(pki: Path) -> None:
     first = issue(pki, "n1", ["127.0.0.1"])
     key = (pki / "n1.key").read_bytes()
     with pytest.raises(ConfigError, match="already has a certificate"):
@@ -82,7 +82,7 @@ def test_no_certificate_outlives_its_ca(tmp_path: Path) -> None:
         issue(tmp_path, "n1", ["127.0.0.1"], days=11)
 
 
-def test_the_list_tells_whose_a_certificate_is_and_when_it_ends(pki: Path, tmp_path: Path) -> None:
+def test_the_certificate_list_reports_names_issuer_and_expiry(pki: Path, tmp_path: Path) -> None:
     init_authority(tmp_path / "other")
     stranger = issue(tmp_path / "other", "stranger", ["127.0.0.1"])
     issue(pki, "n1", ["127.0.0.1", "n1.example"], days=30)

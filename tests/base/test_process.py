@@ -116,8 +116,8 @@ def test_free_ports_are_different_and_servers_can_listen_there() -> None:
             pass
 
 
-def test_no_port_is_given_away_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until its server listens nothing else tells that it is taken."""
+def test_free_ports_never_returns_a_port_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A port must stay reserved until its server listens on it."""
     monkeypatch.setattr(time, "monotonic_ns", lambda: 0)
     assert set(free_ports(5)).isdisjoint(free_ports(5))
 

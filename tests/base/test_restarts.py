@@ -1,4 +1,4 @@
-"""When servers are started again: soon, then with patience, and not at all where that cures nothing."""
+"""The restart policy: exponential backoff, and no restart after permanent errors."""
 
 import signal
 
@@ -19,11 +19,11 @@ def test_restarts_wait_longer_each_time_until_a_run_was_steady() -> None:
 
 
 @pytest.mark.parametrize("code", [ExitCode.CONFIG, ExitCode.STORAGE, ExitCode.USAGE])
-def test_what_a_restart_cannot_cure_is_not_restarted(code: ExitCode) -> None:
+def test_permanent_exit_codes_are_not_restarted(code: ExitCode) -> None:
     assert Restarts().ended(code, 100.0)[0] is Ending.GIVE_UP
 
 
-def test_endings_in_words() -> None:
+def test_exit_statuses_and_signals_are_described() -> None:
     assert describe_ending(3) == "exited with status 3"
     assert describe_ending(-signal.SIGKILL) == "was ended by SIGKILL"
     assert describe_ending(-99) == "was ended by signal 99"

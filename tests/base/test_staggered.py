@@ -1,4 +1,4 @@
-"""Of several attempts the first that succeeds counts, and a silent one holds up nobody."""
+"""Staggered attempts return the first success, and a hanging attempt does not block the others."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,8 +11,8 @@ from support.wait import DEADLINE_S
 Attempt = Callable[[], Awaitable[str]]
 
 
-def play(*attempts: Attempt) -> tuple[str, list[str]]:
-    """(the result, what was discarded)"""
+def race_attempts(*attempts: Attempt) -> tuple[str, list[str]]:
+    """Return the result and the list of discarded results."""
     discarded: list[str] = []
 
     async def main() -> str:
@@ -47,18 +47,18 @@ async def answers_when_given_up() -> str:
     [(answers,), (says_nothing, answers), (refuses, refuses, answers), (says_nothing, refuses, says_nothing, answers)],
 )
 def test_the_attempt_that_succeeds_is_returned(attempts: tuple[Attempt, ...]) -> None:
-    assert play(*attempts) == ("an answer", [])
+    assert race_attempts(*attempts) == ("an answer", [])
 
 
 def test_a_late_result_is_discarded() -> None:
-    assert play(answers_when_given_up, answers) == ("an answer", ["too late"])
+    assert race_attempts(answers_when_given_up, answers) == ("an answer", ["too late"])
 
 
 def test_the_next_attempt_waits_for_its_delay() -> None:
     def never() -> Awaitable[str]:
         raise AssertionError
 
-    assert play(answers, never) == ("an answer", [])
+    assert race_attempts(answers, never) == ("an answer", [])
 
 
 def test_when_all_fail_every_reason_is_known() -> None:
@@ -66,7 +66,7 @@ def test_when_all_fail_every_reason_is_known() -> None:
         raise ValueError("broken")
 
     with pytest.raises(AllFailed, match="refused; broken") as failure:
-        play(refuses, breaks)
+        race_attempts(refuses, breaks)
     assert [type(error) for error in failure.value.errors] == [ConnectionRefusedError, ValueError]
 
 

@@ -1,4 +1,4 @@
-"""A client's certificate is looked at with every connection, also by whoever comes back with an old TLS session."""
+"""A client's certificate is verified on every connection, even if the client tries to resume a TLS session."""
 
 import shutil
 import ssl
@@ -33,7 +33,7 @@ def shake_hands(
 
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
 @pytest.mark.parametrize("way", WAYS, ids=str)
-def test_an_authority_that_is_taken_out_lets_nobody_in_any_more(
+def test_session_resumption_cannot_bypass_the_removal_of_a_ca(
     tmp_path: Path, version: ssl.TLSVersion, way: dict[str, bool]
 ) -> None:
     old, new, live = tmp_path / "old", tmp_path / "new", tmp_path / "live"

@@ -17,7 +17,7 @@ def test_a_duration_is_a_number_with_a_unit(text: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "s", "-5s", "5 s", "5s!", "1s,2s", "5sec", "nan"])
-def test_anything_else_is_refused_with_an_example(text: str) -> None:
+def test_an_invalid_duration_is_refused_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_duration(text)
     assert "200ms" in (caught.value.hint or "")
@@ -53,7 +53,7 @@ def test_a_size_is_a_number_with_a_unit(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "64", "MiB", "64Mx", "-1MiB"])
-def test_other_sizes_are_refused(text: str) -> None:
+def test_invalid_sizes_are_refused(text: str) -> None:
     with pytest.raises(ConfigError):
         parse_size(text)
 

@@ -45,7 +45,7 @@ def test_repeated_keys_are_refused() -> None:
     assert load_yaml("") is None
 
 
-def test_weeks_and_years() -> None:
+def test_durations_accept_weeks_and_years() -> None:
     assert (parse_duration("2w"), parse_duration("1y")) == (14 * 86400, 365 * 86400)
 
 

@@ -54,7 +54,7 @@ class Scripted:
 
 
 def answer(call: UnaryCall) -> None:
-    """OK."""
+    """Reply with OK."""
     call.reply(ANSWERS[call.path])
 
 

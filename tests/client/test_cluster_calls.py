@@ -12,7 +12,7 @@ from support.store import Etcd, Store
 from support.wait import DEADLINE_S
 
 
-def test_hash_kv_follows_the_data(store: Store) -> None:
+def test_hash_kv_changes_with_the_data_and_is_stable_per_revision(store: Store) -> None:
     (endpoint,) = store.endpoints
     with SyncClient([endpoint], timeout=DEADLINE_S) as client:
         before = client.hash_kv(endpoint)

@@ -34,11 +34,11 @@ def test_all_ten_programs_of_the_page_are_found() -> None:
 
 
 @pytest.mark.parametrize("title", [title for title in PROGRAMS if title != WITH_TLS])
-def test_a_program_does_what_it_says(store: Store, title: str, tmp_path: Path) -> None:
+def test_each_documented_program_prints_its_documented_output(store: Store, title: str, tmp_path: Path) -> None:
     check(PROGRAMS[title], store.endpoints, tmp_path)
 
 
-def test_the_program_with_certificates(tmp_path: Path) -> None:
+def test_the_documented_tls_program_prints_its_documented_output(tmp_path: Path) -> None:
     pki = tmp_path / "pki"
     init_authority(pki)
     issue(pki, "n1", ["127.0.0.1"])

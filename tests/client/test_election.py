@@ -62,7 +62,7 @@ def test_the_fence_holds_only_during_the_leadership(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_a_leader_whose_key_is_deleted_knows_it(store: Store) -> None:
+def test_deleting_the_leader_key_sets_the_lost_event(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.election("deposed").lead("me", TTL_S) as leadership:
             await client.delete("deposed/", prefix=True)
@@ -145,8 +145,8 @@ async def wait_for_line(process: Process, line: str) -> None:
             pass
 
 
-def test_etcdctl_takes_part(store: Store) -> None:
-    """It waits for us, leads after us, and we wait for it."""
+def test_elections_interoperate_with_etcdctl_elect(store: Store) -> None:
+    """Leadership passes from our client to etcdctl and back."""
 
     async def work(client: Client) -> None:
         election = client.election("mixed")
@@ -179,7 +179,7 @@ def test_etcdctl_takes_part(store: Store) -> None:
 
 
 def test_a_leader_that_is_cut_off_gives_up_before_the_next_one_leads(cluster: Store) -> None:
-    """It knows one member only, and that one freezes."""
+    """The leader's client has only one endpoint, and that member freezes."""
     its_member, *others = cluster.endpoints
 
     async def work(client: Client) -> None:

@@ -15,7 +15,7 @@ def names(pool: FileEndpointPool, now: float) -> set[str]:
     return {str(endpoint) for endpoint in pool.order(now)}
 
 
-def test_a_pool_follows_its_file_and_remembers_those_that_stay(tmp_path: Path) -> None:
+def test_the_pool_reloads_its_file_and_keeps_the_state_of_unchanged_endpoints(tmp_path: Path) -> None:
     path = tmp_path / "endpoints"
     path.write_text("10.0.0.1:2379\n")
     file = EndpointFile(path, parse_endpoint)

@@ -28,13 +28,13 @@ def pool(*endpoints: Endpoint, seed: int = 0) -> EndpointPool:
         ("[::1]", "::1", 2379),
     ],
 )
-def test_addresses(text: str, host: str, port: int) -> None:
+def test_endpoint_addresses_are_parsed_and_round_trip(text: str, host: str, port: int) -> None:
     endpoint = parse_endpoint(text)
     assert (endpoint.host, endpoint.port) == (host, port)
     assert parse_endpoint(str(endpoint)) == endpoint
 
 
-def test_tls_is_meant_behind_https_and_where_certificates_are_given() -> None:
+def test_https_or_certificates_make_an_endpoint_secure() -> None:
     assert parse_endpoint("https://a:1") == Endpoint("a", 1, secure=True)
     assert parse_endpoint("a:1", secure=True) == Endpoint("a", 1, secure=True)
     assert not parse_endpoint("http://a:1").secure
@@ -46,7 +46,7 @@ def test_tls_is_meant_behind_https_and_where_certificates_are_given() -> None:
     "text",
     ["", ":2379", "a:0", "a:65536", "a:b", "a:-1", "a:²", "::1", "[::1", "[::1]x", "ftp://a", "a b:1"],
 )
-def test_what_is_not_an_address(text: str) -> None:
+def test_invalid_endpoints_are_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="endpoint"):
         parse_endpoint(text)
 
@@ -56,20 +56,20 @@ def test_no_endpoint_is_preferred_at_first() -> None:
     assert firsts == {A, B, C}
 
 
-def test_the_one_that_answered_stays_first_and_the_others_follow_in_turn() -> None:
+def test_the_last_successful_endpoint_is_tried_first() -> None:
     p = pool()
     p.record_success(B)
     assert p.order(0.0) == [B, C, A]
 
 
-def test_one_that_declines_goes_behind_but_stays() -> None:
+def test_an_unavailable_endpoint_moves_to_the_end() -> None:
     p = pool()
     p.record_success(A)
     p.record_unavailable(A, "no leader")
     assert p.order(0.0) == [B, C, A]
 
 
-def test_one_that_broke_is_left_out_until_its_time_is_over() -> None:
+def test_a_failed_endpoint_is_skipped_during_its_backoff() -> None:
     p = pool()
     p.record_success(A)
     p.record_failure(A, 10.0, "refused")
@@ -77,7 +77,7 @@ def test_one_that_broke_is_left_out_until_its_time_is_over() -> None:
     assert set(p.order(11.01)) == {A, B, C}
 
 
-def test_it_is_left_out_longer_each_time_up_to_a_limit() -> None:
+def test_endpoint_backoff_doubles_up_to_a_limit_and_resets_on_success() -> None:
     p = pool(A, B)
     for longest in (1.0, 2.0, 4.0, 8.0, 8.0):
         p.record_failure(A, 0.0, "refused")
@@ -88,7 +88,7 @@ def test_it_is_left_out_longer_each_time_up_to_a_limit() -> None:
     assert A in p.order(1.0)
 
 
-def test_when_all_are_broken_all_are_asked_the_longest_waiting_first() -> None:
+def test_if_all_endpoints_failed_the_oldest_failure_is_retried_first() -> None:
     p = pool()
     for when, endpoint in enumerate((C, A, B)):
         p.record_failure(endpoint, 0.5 * when, "refused")
@@ -99,7 +99,9 @@ events = st.lists(st.tuples(st.sampled_from(["worked", "declined", "broke"]), st
 
 
 @given(events, st.integers(0, 5))
-def test_there_is_always_somebody_to_ask_and_nobody_twice(history: list[tuple[str, Endpoint]], seed: int) -> None:
+def test_the_endpoint_order_is_never_empty_and_has_no_duplicates(
+    history: list[tuple[str, Endpoint]], seed: int
+) -> None:
     p = pool(seed=seed)
     for now, (event, endpoint) in enumerate(history):
         match event:

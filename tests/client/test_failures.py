@@ -32,7 +32,7 @@ LONG = 30.0  # a deadline that a passing test never reaches
 SHORT = 1.0  # one that a test waits for
 
 
-class First(random.Random):
+class FirstEndpointRandom(random.Random):
     """A generator that makes the client begin with its first endpoint."""
 
     def randrange(self, *args: Any, **kwargs: Any) -> int:
@@ -40,19 +40,19 @@ class First(random.Random):
 
 
 def client(*endpoints: str, timeout: float = LONG, retry: RetryPolicy | None = None) -> Client:
-    return Client(endpoints, timeout=timeout, retry=retry, rng=First(0))
+    return Client(endpoints, timeout=timeout, retry=retry, rng=FirstEndpointRandom(0))
 
 
 def run(main: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(main())
 
 
-def say(code: StatusCode, message: str) -> Callable[[UnaryCall, int], None]:
+def fail_with(code: StatusCode, message: str) -> Callable[[UnaryCall, int], None]:
     return lambda call, number: call.fail(code, message)
 
 
-NO_LEADER = say(StatusCode.UNAVAILABLE, "etcdserver: no leader")
-TIMED_OUT = say(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+NO_LEADER = fail_with(StatusCode.UNAVAILABLE, "etcdserver: no leader")
+TIMED_OUT = fail_with(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -74,7 +74,7 @@ def test_refused_connections_fail_early_as_not_executed(count: int) -> None:
     run(main)
 
 
-def test_a_patient_client_waits_for_a_cluster_that_is_down() -> None:
+def test_unlimited_unreachable_rounds_retry_until_the_deadline() -> None:
     async def main() -> None:
         async with client(closed_endpoint(), timeout=SHORT, retry=RetryPolicy(unreachable_rounds=0)) as c:
             with pytest.raises(DeadlineNotExecuted) as caught:
@@ -84,7 +84,7 @@ def test_a_patient_client_waits_for_a_cluster_that_is_down() -> None:
     run(main)
 
 
-def test_one_dead_endpoint_of_three_costs_nothing_but_an_attempt() -> None:
+def test_a_dead_endpoint_is_tried_once_and_then_skipped() -> None:
     async def main() -> None:
         async with scripted(None, None) as (a, b), client(closed_endpoint(), a.endpoint, b.endpoint) as c:
             for _ in range(5):
@@ -196,7 +196,7 @@ def test_a_server_that_dies_with_a_write_leaves_the_outcome_unknown_and_it_is_no
     run(main)
 
 
-def test_a_member_that_stops_while_it_removes_itself_leaves_the_answer_to_the_others() -> None:
+def test_an_interrupted_member_removal_is_confirmed_through_other_members() -> None:
     async def main() -> None:
         async with scripted(lambda call, n: die(call), None) as (dying, good):
             async with client(dying.endpoint, good.endpoint) as c:
@@ -224,7 +224,7 @@ def test_confirming_a_removal_ends_at_the_deadline_of_the_call(monkeypatch: pyte
     run(main)
 
 
-def test_a_server_that_dies_with_a_read_costs_a_repetition() -> None:
+def test_a_read_is_retried_when_its_server_dies() -> None:
     async def main() -> None:
         async with (
             scripted(lambda call, n: die(call), None) as (dying, good),
@@ -249,7 +249,7 @@ def test_a_transaction_that_writes_is_not_repeated() -> None:
     run(main)
 
 
-def test_a_write_goes_to_the_next_endpoint_when_one_proves_that_it_did_nothing() -> None:
+def test_a_write_that_was_not_executed_is_retried_on_the_next_endpoint() -> None:
     async def main() -> None:
         async with scripted(NO_LEADER, None) as (alone, good), client(alone.endpoint, good.endpoint) as c:
             await c.put("k", "v")
@@ -259,7 +259,7 @@ def test_a_write_goes_to_the_next_endpoint_when_one_proves_that_it_did_nothing()
     run(main)
 
 
-def test_writes_wait_for_a_leader_as_long_as_somebody_answers() -> None:
+def test_a_write_is_retried_until_a_leader_is_elected() -> None:
     async def main() -> None:
         def elected_at_the_twelfth(call: UnaryCall, number: int) -> None:
             if number < 12:
@@ -292,7 +292,7 @@ def test_without_a_leader_until_the_deadline_the_cluster_is_unavailable() -> Non
 def test_a_write_is_not_retried_just_before_its_deadline() -> None:
     """The response would come too late, and turn a certain refusal into an unknown outcome."""
 
-    class NoJitter(First):
+    class NoJitter(FirstEndpointRandom):
         def uniform(self, a: float, b: float) -> float:
             return b
 
@@ -309,7 +309,7 @@ def test_a_write_is_not_retried_just_before_its_deadline() -> None:
     run(main)
 
 
-def test_an_answer_that_proves_nothing_ends_a_write_but_not_a_read() -> None:
+def test_a_server_timeout_fails_a_write_as_unknown_and_reads_still_succeed() -> None:
     async def main() -> None:
         async with scripted(TIMED_OUT, None) as (lost, good), client(lost.endpoint, good.endpoint) as c:
             with pytest.raises(OutcomeUnknown, match="request timed out"):
@@ -320,9 +320,9 @@ def test_an_answer_that_proves_nothing_ends_a_write_but_not_a_read() -> None:
     run(main)
 
 
-def test_a_refusal_is_final_and_carries_the_servers_words() -> None:
+def test_a_refusal_is_not_retried_and_keeps_the_server_message() -> None:
     async def main() -> None:
-        refuse = say(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
+        refuse = fail_with(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
         async with scripted(refuse, None) as (a, b), client(a.endpoint, b.endpoint) as c:
             for call in (c.put("k", "v"), c.get("k")):
                 with pytest.raises(RequestRefused) as caught:
@@ -348,7 +348,7 @@ def test_no_retry_means_one_attempt() -> None:
     run(main)
 
 
-def test_a_question_for_one_endpoint_is_asked_there_and_nowhere_else() -> None:
+def test_a_status_call_does_not_fail_over() -> None:
     async def main() -> None:
         async with scripted(NO_LEADER, None) as (a, b), client(b.endpoint) as c:
             assert (await c.status(b.endpoint)).version == "scripted"
@@ -360,7 +360,7 @@ def test_a_question_for_one_endpoint_is_asked_there_and_nowhere_else() -> None:
     run(main)
 
 
-def test_only_what_needs_a_quorum_asks_for_a_leader() -> None:
+def test_only_quorum_requests_send_hasleader() -> None:
     async def main() -> None:
         async with scripted(None) as (server,), client(server.endpoint) as c:
             await c.put("k", "v")
@@ -409,7 +409,7 @@ def test_the_client_comes_back_to_an_endpoint_that_recovered() -> None:
     run(main)
 
 
-def test_a_closed_client_says_so() -> None:
+def test_a_call_on_a_closed_client_is_not_executed() -> None:
     async def main() -> None:
         async with scripted(None) as (server,):
             c = client(server.endpoint)
@@ -452,7 +452,7 @@ def test_cancelled_calls_leave_no_task_and_a_working_client() -> None:
     run(main)
 
 
-def test_a_connection_shared_by_many_fails_each_call_on_its_own_terms() -> None:
+def test_a_lost_connection_fails_its_writes_and_retries_its_reads() -> None:
     async def main() -> None:
         async def one(call: Coroutine[Any, Any, object]) -> str:
             try:

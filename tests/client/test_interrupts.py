@@ -25,8 +25,8 @@ except KeyboardInterrupt:
 """
 
 
-def test_a_signal_that_does_not_wake_the_waiting_thread_is_heard() -> None:
-    """As when it comes just before the thread begins to wait: Python knows of it, and nobody looks."""
+def test_sigint_interrupts_a_wait_even_if_it_does_not_wake_the_thread() -> None:
+    """This happens if the signal arrives just before the thread blocks, so that its Python handler is still pending."""
     done = subprocess.run(
         [sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, timeout=DEADLINE_S, check=False
     )

@@ -1,4 +1,4 @@
-"""Ranges of keys against the plain meaning of the words."""
+"""Key range helpers, checked against their definitions."""
 
 import pytest
 from hypothesis import given
@@ -30,11 +30,11 @@ def test_no_key_lies_between_a_key_and_the_one_after_it(key: bytes, other: bytes
     ("prefix", "end"),
     [(b"a", b"b"), (b"a\xff", b"b"), (b"a\xfe\xff", b"a\xff"), (b"\xff\xff", TO_THE_END), (b"", TO_THE_END)],
 )
-def test_prefix_end_examples(prefix: bytes, end: bytes) -> None:
+def test_prefix_end_returns_the_exclusive_upper_bound(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end
 
 
-def test_the_ways_to_name_a_range() -> None:
+def test_key_range_options_give_the_expected_bounds() -> None:
     assert key_range("k") == (b"k", b"")
     assert key_range("a", range_end="c") == (b"a", b"c")
     assert key_range("a", prefix=True) == (b"a", b"b")

@@ -31,7 +31,7 @@ def test_a_lease_is_granted_renewed_and_revoked(store: Store) -> None:
     run_with_client(store, work)
 
 
-def test_the_id_may_be_chosen(store: Store) -> None:
+def test_a_lease_can_be_granted_with_a_chosen_id(store: Store) -> None:
     async def work(client: Client) -> None:
         assert (await client.lease_grant(60, lease_id=0x1234)).id == 0x1234
         await client.lease_revoke(0x1234)
@@ -58,7 +58,7 @@ def test_a_held_lease_outlives_its_ttl_and_ends_with_its_block(store: Store) -> 
     run_with_client(store, work)
 
 
-def test_a_lease_that_somebody_revokes_is_lost(store: Store) -> None:
+def test_an_externally_revoked_lease_sets_the_lost_event(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.lease(3600, renew_every_s=0.1) as lease:
             await client.lease_revoke(lease.id)
@@ -86,7 +86,7 @@ def test_a_frozen_member_does_not_cost_the_lease(cluster: Store) -> None:
     run_with_client(cluster, work)
 
 
-def test_the_holder_gives_up_before_the_store_does(cluster: Store) -> None:
+def test_a_partitioned_holder_considers_its_lease_lost_before_it_expires(cluster: Store) -> None:
     """The holder is cut off: it knows one member only, and that one freezes."""
     holders, other = cluster.endpoints[0], cluster.endpoints[1]
 

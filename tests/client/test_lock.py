@@ -27,7 +27,7 @@ def test_the_lock_is_granted_in_arrival_order(store: Store) -> None:
                 holders += 1
                 assert holders == 1
                 order.append((name, held.token))
-                await client.get("turns-of-a-lock/")  # time for others to be wrong
+                await client.get("turns-of-a-lock/")  # Give other tasks a chance to violate mutual exclusion.
                 holders -= 1
 
         async with client.lock("turns-of-a-lock", ttl_s=TTL_S):
@@ -67,7 +67,7 @@ def test_a_caller_that_does_not_wait_learns_the_holder(store: Store) -> None:
                 assert isinstance(refused.value, DeadlineExceeded)
                 assert isinstance(refused.value, NotExecuted)
             keys = await client.get("busy/", prefix=True)
-            assert [kv.key for kv in keys] == [held.key], "who gave up is out of the queue"
+            assert [kv.key for kv in keys] == [held.key], "a caller that timed out must leave the queue"
         async with client.lock("busy", timeout=0) as held:
             assert held.token
 
@@ -89,7 +89,7 @@ async def etcdctl_lock(store: Store, name: str) -> AsyncIterator[asyncio.subproc
         await process.wait()
 
 
-def test_etcdctl_takes_part(store: Store) -> None:
+def test_locks_interoperate_with_etcdctl_lock(store: Store) -> None:
     async def work(client: Client) -> None:
         async def both_are_there() -> bool:
             return (await client.get("mixed-lock/", prefix=True)).count == 2

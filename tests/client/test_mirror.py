@@ -1,4 +1,4 @@
-"""A part of a real store in memory: what it shows, when it says so, and what it survives."""
+"""A mirror keeps a consistent in-memory copy of key prefixes, also across member failures."""
 
 import asyncio
 from itertools import pairwise
@@ -87,7 +87,7 @@ def test_a_mirror_survives_a_frozen_member_and_a_compaction(cluster: Store) -> N
     run_with_client(cluster, work)
 
 
-def test_views_only_go_forward(store: Store) -> None:
+def test_mirror_revisions_increase_monotonically(store: Store) -> None:
     async def work(client: Client) -> None:
         async with client.mirror(["m6/"]) as mirror:
             revisions = [mirror.revision]

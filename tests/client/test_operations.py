@@ -31,7 +31,7 @@ from plasmacloud.rpc.status import StatusCode
 from support.store import Store
 
 
-def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
+def with_client(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
     async def main() -> None:
         async with Client(store.endpoints) as client:
             await work(client)
@@ -40,7 +40,7 @@ def on(store: Store, work: Callable[[Client], Awaitable[None]]) -> None:
 
 
 @pytest.mark.parametrize("middle", [b"2", b""])
-def test_columns_have_what_get_has(store: Store, middle: bytes) -> None:
+def test_get_columns_returns_keys_values_and_revisions(store: Store, middle: bytes) -> None:
     async def work(client: Client) -> None:
         keys, values = [b"columns/a", b"columns/b", b"columns/c"], [b"1", middle, b"\xff" * 300]
         revisions = [(await client.put(*pair)).header.revision for pair in zip(keys, values, strict=True)]
@@ -57,10 +57,10 @@ def test_columns_have_what_get_has(store: Store, middle: bytes) -> None:
         assert await client.get_columns_if(holds, get("columns/none")) == (revisions[2], [], [], [], False)
         assert await client.get_columns_if([*holds, missing(keys[1])], two) is None
 
-    on(store, work)
+    with_client(store, work)
 
 
-def test_a_large_answer_is_freed_without_the_collector(store: Store) -> None:
+def test_a_large_reply_is_freed_without_the_cycle_collector(store: Store) -> None:
     async def work(client: Client) -> None:
         await client.put("large", bytes(1 << 20))
         tracemalloc.start()
@@ -70,13 +70,13 @@ def test_a_large_answer_is_freed_without_the_collector(store: Store) -> None:
 
     gc.disable()
     try:
-        on(store, work)
+        with_client(store, work)
     finally:
         tracemalloc.stop()
         gc.enable()
 
 
-def test_put_get_delete(store: Store) -> None:
+def test_put_get_and_delete_return_values_and_revisions(store: Store) -> None:
     async def work(client: Client) -> None:
         first = await client.put("pgd/a", "1")
         second = await client.put("pgd/a", b"\xff\x00", prev_kv=True)
@@ -97,10 +97,10 @@ def test_put_get_delete(store: Store) -> None:
         assert (await client.get("pgd/a")).first is None
         assert (await client.delete("pgd/a")).deleted == 0
 
-    on(store, work)
+    with_client(store, work)
 
 
-def test_ranges(store: Store) -> None:
+def test_get_supports_prefixes_ranges_limits_and_sorting(store: Store) -> None:
     async def work(client: Client) -> None:
         for name in "abcd":
             await client.put(f"rng/{name}", name)
@@ -118,7 +118,7 @@ def test_ranges(store: Store) -> None:
         assert names(await client.get("rng/c", from_key=True, serializable=True)).startswith("cd")
         assert (await client.delete("rng/", prefix=True)).deleted == 4
 
-    on(store, work)
+    with_client(store, work)
 
 
 @pytest.mark.parametrize("count", [0, 1, 6, 7, 8, 14, 15])
@@ -131,7 +131,7 @@ def test_scan_returns_every_key_once_whatever_the_page(store: Store, count: int)
         got = [kv.key async for kv in client.scan(prefix, prefix=True, page=7)]
         assert got == sorted(written)
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_scan_sees_one_revision_although_others_write(store: Store) -> None:
@@ -146,7 +146,7 @@ def test_scan_sees_one_revision_although_others_write(store: Store) -> None:
             seen.append((kv.key, kv.value))
         assert seen == [(f"iso/{number}".encode(), b"before") for number in range(6)]
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_scan_of_everything_includes_the_edges_of_the_key_space(store: Store) -> None:
@@ -160,10 +160,10 @@ def test_scan_of_everything_includes_the_edges_of_the_key_space(store: Store) ->
         await client.delete(b"\0")
         await client.delete(b"\xff\xff")
 
-    on(store, work)
+    with_client(store, work)
 
 
-def test_transactions(store: Store) -> None:
+def test_transactions_return_the_typed_results_of_the_chosen_branch(store: Store) -> None:
     async def work(client: Client) -> None:
         claim = Txn().when(missing("txn/lock")).then(put("txn/lock", "me")).otherwise(get("txn/lock"))
         won = await client.txn(claim)
@@ -193,7 +193,7 @@ def test_transactions(store: Store) -> None:
         alike = await client.txn(Txn().then(put("txn/a"), put("txn/b"), put("txn/y", prev_kv=True), put("txn/c")))
         assert [each.prev_kv and each.prev_kv.value for each in alike.responses] == [None, None, b"y", None]
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_a_compare_on_a_range_holds_for_all_of_it(store: Store) -> None:
@@ -205,7 +205,7 @@ def test_a_compare_on_a_range_holds_for_all_of_it(store: Store) -> None:
         await client.put("all/b", "other")
         assert not (await client.txn(same)).succeeded
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_a_compacted_revision_is_an_error_of_its_own(store: Store) -> None:
@@ -223,7 +223,7 @@ def test_a_compacted_revision_is_an_error_of_its_own(store: Store) -> None:
             await client.get("cmp/a", revision=second.header.revision + 1000)
         assert not isinstance(future.value, Compacted)
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_a_refused_request_says_why_and_is_not_repeated(store: Store) -> None:
@@ -237,10 +237,10 @@ def test_a_refused_request_says_why_and_is_not_repeated(store: Store) -> None:
         with pytest.raises(RequestRefused, match="lease not found"):
             await client.put("x", "y", lease=12345)
 
-    on(store, work)
+    with_client(store, work)
 
 
-def test_cluster_questions(store: Store) -> None:
+def test_status_member_list_and_health_describe_the_cluster(store: Store) -> None:
     async def work(client: Client) -> None:
         [endpoint] = client.endpoints
         status = await client.status(endpoint)
@@ -253,10 +253,10 @@ def test_cluster_questions(store: Store) -> None:
         assert await client.health(endpoint) is Health.SERVING
         assert await client.alarms() == ()
 
-    on(store, work)
+    with_client(store, work)
 
 
-def test_a_large_value_and_a_large_answer(store: Store) -> None:
+def test_large_values_and_replies_round_trip(store: Store) -> None:
     async def work(client: Client) -> None:
         value = bytes(range(256)) * 4096  # 1 MiB
         for number in range(4):
@@ -265,7 +265,7 @@ def test_a_large_value_and_a_large_answer(store: Store) -> None:
         assert [kv.value for kv in result] == [value] * 4
         await client.delete("large/", prefix=True)
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_many_calls_at_once_share_one_connection(store: Store) -> None:
@@ -274,7 +274,7 @@ def test_many_calls_at_once_share_one_connection(store: Store) -> None:
         answers = await asyncio.gather(*(client.get(f"many/{number}") for number in range(300)))
         assert [a.first.value if a.first else None for a in answers] == [str(n).encode() for n in range(300)]
 
-    on(store, work)
+    with_client(store, work)
 
 
 def test_a_cancelled_call_leaves_the_client_usable_and_nothing_behind(store: Store) -> None:
@@ -296,7 +296,7 @@ def test_a_cancelled_call_leaves_the_client_usable_and_nothing_behind(store: Sto
     asyncio.run(main())
 
 
-def test_the_blocking_client(store: Store) -> None:
+def test_the_sync_client_supports_scans_transactions_and_status(store: Store) -> None:
     with SyncClient(store.endpoints) as client:
         for number in range(5):
             client.put(f"sync/{number}", str(number))

@@ -21,7 +21,7 @@ from plasmacloud.client.ops import (
 from plasmacloud.rpc.proto import rpc_pb2
 
 
-def test_a_transaction_reads_as_it_is_sent() -> None:
+def test_the_transaction_builder_produces_the_expected_request() -> None:
     inner = Txn().when(version("c") < 3).then(put("c", "again"))
     txn = (
         Txn()
@@ -40,7 +40,7 @@ def test_a_transaction_reads_as_it_is_sent() -> None:
     assert message.failure[0].request_delete_range.range_end == b"c"
 
 
-def test_a_comparison_with_zero_still_says_what_it_compares() -> None:
+def test_a_comparison_with_zero_sets_its_target_field() -> None:
     """Zero is the default on the wire; the union must be set all the same."""
     message = (create_revision("k") == 0).message()
     assert message.HasField("create_revision")
@@ -48,7 +48,7 @@ def test_a_comparison_with_zero_still_says_what_it_compares() -> None:
     assert (value("k") == b"").message().HasField("value")
 
 
-def test_exists_and_missing() -> None:
+def test_exists_and_missing_compare_the_create_revision_with_zero() -> None:
     assert exists("k") == (create_revision("k") != 0)
     assert missing("k") == (create_revision("k") == 0)
 
@@ -65,7 +65,7 @@ def test_operands_must_fit_the_target() -> None:
         mod_revision("k").compare(ops.Relation.EQUAL, "3")
 
 
-def test_building_on_a_transaction_leaves_it_as_it_was() -> None:
+def test_transaction_builders_are_immutable() -> None:
     base = Txn().when(exists("k"))
     assert base.then(put("a")).success
     assert not base.success
@@ -85,13 +85,13 @@ def test_only_a_transaction_that_cannot_write_is_read_only(txn: Txn, read_only: 
     assert txn.read_only is read_only
 
 
-def test_serializable_needs_every_read_to_be() -> None:
+def test_a_transaction_is_serializable_only_if_all_its_operations_are() -> None:
     assert Txn().then(get("a", serializable=True)).serializable
     assert not Txn().then(get("a", serializable=True), get("b")).serializable
     assert not Txn().then(put("a")).serializable
 
 
-def test_sorting_by_something_ascends_unless_told() -> None:
+def test_sorting_is_ascending_by_default() -> None:
     assert get("a", sort_by=SortBy.MOD).message().sort_order == rpc_pb2.RangeRequest.ASCEND
     assert get("a", order=Order.DESCEND).message().sort_target == rpc_pb2.RangeRequest.KEY
     assert get("a").message().sort_order == rpc_pb2.RangeRequest.NONE

@@ -1,4 +1,4 @@
-"""The table of what a failure proves, case by case, and the direction in which it may err."""
+"""Classification of failures as not executed, refused or unknown. Doubtful writes must count as unknown."""
 
 import pytest
 from hypothesis import given
@@ -70,7 +70,9 @@ ANSWERS = [
 
 
 @pytest.mark.parametrize(("code", "message", "write", "read"), ANSWERS)
-def test_what_an_answer_proves(code: StatusCode, message: str, write: Verdict, read: Verdict) -> None:
+def test_each_server_error_maps_to_its_write_and_read_verdict(
+    code: StatusCode, message: str, write: Verdict, read: Verdict
+) -> None:
     error = RpcError(code, message, executed=Execution.ANSWERED)
     assert judge(error, Effect.WRITE) is write
     assert judge(error, Effect.READ) is read
@@ -87,22 +89,22 @@ def test_every_rule_has_a_case() -> None:
 
 
 @given(st.sampled_from(StatusCode), st.text(), st.sampled_from(Effect))
-def test_a_call_that_never_left_was_not_executed_whatever_the_words(
+def test_an_unsent_call_is_not_executed_regardless_of_its_message(
     code: StatusCode, message: str, effect: Effect
 ) -> None:
     assert judge(RpcError(code, message, executed=Execution.NOT_EXECUTED), effect) is NOT_EXECUTED
 
 
 @given(st.sampled_from(StatusCode), st.text() | st.sampled_from([rule.message for rule in RULES]))
-def test_a_write_that_left_without_an_answer_is_unknown(code: StatusCode, message: str) -> None:
-    """Words that look like a proof prove nothing when they are not the server's."""
+def test_a_sent_write_without_a_reply_has_an_unknown_outcome(code: StatusCode, message: str) -> None:
+    """An error text proves nothing unless it came from the server."""
     error = RpcError(code, message, executed=Execution.UNKNOWN)
     assert judge(error, Effect.WRITE) is UNKNOWN
     assert judge(error, Effect.READ) is NOT_EXECUTED
 
 
 @given(st.sampled_from(sorted(set(StatusCode) - REFUSALS)), st.text())
-def test_an_answer_nobody_knows_never_makes_a_write_repeatable(code: StatusCode, message: str) -> None:
+def test_an_unrecognized_error_gives_a_write_an_unknown_outcome(code: StatusCode, message: str) -> None:
     if not any(message.startswith(rule.message) for rule in RULES):
         assert judge(RpcError(code, message, executed=Execution.ANSWERED), Effect.WRITE) is UNKNOWN
 

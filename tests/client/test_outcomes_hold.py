@@ -112,4 +112,4 @@ def test_reported_write_outcomes_match_the_store_after_failovers(
     assert not load.acknowledged - present, "acknowledged writes are lost"
     assert not load.not_executed & present, f"executed after all: {load.seen}"
     assert len(load.acknowledged) >= 3 * ROUNDS * ACKED_BETWEEN_FAULTS
-    assert load.not_executed or load.unknown, "nobody felt the faults: the run proves nothing"
+    assert load.not_executed or load.unknown, "no write was affected by the faults, so the run proves nothing"

@@ -1,4 +1,4 @@
-"""The blocking client is the asynchronous one: each of its methods, with the same arguments, for people and editors."""
+"""The synchronous client offers the methods of the asynchronous one, with the same signatures and docstrings."""
 
 import inspect
 
@@ -14,7 +14,7 @@ def public(kind: type) -> set[str]:
     return {name for name in vars(kind) if not name.startswith("_")}
 
 
-def test_it_has_every_method_with_its_signature() -> None:
+def test_the_sync_client_mirrors_the_async_method_signatures() -> None:
     with SyncClient("127.0.0.1:1") as client:
         for name in public(Client) - NEED_A_LOOP - {"endpoints", "close"}:
             ours, theirs = getattr(client, name), getattr(Client, name)
@@ -23,7 +23,7 @@ def test_it_has_every_method_with_its_signature() -> None:
                 assert list(inspect.signature(ours).parameters) == list(inspect.signature(theirs).parameters)[1:]
 
 
-def test_endpoints_in_the_forms_that_people_write() -> None:
+def test_endpoints_are_accepted_as_strings_and_sequences() -> None:
     for given, meant in {
         "localhost": ("localhost:2379",),
         "127.0.0.1:12": ("127.0.0.1:12",),
@@ -36,8 +36,8 @@ def test_endpoints_in_the_forms_that_people_write() -> None:
         SyncClient("")
 
 
-def test_a_deadline_is_a_timeout() -> None:
-    """Of Python: programs catch it as they do everywhere."""
+def test_deadline_exceeded_is_a_timeout_error() -> None:
+    """Programs can catch it with the built-in TimeoutError."""
     with SyncClient("127.0.0.1:1", timeout=1e-9) as client, pytest.raises(TimeoutError) as late:
         client.get("a")
     assert isinstance(late.value, DeadlineExceeded)

@@ -17,7 +17,7 @@ async def take(watch: Watch, count: int) -> list[WatchBatch]:
         return [await anext(watch) for _ in range(count)]
 
 
-def test_a_batch_is_a_revision(store: Store) -> None:
+def test_each_batch_contains_the_events_of_one_revision(store: Store) -> None:
     async def work(client: Client) -> None:
         before = (await client.put("batch/a", "old")).header.revision
         changed = await client.txn(Txn().then(put("batch/a", "new"), put("batch/b", "1"), put("elsewhere", "")))

@@ -38,7 +38,9 @@ async def seen(watch: Watch, last: int) -> list[tuple[int, list[bytes]]]:
 
 @settings(max_examples=60, deadline=None)
 @given(histories, st.lists(sessions, max_size=5), st.integers(1, 40))
-def test_every_event_once_and_in_order(history: History, script: list[Session], start: int) -> None:
+def test_an_interrupted_watch_delivers_every_event_once_in_order(
+    history: History, script: list[Session], start: int
+) -> None:
     history[50] = 1
 
     async def main() -> None:
@@ -54,8 +56,8 @@ def test_every_event_once_and_in_order(history: History, script: list[Session], 
         asyncio.run(main())
 
 
-def test_it_resumes_from_what_was_delivered_or_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not from the start, and not from the next revision: a compaction to that one may have taken a deletion."""
+def test_a_watch_resumes_at_its_last_known_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Resuming at the next revision could miss a deletion that a compaction at that revision removed."""
     monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
     cut_off = Session(1, fragments=False, progress=True, answers=5, fault=Fault.NO_LEADER)
 
@@ -72,7 +74,9 @@ def test_it_resumes_from_what_was_delivered_or_known(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("status", [{"leader": 0}, {"leader": 1, "raftIndex": 9, "raftAppliedIndex": 2}])
-def test_a_member_without_a_leader_or_with_a_stalled_disk_is_left(monkeypatch: pytest.MonkeyPatch, status) -> None:
+def test_a_watch_leaves_a_member_without_a_leader_or_with_a_stalled_disk(
+    monkeypatch: pytest.MonkeyPatch, status
+) -> None:
     """It lives and keeps the stream open, but delivers no new events."""
     monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
 
@@ -90,8 +94,8 @@ def test_a_member_without_a_leader_or_with_a_stalled_disk_is_left(monkeypatch: p
     asyncio.run(main())
 
 
-def test_a_slow_consumer_holds_back_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it has not taken waits at the member, not here."""
+def test_a_slow_consumer_applies_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unread events must stay on the server instead of being buffered in the client."""
     monkeypatch.setattr(watch_module, "ANSWER_S", DEADLINE_S)
     history = dict.fromkeys(range(1, 2000), 1000)
 
@@ -119,6 +123,6 @@ def test_a_slow_consumer_holds_back_the_member(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(main())
 
 
-def test_versions_whose_progress_can_be_trusted() -> None:
+def test_progress_replies_are_trusted_only_from_fixed_server_versions() -> None:
     assert [answers_in_order(version) for version in ("3.5.8", "3.4.25", "3.6.0", "3.5.0+chainfire.1")] == [True] * 4
     assert [answers_in_order(version) for version in ("3.5.7", "3.5.0", "3.4.24", "")] == [False] * 4

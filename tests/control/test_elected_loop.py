@@ -38,7 +38,7 @@ class Controllers:
         }
 
     async def leader(self, client: Client) -> ManagedProcess:
-        """The one that leads, as soon as one does that runs."""
+        """Wait until a running controller leads, and return it."""
         async with asyncio.timeout(DEADLINE_S):
             async for leader in client.election(f"{self.prefix}/election").observe():
                 if leader is not None and self.processes[leader.value.decode()].running:
@@ -58,12 +58,12 @@ def controllers(request: pytest.FixtureRequest, cluster: Store, tmp_path: Path) 
             process.kill()
 
 
-async def wish(client: Client, prefix: str, names: range) -> None:
+async def submit_requests(client: Client, prefix: str, names: range) -> None:
     for name in names:
         await wait_until_async(partial(client.put, f"{prefix}/wish/{name:04}"), tolerate=(OutcomeUnknown, Unavailable))
 
 
-async def all_granted(client: Client, prefix: str, count: int) -> None:
+async def wait_until_handled(client: Client, prefix: str, count: int) -> None:
     async def granted() -> bool:
         return (await client.get(f"{prefix}/done/", prefix=True, count_only=True, timeout=DEADLINE_S)).count >= count
 
@@ -79,10 +79,10 @@ def test_each_request_is_handled_once_while_controllers_fail(cluster: Store, con
     prefix = controllers.prefix
 
     async def work(client: Client) -> None:
-        await wish(client, prefix, range(100))
+        await submit_requests(client, prefix, range(100))
         frozen = await controllers.leader(client)
         frozen.signal(signal.SIGSTOP)
-        await wish(client, prefix, range(100, 200))
+        await submit_requests(client, prefix, range(100, 200))
 
         async def succeeded() -> bool:
             leader = await client.election(f"{prefix}/election").leader()
@@ -90,10 +90,10 @@ def test_each_request_is_handled_once_while_controllers_fail(cluster: Store, con
 
         await wait_until_async(succeeded, "another one leads")
         frozen.signal(signal.SIGCONT)
-        await wish(client, prefix, range(200, 300))
+        await submit_requests(client, prefix, range(200, 300))
         (await controllers.leader(client)).kill()
-        await wish(client, prefix, range(300, 400))
-        await all_granted(client, prefix, 400)
+        await submit_requests(client, prefix, range(300, 400))
+        await wait_until_handled(client, prefix, 400)
 
     run_with_client(cluster, work)
 
@@ -104,16 +104,16 @@ def test_each_request_is_handled_once_while_store_members_fail(cluster: Store, c
 
     async def work(client: Client) -> None:
         await controllers.leader(client)
-        await wish(client, prefix, range(50))
+        await submit_requests(client, prefix, range(50))
         cluster.freeze(cluster.nodes[0])
         async with Client(cluster.endpoints[1:]) as others:
-            await wish(others, prefix, range(50, 100))
-            await all_granted(others, prefix, 100)
+            await submit_requests(others, prefix, range(50, 100))
+            await wait_until_handled(others, prefix, 100)
         await asyncio.to_thread(cluster.heal)
         cluster.kill(cluster.nodes[1])
         async with Client(cluster.endpoints[::2]) as others:
-            await wish(others, prefix, range(100, 150))
-            await all_granted(others, prefix, 150)
+            await submit_requests(others, prefix, range(100, 150))
+            await wait_until_handled(others, prefix, 150)
 
     run_with_client(cluster, work)
 
@@ -138,19 +138,19 @@ class LosesAnswers(Client):
 
 
 def test_a_write_with_an_unknown_outcome_is_made_once(store: Store) -> None:
-    """The controller looks before it decides again, and what comes late after that is refused."""
+    """The controller rereads the state before it decides again, and a delayed write is then refused."""
 
     async def work(client: Client) -> None:
-        await wish(client, "unknown", range(20))
+        await submit_requests(client, "unknown", range(20))
         async with LosesAnswers(store.endpoints) as unreliable:
             finished = asyncio.Event()
             running = asyncio.create_task(run_until(elected(unreliable, "unknown", ToyController("unknown")), finished))
-            await all_granted(client, "unknown", 20)
+            await wait_until_handled(client, "unknown", 20)
             assert unreliable.late
             assert not any([(await client.txn(txn)).succeeded for txn in unreliable.late])
             finished.set()
             await running
-        await all_granted(client, "unknown", 20)
+        await wait_until_handled(client, "unknown", 20)
 
     run_with_client(store, work)
 
@@ -172,7 +172,7 @@ def elected(client: Client, name: str, reconciler: Reconciler) -> ElectedLoop:
 
 
 def test_a_controller_runs_again_after_the_delay_that_it_requested(store: Store) -> None:
-    class Patient:
+    class DelayingController:
         def __init__(self) -> None:
             self.asked: list[float] = []
             self.done = asyncio.Event()
@@ -184,7 +184,7 @@ def test_a_controller_runs_again_after_the_delay_that_it_requested(store: Store)
             return Decision(again_in_s=0.1)
 
     async def work(client: Client) -> None:
-        controller = Patient()
+        controller = DelayingController()
         await run_until(elected(client, "patient-controller", controller), controller.done)
         first, second, third = controller.asked[:3]
         assert first + 0.1 <= second <= third - 0.1
@@ -193,7 +193,7 @@ def test_a_controller_runs_again_after_the_delay_that_it_requested(store: Store)
 
 
 def test_a_controller_that_fails_is_asked_again_after_a_change(store: Store) -> None:
-    class Fragile(ToyController):
+    class FailingController(ToyController):
         def decide(self, view: View, now_s: float) -> Decision:
             if not view:
                 failed.set()
@@ -201,10 +201,10 @@ def test_a_controller_that_fails_is_asked_again_after_a_change(store: Store) -> 
             return super().decide(view, now_s)
 
     async def work(client: Client) -> None:
-        running = asyncio.create_task(run_until(elected(client, "fragile", Fragile("fragile")), finished))
+        running = asyncio.create_task(run_until(elected(client, "fragile", FailingController("fragile")), finished))
         await asyncio.wait_for(failed.wait(), DEADLINE_S)
-        await wish(client, "fragile", range(1))
-        await all_granted(client, "fragile", 1)
+        await submit_requests(client, "fragile", range(1))
+        await wait_until_handled(client, "fragile", 1)
         finished.set()
         await running
 
@@ -234,7 +234,9 @@ def test_a_write_whose_comparison_fails_changes_nothing(store: Store) -> None:
         await run_until(elected(client, "late", controller), controller.done)
         assert controller.views[:2] == [["old"], ["old"]]
         assert (await client.get("late/key")).kvs[0].value == b"old"
-        assert not (await client.get("late-election/", prefix=True)).kvs, "who is cancelled leaves nothing behind"
+        assert not (await client.get("late-election/", prefix=True)).kvs, (
+            "a cancelled loop must remove its election key"
+        )
 
     run_with_client(store, work)
 
@@ -242,12 +244,12 @@ def test_a_write_whose_comparison_fails_changes_nothing(store: Store) -> None:
 def test_a_controller_that_always_writes_is_throttled(store: Store) -> None:
     """Bounded by how often it writes in the time in which another key is written a hundred times."""
 
-    class Restless:
+    class AlwaysWritingController:
         def decide(self, view: View, now_s: float) -> Decision:
             return Decision((Write(Txn().then(put("restless/key")), "writes"),))
 
     async def work(client: Client) -> None:
-        running = asyncio.create_task(run_until(elected(client, "restless", Restless()), finished))
+        running = asyncio.create_task(run_until(elected(client, "restless", AlwaysWritingController()), finished))
 
         async def slowed() -> bool:
             before = (await client.get("restless/key")).first

@@ -41,7 +41,7 @@ def test_the_newest_of_debians_packages_comes_first(places: Path) -> None:
     assert (found.version, found.major, found.source) == ("17.2", 17, "Debian package")
 
 
-def test_a_wheel_that_others_build_comes_last(places: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_third_party_wheel_has_the_lowest_priority(places: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (places / "a_wheel").mkdir()
     (places / "a_wheel" / "__init__.py").touch()
     monkeypatch.syspath_prepend(places)
@@ -54,14 +54,14 @@ def test_a_wheel_that_others_build_comes_last(places: Path, monkeypatch: pytest.
     assert find_binaries().source == "PATH"
 
 
-def test_a_directory_that_was_named_is_never_replaced(tmp_path: Path) -> None:
+def test_an_explicit_directory_has_no_fallback(tmp_path: Path) -> None:
     assert find_binaries(installation(tmp_path / "bin", "16.1")).version == "16.1"
     assert find_binaries(tmp_path).version == "16.1"
     with pytest.raises(PostgresUnavailable, match="has no initdb"):
         find_binaries(tmp_path / "elsewhere")
 
 
-def test_one_that_cannot_be_run_here_is_passed_over_unless_it_was_named(places: Path) -> None:
+def test_an_unusable_installation_is_skipped_unless_it_was_named(places: Path) -> None:
     newer, older = (installation(places / "debian" / major / "bin", f"{major}.1") for major in ("17", "16"))
 
     def suits(found: Binaries) -> None:
@@ -80,13 +80,13 @@ def test_an_old_server_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("places")
-def test_without_any_the_packages_are_named() -> None:
+def test_a_missing_installation_suggests_the_packages() -> None:
     with pytest.raises(PostgresUnavailable, match="no PostgreSQL server found") as caught:
         find_binaries()
     assert "apt-get install postgresql" in (caught.value.hint or "")
 
 
-def test_who_is_not_root_needs_nothing(tmp_path: Path) -> None:
+def test_a_non_root_user_needs_no_privilege_drop(tmp_path: Path) -> None:
     assert privileges._choose(tmp_path, 1000).prefix == ()
 
 
@@ -112,7 +112,7 @@ def test_root_without_namespaces_and_without_an_account_is_told_what_to_do(
         ("initdb: error: cannot be run as root", PostgresUnavailable, "as root"),
     ],
 )
-def test_the_servers_words_become_an_error(output: str, kind: type[Exception], words: str) -> None:
+def test_server_output_is_mapped_to_a_specific_error(output: str, kind: type[Exception], words: str) -> None:
     error = explain("pg did not start", output)
     assert type(error) is kind
     assert words in str(error)

@@ -57,7 +57,7 @@ def test_a_new_server_answers_is_private_and_leaves_nothing(make_server) -> None
     assert [path.suffix for path in server.data_dir.parent.iterdir() if path.is_file()] == [".log", ".log"]
 
 
-def test_the_password_is_needed(make_server) -> None:
+def test_a_wrong_password_or_database_is_refused(make_server) -> None:
     server = make_server()
 
     async def main() -> None:
@@ -78,7 +78,7 @@ def test_the_password_is_needed(make_server) -> None:
 @pytest.mark.parametrize(
     ("mode", "recovers"), [(StopMode.FAST, False), (StopMode.IMMEDIATE, True), (None, True)], ids=str
 )
-def test_committed_rows_survive_every_end(make_server, mode: StopMode | None, recovers: bool) -> None:
+def test_committed_rows_survive_every_stop_mode_and_a_kill(make_server, mode: StopMode | None, recovers: bool) -> None:
     server = make_server()
 
     async def main() -> None:
@@ -102,7 +102,7 @@ def test_committed_rows_survive_every_end(make_server, mode: StopMode | None, re
 
 
 def test_a_reused_pid_in_the_lock_file_does_not_prevent_a_start(make_server) -> None:
-    """As after a power cut; a server that has the directory still keeps it."""
+    """This happens after a power cut. A running server must still keep its directory locked."""
     server = make_server()
 
     async def main() -> None:
@@ -234,7 +234,7 @@ def test_a_full_disk_is_reported_as_such(make_server, tmp_path: Path) -> None:
         subprocess.run(["umount", str(small)], check=True, timeout=DEADLINE_S)
 
 
-def test_an_external_server_is_looked_at_and_its_password_not_shown(make_server) -> None:
+def test_probing_an_external_server_hides_its_password(make_server) -> None:
     server = make_server()
 
     async def main() -> None:

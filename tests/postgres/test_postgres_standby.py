@@ -29,7 +29,7 @@ async def wait_for_value(server: PostgresServer, sql: str, expected: object) -> 
     await wait_until_async(matches, f"{sql} returns {expected!r}")
 
 
-def test_a_standby_that_is_required_has_every_commit_and_takes_over(make_server) -> None:
+def test_a_synchronous_standby_has_every_commit_and_can_be_promoted(make_server) -> None:
     async def main() -> None:
         primary, standby = await pair(make_server)
         await require_synchronous(primary, standby)
@@ -86,7 +86,7 @@ def test_without_its_required_standby_a_primary_commits_nothing(make_server) -> 
     asyncio.run(main())
 
 
-def test_an_old_primary_is_rewound_and_forgets_what_it_alone_had(make_server) -> None:
+def test_rewinding_an_old_primary_drops_its_unreplicated_rows(make_server) -> None:
     async def main() -> None:
         primary, standby = await pair(make_server)
         await wait_for_value(primary, "SELECT count(*) FROM pg_stat_replication", 1)

@@ -1,12 +1,11 @@
-"""A group whose members come and go under a random schedule.
+"""Simulates a Raft group with random membership changes, in addition to the faults of `raft_simulation`.
 
-On top of what `raft_simulation` does to it: learners are added (some start later, some never, some die half-way for
-good), promoted whether or not they have caught up, demoted and removed; several members are swapped at once by a joint
-change; leaders remove themselves. A removed member goes on undisturbed until one that has applied its removal tells it
-so; then it is gone for ever. So everybody needs to be able to do without it from that moment on.
+Learners are added, and may start late, never start or die permanently. They are promoted whether or not they have
+caught up. Members are demoted, removed or swapped in joint changes, and leaders remove themselves. A removed member
+keeps running until a member that has applied the removal notifies it, and then stops permanently.
 
-What a membership entry does is decided where it is applied: a change that the configuration of that moment does not
-allow changes nothing, the same way everywhere.
+A membership entry is validated when it is applied. If the current configuration does not allow it, all members ignore
+it.
 """
 
 import random
@@ -26,7 +25,7 @@ MAX_MACHINES = 14
 
 
 def evolve(conf: ConfState, data: bytes) -> ConfState:
-    """What the state machine makes of a membership entry."""
+    """Return the configuration that results from applying a membership entry."""
     try:
         if data == LEAVE:
             return leave_joint(conf)
@@ -42,13 +41,13 @@ class Churn(Simulation):
         self.founders = ConfState(voters=frozenset(range(1, founders + 1)))
         super().__init__(seed, self.founders, faults)
         self.churn = churn if churn is not None else self.rng.choice((0.005, 0.02, 0.05))
-        self.lost: set[int] = set()  # learners whose machine is never switched on, or died for good
+        self.lost: set[int] = set()  # learners that never start or died permanently
         self.gone: set[int] = set()  # removed, told so, and switched off
         self.confs: dict[int, ConfState] = {}  # by the index of the entry
         self.changes = self.joint_changes = self.refused = self.self_removals = self.never_started = 0
         self.looks = 0
 
-    # -- the members' fate -----------------------------------------------------------------------------------------
+    # Member life cycle
 
     def startable(self) -> list[Machine]:
         return [machine for machine in super().startable() if machine.id not in self.lost | self.gone]
@@ -61,11 +60,11 @@ class Churn(Simulation):
             elif dice < 0.8:
                 self.lose_a_learner()
             else:
-                self.tell_the_removed()
+                self.notify_removed_members()
         super().step()
 
     def lose_a_learner(self) -> None:
-        """A learner's machine dies for good: the group has to do without it."""
+        """Stop a learner permanently."""
         learners = [machine for machine in self.machines.values() if self.only_learner(machine.id)]
         if learners and self.rng.random() < 0.3:
             machine = self.rng.choice(learners)
@@ -73,11 +72,11 @@ class Churn(Simulation):
             self.lost.add(machine.id)
 
     def only_learner(self, id: int) -> bool:
-        """Whether nobody has ever been told that this member votes."""
+        """Return whether this member has never been a voter in any configuration."""
         return all(not conf.is_voter(id) for conf in [self.founders, *self.confs.values()]) and not self.promised(id)
 
     def promised(self, id: int) -> bool:
-        """Whether a log contains the wish to make it a voter."""
+        """Return whether any log contains a request to promote the member."""
         word = b"v%d" % id
         return any(
             entry.kind is EntryKind.MEMBERSHIP and word in entry.data.split()
@@ -92,8 +91,8 @@ class Churn(Simulation):
             if entry.kind is EntryKind.MEMBERSHIP
         )
 
-    def tell_the_removed(self) -> None:
-        """Somebody who has applied a removal meets the removed member, which then leaves for good."""
+    def notify_removed_members(self) -> None:
+        """Stop a removed member permanently once it meets a member that has applied the removal."""
         teller = self.rng.choice(list(self.machines.values()))
         if teller.raft is None or not teller.raft.conf.is_voter(teller.id):
             return
@@ -116,7 +115,7 @@ class Churn(Simulation):
         machine = self.rng.choice(leaders)
         assert machine.raft is not None
         conf = machine.raft.conf
-        data = LEAVE if conf.joint and self.rng.random() < 0.7 else self.draw_wishes(machine.raft).encode()
+        data = LEAVE if conf.joint and self.rng.random() < 0.7 else self.draw_changes(machine.raft).encode()
         if data:
             self.propose_change(machine, data)
 
@@ -133,12 +132,12 @@ class Churn(Simulation):
         assert own, "a leader that has applied nothing of its own term changed the membership"
         for word in data.split():
             if word[:1] == b"v":
-                self.lost.discard(int(word[1:]))  # who votes has to be able to come back
+                self.lost.discard(int(word[1:]))  # A voter must be able to restart.
         self.self_removals += b"r%d" % raft.id in data.split()
         self.watch(machine)
         return True
 
-    def draw_wishes(self, raft: Raft) -> str:
+    def draw_changes(self, raft: Raft) -> str:
         conf, rng = raft.conf, self.rng
         members, voters, learners = sorted(conf.all_members()), sorted(conf.voters), sorted(conf.learners)
         full = len(members) >= MAX_MEMBERS or len(self.machines) >= MAX_MACHINES
@@ -213,9 +212,11 @@ class Churn(Simulation):
         assert raft.conf == machine.conf
         assert all(index <= raft.commit for index in list(log.memberships)[:-1]), "only the last may be uncommitted"
         if raft.role is not StateRole.FOLLOWER:
-            assert raft.conf.is_voter(raft.id), "only voters stand and lead"
+            assert raft.conf.is_voter(raft.id), "only voters may campaign or lead"
             if raft.role is not StateRole.LEADER and before != (raft.term, raft.role):
-                assert all(index > raft.commit for index in log.memberships), "stood with an outdated configuration"
+                assert all(index > raft.commit for index in log.memberships), (
+                    "campaigned with an outdated configuration"
+                )
 
     # -- liveness --------------------------------------------------------------------------------------------------
 
@@ -259,7 +260,7 @@ class Churn(Simulation):
 
 
 def run(seed: int, steps: int, faults: Faults | None = None, churn: float | None = None) -> Churn:
-    """One whole run: the bad time, and the recovery."""
+    """Run the fault phase and then the recovery phase."""
     simulation = Churn(seed, random.Random(seed).choice((1, 2, 3, 3, 4)), faults, churn)
     simulation.run(steps)
     simulation.converge()

@@ -156,7 +156,7 @@ class Cluster:
         self.lost = lambda message: False
 
     def settle(self, rounds: int = 1000) -> None:
-        """Deliver until nobody has anything to say."""
+        """Deliver messages until none are left."""
         for _ in range(rounds):
             batch = [message for node in self.nodes.values() for message in node.take()]
             if not batch:
@@ -198,18 +198,18 @@ def conf(voters: str, *, outgoing: str = "", learners: str = "", learners_next: 
     return ConfState(*(frozenset(map(int, some)) for some in (voters, outgoing, learners, learners_next)))
 
 
-def alone(id: int = 1, *, conf: ConfState = THREE, **arguments: object) -> Node:
+def single_node(id: int = 1, *, conf: ConfState = THREE, **arguments: object) -> Node:
     return Node(id, conf, **arguments)  # type: ignore[arg-type]
 
 
-def answers(node: Node, message: Message) -> list[Message]:
+def step_and_take(node: Node, message: Message) -> list[Message]:
     node.raft.step(message)
     return node.take()
 
 
-def lead_with(conf: ConfState = THREE, **arguments: object) -> Node:
+def elected_leader(conf: ConfState = THREE, **arguments: object) -> Node:
     """Replica 1, elected by everybody, its first messages taken."""
-    node = alone(conf=conf, pre_vote=False, **arguments)
+    node = single_node(conf=conf, pre_vote=False, **arguments)
     node.raft.campaign()
     node.take()
     for voter in sorted(conf.all_voters() - {1}):
@@ -250,13 +250,13 @@ def group(initial: ConfState, *others: int, **settings: int) -> Cluster:
 
 
 def member(cluster: Cluster, id: int) -> Member:
-    """A member of a `group`, with what only those have."""
+    """Return a node of a `group`, typed as `Member`."""
     node = cluster.nodes[id]
     assert isinstance(node, Member)
     return node
 
 
-def changed(cluster: Cluster, leader: int, new: ConfState) -> None:
-    """Propose a configuration, and let everybody talk."""
+def change_membership(cluster: Cluster, leader: int, new: ConfState) -> None:
+    """Propose a configuration and deliver all resulting messages."""
     cluster[leader].propose_membership(new.encode())
     cluster.settle()

@@ -203,7 +203,7 @@ class Conversation:
         self.nodes[int(id)].disk.compact(int(index))
 
     def do_restore(self, id: str, index: str, term: str) -> None:
-        """The shell brings a snapshot."""
+        """Restore a snapshot, as the I/O layer would."""
         node = self.nodes[int(id)]
         taken = node.raft.restore(int(index), int(term), node.conf)
         self.out.append("taken" if taken else "not needed")
@@ -226,7 +226,7 @@ class Conversation:
             self.do_settle()
 
     def do_settle(self) -> None:
-        """Let everybody talk until nobody has anything to say."""
+        """Deliver messages until none are left."""
         for _ in range(200):
             batch, self.waiting = self.waiting, []
             for node in self.nodes.values():

@@ -86,7 +86,7 @@ class Simulation:
             machine.start()
 
     def draw_faults(self) -> Faults:
-        """Every seed has its own kind of bad luck: a rare fault needs runs in which it is frequent."""
+        """Draw fault rates for this seed, so that each rare fault is frequent in some runs."""
         scale = [self.rng.choice((0.0, 0.3, 1.0, 3.0, 10.0)) for _ in Faults._fields]
         return Faults(*(min(0.5, value * factor) for value, factor in zip(Faults(), scale, strict=True)))
 
@@ -360,7 +360,7 @@ class Simulation:
         assert result is VoteResult.WON, f"entry {raft.commit} is committed, but only {holding} hold it durably"
 
     def check_message(self, machine: Machine, message: Message) -> None:
-        """What leaves must be backed by the disk."""
+        """Check that an outgoing message is backed by durable state."""
         if message.type in PROMISES:
             assert machine.hard_state.term >= message.term, f"{message} leaves before its term is durable"
         if message.type is MessageType.VOTE_RESPONSE and not message.reject:
@@ -368,8 +368,8 @@ class Simulation:
             assert self.votes.setdefault(key, message.to) == message.to, "two votes in one term"
         if message.type is MessageType.VOTE:
             # A request promises nothing, but votes for the log that it tells of must find it again after a crash.
-            assert machine.durable.last_index() >= message.index, "stands with a log that is not durable"
-            assert machine.durable.term(message.index) == message.log_term, "stands with a log that is not durable"
+            assert machine.durable.last_index() >= message.index, "campaigns with a log that is not durable"
+            assert machine.durable.term(message.index) == message.log_term, "campaigns with a log that is not durable"
         if (
             message.type is MessageType.APPEND_RESPONSE
             and not message.reject

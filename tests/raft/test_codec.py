@@ -1,4 +1,4 @@
-"""Messages as bytes: what goes in comes out, and nothing but a whole message comes out."""
+"""Raft messages round-trip through their encoding, and malformed bytes are rejected."""
 
 import pytest
 from hypothesis import given
@@ -39,14 +39,14 @@ messages = st.builds(
 
 
 @given(messages)
-def test_round_trip(message: Message) -> None:
+def test_messages_round_trip(message: Message) -> None:
     encoded = encode_message(message)
     assert decode_message(encoded) == message
     assert decode_message(memoryview(encoded)) == message
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_refused_and_nothing_else_happens(garbage: bytes) -> None:
+def test_arbitrary_bytes_round_trip_or_are_rejected(garbage: bytes) -> None:
     try:
         decode_message(garbage)
     except PlasmaError:
@@ -75,7 +75,7 @@ def test_a_message_cut_short_or_followed_by_more_is_refused(message: Message, da
             decode_message(wrong)
 
 
-def test_entries_travel_as_the_records_that_go_to_disk() -> None:
+def test_entries_have_the_same_encoding_on_the_wire_and_on_disk() -> None:
     entry = make_entry(3, 4, EntryKind.COMMANDS, b"put")
     encoded = encode_message(Message(MessageType.APPEND, 2, 1, 3, entries=[entry]))
     assert encoded.endswith(entry.record)
@@ -107,7 +107,7 @@ def test_configurations_round_trip_or_are_refused(
 
 
 @given(st.binary(max_size=60))
-def test_garbage_is_no_configuration(garbage: bytes) -> None:
+def test_arbitrary_configuration_bytes_round_trip_or_are_rejected(garbage: bytes) -> None:
     try:
         conf = ConfState.decode(garbage)
     except PlasmaError:

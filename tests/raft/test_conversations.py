@@ -1,4 +1,4 @@
-"""The scripts in scripts/*.txt: several replicas, and what they say to each other."""
+"""Runs the scripts in scripts/*.txt, which record the messages between several replicas."""
 
 from pathlib import Path
 
@@ -9,9 +9,9 @@ SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_conversation(path: Path) -> None:
+def test_each_script_produces_its_expected_output(path: Path) -> None:
     check_or_rewrite(path, parse(path), Conversation().run)
 
 
-def test_there_are_scripts() -> None:
+def test_the_script_files_are_found() -> None:
     assert len(SCRIPTS) >= 6

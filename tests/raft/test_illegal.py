@@ -16,7 +16,7 @@ M = MessageType
 THREE = ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4}))
 
 
-def test_messages_for_others_from_nobody_or_from_oneself_are_ignored() -> None:
+def test_misaddressed_messages_and_messages_from_self_are_ignored() -> None:
     node = Node(1, THREE)
     for to, sender in ((2, 3), (1, 0), (1, 1), (0, 2)):
         node.raft.step(Message(M.APPEND, to, sender, 5, entries=log_of(5)))
@@ -31,7 +31,7 @@ def test_messages_without_a_term_are_ignored(kind: MessageType) -> None:
 
 
 @pytest.mark.parametrize("kind", sorted(FROM_LEADER))
-def test_a_second_leader_of_a_term_is_not_believed(kind: MessageType) -> None:
+def test_a_second_leader_in_the_same_term_is_ignored(kind: MessageType) -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     for id in (1, 2):
@@ -57,13 +57,13 @@ def test_acknowledgements_of_what_was_never_sent_are_ignored() -> None:
     assert set(leader.status().progress) == {1, 2, 3}
 
 
-def test_a_commit_beyond_the_log_means_that_the_disk_lost_what_it_had_acknowledged() -> None:
+def test_a_commit_index_beyond_the_log_raises_state_lost() -> None:
     node = Node(1, THREE)
     with pytest.raises(StateLost):
         node.raft.step(Message(M.HEARTBEAT, 1, 2, 3, commit=4))
 
 
-def test_read_indexes_come_from_the_leader() -> None:
+def test_a_read_index_from_a_non_leader_is_ignored() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster[2].read_index(7)
@@ -73,7 +73,7 @@ def test_read_indexes_come_from_the_leader() -> None:
     assert cluster.nodes[2].reads == []
 
 
-def test_time_and_answers_from_strangers_do_not_make_a_leader() -> None:
+def test_pre_votes_from_non_members_do_not_count() -> None:
     node = Node(1, THREE)
     node.raft.campaign()
     node.take()
@@ -107,7 +107,7 @@ noise = st.builds(
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.one_of(noise, st.sampled_from(["tick", "campaign", "propose", "lost"])), max_size=40))
-def test_noise_breaks_no_invariant(events: list[Message | str]) -> None:
+def test_random_messages_break_no_invariant(events: list[Message | str]) -> None:
     """Whatever arrives, terms and commits only rise, votes stay, and nothing but StateLost is raised."""
     node = Node(1, THREE, election_ticks=3, heartbeat_ticks=1)
     for event in events:

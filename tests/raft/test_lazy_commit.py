@@ -1,4 +1,4 @@
-"""The news of a commit that waits for the next append: what is saved, and that nobody waits for it too long."""
+"""Lazy commit notification piggybacks on the next append, without delaying members that are waiting."""
 
 from raft_cluster import Cluster
 
@@ -13,7 +13,7 @@ def elected(**settings: int) -> Cluster:
     return cluster
 
 
-def test_without_it_every_commit_is_told_at_once() -> None:
+def test_without_lazy_commit_every_commit_is_announced_immediately() -> None:
     cluster = elected()
     cluster[1].propose(b"a")
     cluster.settle()
@@ -21,7 +21,7 @@ def test_without_it_every_commit_is_told_at_once() -> None:
     assert {cluster[id].log.commit for id in (1, 2, 3)} == {cluster[1].log.last_index}
 
 
-def test_the_news_rides_on_the_next_append() -> None:
+def test_the_commit_index_is_piggybacked_on_the_next_append() -> None:
     cluster = elected(lazy_commit=True)
     _, first = cluster[1].propose(b"a")
     cluster.settle()
@@ -33,7 +33,7 @@ def test_the_news_rides_on_the_next_append() -> None:
     assert not cluster.sent(MessageType.COMMIT)
 
 
-def test_no_later_than_at_the_next_tick() -> None:
+def test_a_lazy_commit_is_announced_by_the_next_tick() -> None:
     cluster = elected(lazy_commit=True)
     _, index = cluster[1].propose(b"a")
     cluster.settle()
@@ -45,7 +45,7 @@ def test_no_later_than_at_the_next_tick() -> None:
     assert not cluster.sent(MessageType.COMMIT), "it is told once"
 
 
-def test_a_member_where_somebody_waits_is_told_at_once() -> None:
+def test_a_member_with_a_waiting_client_is_notified_immediately() -> None:
     cluster = elected(lazy_commit=True)
     _, index = cluster[1].propose(b"for a client of member 2")
     cluster[1].notify_commit_now(2)
@@ -55,7 +55,7 @@ def test_a_member_where_somebody_waits_is_told_at_once() -> None:
     assert {message.to for message in cluster.sent(MessageType.COMMIT)} == {2}
 
 
-def test_hurrying_a_stranger_or_without_leading_does_nothing() -> None:
+def test_notify_commit_now_is_ignored_for_non_members_and_on_followers() -> None:
     cluster = elected(lazy_commit=True)
     cluster[1].notify_commit_now(9)
     cluster[2].notify_commit_now(1)
@@ -63,7 +63,7 @@ def test_hurrying_a_stranger_or_without_leading_does_nothing() -> None:
     assert not cluster.trace
 
 
-def test_a_linearizable_read_elsewhere_brings_the_commit_with_it() -> None:
+def test_a_follower_read_also_delivers_the_commit_index() -> None:
     cluster = elected(lazy_commit=True)
     _, index = cluster[1].propose(b"a")
     cluster.settle()
@@ -73,7 +73,7 @@ def test_a_linearizable_read_elsewhere_brings_the_commit_with_it() -> None:
     assert cluster[3].log.commit == index, "the reader need not wait for a tick"
 
 
-def test_the_slowest_member_s_acknowledgement_leaves_nothing_to_do() -> None:
+def test_a_redundant_acknowledgement_produces_no_ready() -> None:
     cluster = elected(lazy_commit=True)
     _, index = cluster[1].propose(b"a")
     (to_two, to_three) = (message for message in cluster.nodes[1].take() if message.type is MessageType.APPEND)
@@ -89,7 +89,7 @@ def test_the_slowest_member_s_acknowledgement_leaves_nothing_to_do() -> None:
     assert not cluster[1].has_ready()
 
 
-def test_an_acknowledgement_that_makes_room_in_a_full_window_is_acted_on() -> None:
+def test_an_acknowledgement_that_frees_the_window_triggers_the_next_append() -> None:
     cluster = elected(lazy_commit=True, max_inflight_messages=1)
     cluster[1].propose(b"a")
     (first, _) = (message for message in cluster.nodes[1].take() if message.type is MessageType.APPEND)

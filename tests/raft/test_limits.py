@@ -118,8 +118,11 @@ def test_a_member_that_cannot_be_reached_is_not_sent_to_until_it_answers_a_heart
     assert appends_to_2(node) == [2], "both, from the last acknowledged on"
 
 
-def test_a_member_unreachable_before_it_ever_answered_is_not_sent_the_log_from_its_beginning() -> None:
-    """A new leader finds by probing, from its end on, where the logs part. Not reaching the member teaches nothing."""
+def test_an_unreachable_report_does_not_reset_a_probes_next_index() -> None:
+    """A new leader probes backwards from the end of its log.
+
+    A failed send says nothing about where the logs diverge.
+    """
     node = Node(1, ConfState(voters=frozenset({1, 2, 3})), entries=log_of(1, 1, 1), pre_vote=False)
     node.raft.campaign()
     node.take()
@@ -132,7 +135,7 @@ def test_a_member_unreachable_before_it_ever_answered_is_not_sent_the_log_from_i
     assert node.raft.status().progress[3].next == before
 
 
-def test_unreachable_in_answer_to_every_send_comes_to_rest() -> None:
+def test_repeated_unreachable_reports_cause_no_send_loop() -> None:
     node = replicating()
     node.raft.propose(b"x")
     for _ in range(10):
@@ -174,7 +177,7 @@ def test_after_a_snapshot_the_member_is_probed_at_the_next_heartbeat(success: bo
     assert [m.type for m in node.take() if m.to == 2] == [M.HEARTBEAT, expected]
 
 
-def test_answers_below_the_commit_name_the_commit() -> None:
+def test_a_stale_append_is_acknowledged_with_the_commit_index() -> None:
     """A late append must not make a follower look as if it had less than it committed."""
     node = Node(2, ConfState(voters=frozenset({1, 2, 3})))
     node.raft.step(Message(M.APPEND, 2, 1, 1, commit=3, entries=log_of(1, 1, 1)))
@@ -184,7 +187,7 @@ def test_answers_below_the_commit_name_the_commit() -> None:
     assert [(m.index, m.reject) for m in node.take()] == [(3, False)]
 
 
-def test_a_report_about_nothing_means_nothing() -> None:
+def test_a_snapshot_report_without_a_pending_snapshot_is_ignored() -> None:
     node = replicating()
     before = node.raft.status()
     node.raft.report_snapshot(2, True)
@@ -205,7 +208,7 @@ def test_proposals_are_refused_when_too_much_is_uncommitted() -> None:
     node.raft.propose(bytes(60))
 
 
-def test_whether_proposals_are_taken_can_be_asked() -> None:
+def test_takes_proposals_is_false_on_followers_and_during_a_transfer() -> None:
     node = replicating()
     assert node.raft.takes_proposals
     node.raft.transfer_leader(3)
@@ -220,7 +223,7 @@ def test_a_single_proposal_may_exceed_the_uncommitted_limit() -> None:
         node.raft.propose(b"x")
 
 
-def test_a_proposal_that_no_entry_can_hold_is_refused() -> None:
+def test_an_oversized_proposal_is_refused() -> None:
     with pytest.raises(ProposalRefused) as caught:
         replicating().raft.propose(bytes(MAX_ENTRY_DATA_BYTES + 1))
     assert caught.value.reason is ProposalRefusal.TOO_LARGE
@@ -240,7 +243,7 @@ def test_a_forwarded_proposal_is_taken() -> None:
     assert node.raft.last_index == 2
 
 
-def test_committed_entries_come_in_portions() -> None:
+def test_committed_entries_are_handed_out_in_bounded_batches() -> None:
     node = replicating(max_apply_bytes=200)
     for _ in range(5):
         node.raft.propose(bytes(60))
@@ -261,7 +264,7 @@ def test_settings_that_cannot_work_are_refused(wrong: dict[str, int]) -> None:
         Config(**{"id": 1} | wrong).check()  # type: ignore[arg-type]
 
 
-def test_inflights_free_what_arrived() -> None:
+def test_acknowledgements_free_the_inflight_window() -> None:
     window = Inflights(3, 100)
     window.add(5, 60)
     window.add(9, 50)
@@ -287,7 +290,7 @@ def test_refusals_that_answer_old_messages_are_ignored() -> None:
     assert not progress.refuse(6, 0), "a member that takes back what it acknowledged is not probed in a loop"
 
 
-def test_a_hint_never_moves_below_what_matches() -> None:
+def test_a_rejection_hint_never_lowers_next_below_the_match_index() -> None:
     progress = Progress(11, 10, 1000)
     progress.acknowledge(4)
     assert progress.refuse(10, 0)

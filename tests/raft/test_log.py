@@ -22,7 +22,7 @@ def log(*terms: int, commit: int = 0, applied: int = 0, start: int = 0, start_te
 
 @settings(deadline=None)
 @given(st.data())
-def test_reads_like_a_list_whatever_is_durable(data: st.DataObject) -> None:
+def test_the_log_matches_a_list_model_at_any_durability_point(data: st.DataObject) -> None:
     """Appends, truncations, commits and writes in any order; every view agrees with a list of terms."""
     stable = ListLog()
     eager = data.draw(st.booleans(), label="queued writes are readable")
@@ -71,7 +71,7 @@ def test_reads_like_a_list_whatever_is_durable(data: st.DataObject) -> None:
             assert some == found[: max(1, 70 // found[0].size_bytes)]
 
 
-def test_bounds() -> None:
+def test_reads_outside_the_log_raise_compacted_or_unavailable() -> None:
     raft_log = log(2, 3, start=5, start_term=1, applied=5)
     assert [raft_log.term(index) for index in (5, 6, 7)] == [1, 2, 3]
     with pytest.raises(Compacted):
@@ -111,7 +111,7 @@ def test_the_commit_never_falls_and_never_passes_the_end() -> None:
         raft_log.commit_to(3)
 
 
-def test_a_log_and_a_state_that_do_not_meet_are_refused() -> None:
+def test_an_applied_index_outside_the_log_raises_state_lost() -> None:
     with pytest.raises(StateLost):
         log(1, 1, applied=3)
     with pytest.raises(StateLost):

@@ -30,7 +30,7 @@ def test_a_dead_leader_is_replaced_without_waiting_for_a_timeout(size: int, reve
     assert {cluster[id].commit for id in others} == {3}
 
 
-def test_if_the_first_in_line_is_dead_too_the_second_follows_some_ticks_later() -> None:
+def test_the_second_successor_campaigns_later_if_the_first_is_also_dead() -> None:
     cluster = Cluster.of(5)
     cluster.elect(1)
     crash(cluster, 1)
@@ -43,7 +43,7 @@ def test_if_the_first_in_line_is_dead_too_the_second_follows_some_ticks_later() 
     assert cluster.leader().id == 3
 
 
-def test_the_second_in_line_waits_after_it_let_the_first_try() -> None:
+def test_the_second_successor_waits_after_granting_the_first_a_pre_vote() -> None:
     """A slow disk at the first candidate must not lead to a competing candidacy."""
     cluster = Cluster.of(3)
     cluster.elect(1)
@@ -105,7 +105,7 @@ def test_a_deferred_pre_vote_of_a_shorter_log_is_not_granted() -> None:
 
 
 @pytest.mark.parametrize("lost", [0, 2, 3, 9])
-def test_the_loss_of_anybody_else_means_nothing_to_a_follower(lost: int) -> None:
+def test_a_follower_ignores_the_loss_of_a_non_leader(lost: int) -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster[2].peer_lost(lost)
@@ -113,7 +113,7 @@ def test_the_loss_of_anybody_else_means_nothing_to_a_follower(lost: int) -> None
     assert cluster[2].leader_id == 1
 
 
-def test_a_second_hint_while_standing_changes_nothing() -> None:
+def test_a_second_hint_during_a_campaign_changes_nothing() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     crash(cluster, 1)
@@ -125,7 +125,7 @@ def test_a_second_hint_while_standing_changes_nothing() -> None:
     assert not cluster[2].has_ready()
 
 
-def test_a_leaders_message_after_the_hint_takes_it_back() -> None:
+def test_a_message_from_the_leader_cancels_the_hint() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster[3].peer_lost(1)
@@ -136,7 +136,7 @@ def test_a_leaders_message_after_the_hint_takes_it_back() -> None:
     assert (cluster[3].role, cluster[3].leader_id) == (StateRole.FOLLOWER, 1)
 
 
-def test_a_learner_forgets_its_leader_and_does_not_stand() -> None:
+def test_a_hinted_learner_forgets_its_leader_and_does_not_campaign() -> None:
     conf = ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4}))
     cluster = Cluster(Node(id, conf) for id in (1, 2, 3, 4))
     cluster.elect(1)
@@ -145,7 +145,7 @@ def test_a_learner_forgets_its_leader_and_does_not_stand() -> None:
     assert (cluster[4].role, cluster[4].leader_id) == (StateRole.FOLLOWER, 0)
 
 
-def test_a_pre_vote_is_asked_even_where_elections_do_without() -> None:
+def test_a_hint_uses_pre_vote_even_if_pre_vote_is_disabled() -> None:
     cluster = Cluster.of(3, pre_vote=False)
     cluster.elect(1)
     cluster[2].peer_lost(1)
@@ -164,8 +164,8 @@ def test_a_leader_that_loses_a_member_keeps_leading_and_probes_it() -> None:
     assert cluster[3].commit == 2
 
 
-def test_a_lost_leader_still_answers_for_its_term_when_it_is_not_dead() -> None:
-    """Everybody lost the connections to a living leader: they elect another, and the old one follows it."""
+def test_a_live_leader_that_all_followers_lost_follows_its_successor() -> None:
+    """The followers lose their connections and elect a new leader, although the old one is still running."""
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster[2].peer_lost(1)
@@ -175,7 +175,7 @@ def test_a_lost_leader_still_answers_for_its_term_when_it_is_not_dead() -> None:
     assert (cluster[1].role, cluster[1].leader_id, cluster[1].term) == (StateRole.FOLLOWER, 2, 2)
 
 
-def test_a_vote_within_the_lease_needs_the_mark_of_a_transfer() -> None:
+def test_a_vote_during_the_leader_lease_requires_the_force_flag() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster[2].step(Message(M.VOTE, 2, 3, 2, index=1, log_term=1))

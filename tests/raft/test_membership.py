@@ -1,4 +1,4 @@
-"""Putting a configuration into force: trackers switch, quorums change, progress is kept or begins."""
+"""Applying a configuration switches the quorums and keeps or initializes each member's progress."""
 
 import pytest
 from raft_cluster import Cluster, Node, conf
@@ -28,7 +28,7 @@ def grown(cluster: Cluster, id: int, new: ConfState) -> None:
         ConfState(voters=frozenset({1}), auto_leave=True),
     ],
 )
-def test_contradictions_are_refused_and_change_nothing(wrong: ConfState) -> None:
+def test_an_invalid_configuration_is_refused_and_changes_nothing(wrong: ConfState) -> None:
     node = Node(1, conf("123"))
     with pytest.raises(BadConfState):
         node.raft.apply_membership(wrong)
@@ -36,7 +36,7 @@ def test_contradictions_are_refused_and_change_nothing(wrong: ConfState) -> None
     assert set(node.raft.tracker.progress) == {1, 2, 3}
 
 
-def test_a_new_learner_is_brought_up_to_date_and_counts_nowhere() -> None:
+def test_a_new_learner_catches_up_and_is_not_part_of_the_quorum() -> None:
     cluster = Cluster.of(3)
     leader = cluster.elect(1)
     leader.propose(b"x")
@@ -55,7 +55,7 @@ def test_a_new_learner_is_brought_up_to_date_and_counts_nowhere() -> None:
     assert leader.commit == 2
 
 
-def test_a_learner_that_never_starts_blocks_nobody() -> None:
+def test_learners_that_never_start_do_not_block_commits() -> None:
     cluster = Cluster.of(3)
     leader = cluster.elect(1)
     for id in (1, 2, 3):
@@ -67,7 +67,7 @@ def test_a_learner_that_never_starts_blocks_nobody() -> None:
     assert leader.commit == 6
 
 
-def test_promotion_keeps_what_is_known() -> None:
+def test_promotion_keeps_the_members_progress() -> None:
     cluster = Cluster(Node(id, conf("123", learners="4")) for id in (1, 2, 3, 4))
     leader = cluster.elect(1)
     leader.propose(b"x")
@@ -153,7 +153,7 @@ def test_a_leader_that_is_no_voter_any_more_steps_down() -> None:
         assert leader.role is StateRole.FOLLOWER
 
 
-def test_a_member_that_left_does_not_disturb_those_who_stay() -> None:
+def test_a_removed_member_does_not_disrupt_the_leader() -> None:
     cluster = Cluster.of(3)
     leader = cluster.elect(1)
     for id in (1, 2):  # 3 never hears of it
@@ -176,7 +176,7 @@ def test_restore_takes_over_the_configuration() -> None:
     assert not node.raft.restore(20, 6, new)
 
 
-def test_restore_of_what_the_log_has_only_commits() -> None:
+def test_restoring_a_snapshot_that_the_log_contains_only_advances_the_commit() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster.lost = lambda m: m.type in (M.COMMIT, M.HEARTBEAT)

@@ -22,12 +22,12 @@ from plasmacloud.raft.membership import (
 KINDS = {"v": ChangeKind.ADD_VOTER, "l": ChangeKind.ADD_LEARNER, "r": ChangeKind.REMOVE}
 
 
-def wishes(text: str) -> list[Change]:
+def parse_changes(text: str) -> list[Change]:
     """Changes in the notation of the vectors: v1 l2 r3."""
     return [Change(KINDS[word[0]], int(word[1:])) for word in text.split()]
 
 
-def refused(objection: Objection, transition: object, *arguments: object, **named: object) -> None:
+def assert_refused(objection: Objection, transition: object, *arguments: object, **named: object) -> None:
     assert callable(transition)
     with pytest.raises(BadChange) as caught:
         transition(*arguments, **named)
@@ -38,52 +38,52 @@ def refused(objection: Objection, transition: object, *arguments: object, **name
 
 
 def test_a_simple_change_touches_one_voter_and_any_number_of_learners() -> None:
-    assert simple(conf("12"), wishes("v3 l4 l5")) == conf("123", learners="45")
-    assert simple(conf("123", learners="45"), wishes("r4 r5 l3")) == conf("12", learners="3")
-    refused(Objection.TOO_MANY, simple, conf("12"), wishes("v3 v4"))
-    refused(Objection.TOO_MANY, simple, conf("12"), wishes("r1 v3"))
-    refused(Objection.JOINT, simple, conf("12", outgoing="1"), wishes("l3"))
+    assert simple(conf("12"), parse_changes("v3 l4 l5")) == conf("123", learners="45")
+    assert simple(conf("123", learners="45"), parse_changes("r4 r5 l3")) == conf("12", learners="3")
+    assert_refused(Objection.TOO_MANY, simple, conf("12"), parse_changes("v3 v4"))
+    assert_refused(Objection.TOO_MANY, simple, conf("12"), parse_changes("r1 v3"))
+    assert_refused(Objection.JOINT, simple, conf("12", outgoing="1"), parse_changes("l3"))
 
 
 def test_a_learner_is_promoted_and_a_voter_demoted_by_a_simple_change() -> None:
-    assert simple(conf("123", learners="4"), wishes("v4")) == conf("1234")
-    assert simple(conf("123"), wishes("l3")) == conf("12", learners="3")
+    assert simple(conf("123", learners="4"), parse_changes("v4")) == conf("1234")
+    assert simple(conf("123"), parse_changes("l3")) == conf("12", learners="3")
 
 
-def test_the_last_wish_about_a_member_counts_and_member_zero_is_nobody() -> None:
-    assert simple(conf("1"), wishes("v2 r2 l2 v0 r0 l0")) == conf("1", learners="2")
-    assert simple(conf("12"), wishes("r2 v2")) == conf("12")
+def test_the_last_change_per_member_wins_and_id_zero_is_ignored() -> None:
+    assert simple(conf("1"), parse_changes("v2 r2 l2 v0 r0 l0")) == conf("1", learners="2")
+    assert simple(conf("12"), parse_changes("r2 v2")) == conf("12")
 
 
 def test_a_joint_change_keeps_the_old_voters_until_it_is_left() -> None:
-    joint = enter_joint(conf("123"), wishes("r1 l2 v4 v5 l6"), auto_leave=False)
+    joint = enter_joint(conf("123"), parse_changes("r1 l2 v4 v5 l6"), auto_leave=False)
     assert joint == conf("345", outgoing="123", learners="6", learners_next="2")
     assert leave_joint(joint) == conf("345", learners="26")
-    refused(Objection.JOINT, enter_joint, joint, wishes("v1"), auto_leave=True)
-    refused(Objection.NOT_JOINT, leave_joint, conf("345"))
+    assert_refused(Objection.JOINT, enter_joint, joint, parse_changes("v1"), auto_leave=True)
+    assert_refused(Objection.NOT_JOINT, leave_joint, conf("345"))
 
 
-def test_a_learner_to_be_can_still_stay_a_voter_only_before_the_joint_phase() -> None:
-    assert enter_joint(conf("12"), wishes("l1 v1"), auto_leave=True) == ConfState(
+def test_demoting_and_promoting_in_one_joint_change_keeps_the_voter() -> None:
+    assert enter_joint(conf("12"), parse_changes("l1 v1"), auto_leave=True) == ConfState(
         frozenset({1, 2}), frozenset({1, 2}), auto_leave=True
     )
 
 
-def test_no_way_leads_to_a_group_without_voters() -> None:
-    refused(Objection.NO_VOTER, simple, conf("1"), wishes("r1"))
-    refused(Objection.NO_VOTER, simple, conf("1"), wishes("l1"))
-    refused(Objection.NO_VOTER, enter_joint, conf("12"), wishes("r1 l2"), auto_leave=True)
-    refused(Objection.NO_VOTER, change, conf("12"), wishes("r1 r2"))
-    refused(Objection.NO_VOTER, change, ConfState(), wishes("l1"))
-    refused(Objection.EMPTY, enter_joint, ConfState(), wishes("v1"), auto_leave=True)
+def test_a_change_that_leaves_no_voter_is_refused() -> None:
+    assert_refused(Objection.NO_VOTER, simple, conf("1"), parse_changes("r1"))
+    assert_refused(Objection.NO_VOTER, simple, conf("1"), parse_changes("l1"))
+    assert_refused(Objection.NO_VOTER, enter_joint, conf("12"), parse_changes("r1 l2"), auto_leave=True)
+    assert_refused(Objection.NO_VOTER, change, conf("12"), parse_changes("r1 r2"))
+    assert_refused(Objection.NO_VOTER, change, ConfState(), parse_changes("l1"))
+    assert_refused(Objection.EMPTY, enter_joint, ConfState(), parse_changes("v1"), auto_leave=True)
 
 
-def test_change_takes_the_joint_way_only_where_it_must() -> None:
-    assert change(conf("123"), wishes("v4 l5")) == conf("1234", learners="5")
-    swapped = change(conf("123"), wishes("r1 v4"))
+def test_joint_consensus_is_used_only_if_several_voters_change() -> None:
+    assert change(conf("123"), parse_changes("v4 l5")) == conf("1234", learners="5")
+    swapped = change(conf("123"), parse_changes("r1 v4"))
     assert swapped == ConfState(frozenset({2, 3, 4}), frozenset({1, 2, 3}), auto_leave=True)
     assert leave_joint(swapped) == conf("234")
-    refused(Objection.JOINT, change, swapped, wishes("v5"))
+    assert_refused(Objection.JOINT, change, swapped, parse_changes("v5"))
 
 
 # -- against an oracle ------------------------------------------------------------------------------------------------
@@ -109,8 +109,8 @@ def configurations(draw: st.DrawFn) -> ConfState:
     )
 
 
-def dumb(before: ConfState, outgoing: frozenset[int], wanted: list[Change]) -> ConfState | None:
-    """Ask for every member alone what the last wish about it was."""
+def oracle(before: ConfState, outgoing: frozenset[int], wanted: list[Change]) -> ConfState | None:
+    """Compute the configuration from the last change of each member."""
     voters, learners, learners_next = set(), set(), set()
     for member in range(1, 7):
         last = next((wish.kind for wish in reversed(wanted) if wish.member == member), None)
@@ -126,8 +126,8 @@ def dumb(before: ConfState, outgoing: frozenset[int], wanted: list[Change]) -> C
 
 
 @given(configurations(), changes)
-def test_simple_is_what_the_oracle_says(before: ConfState, wanted: list[Change]) -> None:
-    expected = None if before.joint else dumb(before, frozenset(), wanted)
+def test_a_simple_change_matches_the_oracle(before: ConfState, wanted: list[Change]) -> None:
+    expected = None if before.joint else oracle(before, frozenset(), wanted)
     if expected is None or len(expected.voters - before.voters) + len(before.voters - expected.voters) > 1:
         with pytest.raises(BadChange):
             simple(before, wanted)
@@ -136,8 +136,8 @@ def test_simple_is_what_the_oracle_says(before: ConfState, wanted: list[Change])
 
 
 @given(configurations(), changes, st.booleans())
-def test_a_joint_change_is_what_the_oracle_says(before: ConfState, wanted: list[Change], auto_leave: bool) -> None:
-    expected = None if before.joint or not before.voters else dumb(before, before.voters, wanted)
+def test_a_joint_change_matches_the_oracle(before: ConfState, wanted: list[Change], auto_leave: bool) -> None:
+    expected = None if before.joint or not before.voters else oracle(before, before.voters, wanted)
     if expected is None:
         with pytest.raises(BadChange):
             enter_joint(before, wanted, auto_leave=auto_leave)
@@ -147,14 +147,14 @@ def test_a_joint_change_is_what_the_oracle_says(before: ConfState, wanted: list[
     assert joint == ConfState(expected.voters, expected.outgoing, expected.learners, expected.learners_next, auto_leave)
     after = leave_joint(joint)
     after.check()
-    assert after == dumb(before, frozenset(), wanted), "the joint way ends where the wishes said"
+    assert after == oracle(before, frozenset(), wanted), "leaving the joint phase must give the requested configuration"
 
 
 # -- safety -----------------------------------------------------------------------------------------------------------
 
 
-def deciding(configuration: ConfState) -> list[frozenset[int]]:
-    """Every set of members that may decide, by trying them all."""
+def quorums(configuration: ConfState) -> list[frozenset[int]]:
+    """Enumerate all quorums of the configuration."""
     everybody = sorted(configuration.all_members())
     sets = (frozenset(some) for count in range(len(everybody) + 1) for some in combinations(everybody, count))
     return [
@@ -165,11 +165,11 @@ def deciding(configuration: ConfState) -> list[frozenset[int]]:
 
 
 def overlap(one: ConfState, other: ConfState) -> bool:
-    return all(left & right for left in deciding(one) for right in deciding(other))
+    return all(left & right for left in quorums(one) for right in quorums(other))
 
 
 @given(st.sampled_from(["1", "12", "123", "1234"]), st.lists(changes, min_size=1, max_size=4))
-def test_who_may_decide_before_and_after_a_transition_always_overlaps(start: str, path: list[list[Change]]) -> None:
+def test_quorums_of_consecutive_configurations_always_overlap(start: str, path: list[list[Change]]) -> None:
     now = conf(start)
     for wanted in path:
         try:

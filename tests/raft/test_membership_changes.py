@@ -1,7 +1,7 @@
-"""Changing the membership of a running group: one change at a time, and who may stand and lead meanwhile."""
+"""Membership changes in a running group: one change at a time, and elections during a change."""
 
 import pytest
-from raft_cluster import THREE, Member, alone, changed, conf, group, lead_with, log_of, member
+from raft_cluster import THREE, Member, change_membership, conf, elected_leader, group, log_of, member, single_node
 
 from plasmacloud.raft.errors import NotLeader, ProposalRefusal, ProposalRefused, TransferRefused
 from plasmacloud.raft.membership import ConfState
@@ -24,7 +24,7 @@ def test_the_second_change_waits_until_the_first_is_applied() -> None:
     cluster = group(THREE, 4, 5)
     leader = cluster.elect(1)
     member(cluster, 1).slow = True
-    changed(cluster, 1, conf("123", learners="4"))
+    change_membership(cluster, 1, conf("123", learners="4"))
     assert (leader.commit, leader.applied) == (2, 1)
     assert leader.membership_pending
     with pytest.raises(ProposalRefused) as refused:
@@ -33,7 +33,7 @@ def test_the_second_change_waits_until_the_first_is_applied() -> None:
     assert leader.propose(b"x") == (1, 3), "commands go on"
     member(cluster, 1).catch_up()
     assert not leader.membership_pending
-    changed(cluster, 1, conf("123", learners="45"))
+    change_membership(cluster, 1, conf("123", learners="45"))
     member(cluster, 1).catch_up()
     cluster.settle()
     assert {cluster[id].conf for id in (1, 2, 3, 4, 5)} == {conf("123", learners="45")}
@@ -56,9 +56,9 @@ def test_no_change_while_leadership_is_handed_over() -> None:
     assert refused.value.reason is ProposalRefusal.TRANSFER
 
 
-def test_a_new_leader_first_applies_what_it_inherited_and_the_start_of_its_own_term() -> None:
+def test_a_new_leader_refuses_changes_until_its_first_entry_is_applied() -> None:
     for inherited in ([], log_of(1, 1), [entry(1, 1, conf("123", learners="4"))]):
-        node = alone(conf=THREE, entries=inherited, pre_vote=False, seed=1)
+        node = single_node(conf=THREE, entries=inherited, pre_vote=False, seed=1)
         node.raft.campaign()
         node.take()
         node.raft.step(Message(M.VOTE_RESPONSE, 1, 2, node.raft.term))
@@ -77,7 +77,7 @@ def test_a_change_that_a_new_leader_overwrites_is_no_longer_pending() -> None:
     cluster = group(THREE)
     leader = cluster.elect(1)
     cluster.isolate(1)
-    changed(cluster, 1, conf("123", learners="4"))
+    change_membership(cluster, 1, conf("123", learners="4"))
     assert leader.membership_pending
     cluster[2].campaign()
     cluster.tick(60, 2, 3)
@@ -87,23 +87,23 @@ def test_a_change_that_a_new_leader_overwrites_is_no_longer_pending() -> None:
     assert {cluster[id].conf for id in (1, 2, 3)} == {THREE}
 
 
-# -- who may stand ----------------------------------------------------------------------------------------------------
+# Campaigning during a change
 
 
-def behind() -> Member:
+def node_with_unapplied_change() -> Member:
     """Replica 2 of a group in which the removal of 3 is committed, which 2 knows and has not applied."""
     cluster = group(THREE)
     cluster.elect(1)
     member(cluster, 2).slow = True
-    changed(cluster, 1, conf("12"))
+    change_membership(cluster, 1, conf("12"))
     node = member(cluster, 2)
     assert (node.raft.commit, node.raft.applied, node.raft.conf) == (2, 1, THREE)
     return node
 
 
-def test_who_knows_of_an_unapplied_change_does_not_stand_and_does_so_once_it_is_applied() -> None:
+def test_a_member_campaigns_only_after_applying_committed_changes() -> None:
     for how in ("campaign", "timeout", "lost"):
-        node = behind()
+        node = node_with_unapplied_change()
         if how == "campaign":
             node.raft.campaign()
         elif how == "lost":
@@ -118,8 +118,8 @@ def test_who_knows_of_an_unapplied_change_does_not_stand_and_does_so_once_it_is_
         assert [(m.type, m.to) for m in node.take()] == [(M.PRE_VOTE, 1)], "the removed member is not asked"
 
 
-def test_a_handover_that_comes_too_early_is_made_up_for() -> None:
-    node = behind()
+def test_a_transfer_is_deferred_until_committed_changes_are_applied() -> None:
+    node = node_with_unapplied_change()
     node.raft.step(Message(M.TIMEOUT_NOW, 2, 1, 1))
     assert node.raft.role is StateRole.FOLLOWER
     node.catch_up()
@@ -127,8 +127,8 @@ def test_a_handover_that_comes_too_early_is_made_up_for() -> None:
     assert [(m.type, m.to, m.force) for m in node.take()] == [(M.VOTE, 1, True)]
 
 
-def test_a_handover_that_comes_too_early_is_forgotten_when_the_leader_goes_on() -> None:
-    node = behind()
+def test_a_heartbeat_cancels_a_deferred_transfer() -> None:
+    node = node_with_unapplied_change()
     node.raft.step(Message(M.TIMEOUT_NOW, 2, 1, 1))
     node.raft.step(Message(M.HEARTBEAT, 2, 1, 1))
     node.catch_up()
@@ -137,10 +137,10 @@ def test_a_handover_that_comes_too_early_is_forgotten_when_the_leader_goes_on() 
     node.raft.peer_lost(1)
     for _ in range(node.raft.config.hint_stagger_ticks):
         node.raft.tick()
-    assert node.raft.role is StateRole.PRE_CANDIDATE, "and a later hint asks politely"
+    assert node.raft.role is StateRole.PRE_CANDIDATE, "a later hint must use a pre-vote"
 
 
-def test_the_word_to_take_over_is_repeated_with_the_heartbeats() -> None:
+def test_a_lost_timeout_now_is_resent_with_the_heartbeats() -> None:
     cluster = group(THREE)
     leader = cluster.elect(1)
     cluster.lost = lambda m: m.type is M.TIMEOUT_NOW
@@ -151,12 +151,12 @@ def test_the_word_to_take_over_is_repeated_with_the_heartbeats() -> None:
     assert cluster[2].role is StateRole.LEADER
 
 
-def test_of_several_changes_in_a_log_all_but_the_last_are_committed_also_after_a_restart() -> None:
+def test_a_restart_treats_all_but_the_last_logged_change_as_committed() -> None:
     entries = [entry(1, 1), entry(1, 2, conf("1234")), entry(1, 3), entry(1, 4, conf("12345")), entry(1, 5)]
     node = Member(1, THREE, entries=entries, hard_state=HardState(1, 0, 0))
     assert (node.raft.commit, node.raft.conf) == (2, THREE)
     node.raft.campaign()
-    assert node.raft.role is StateRole.FOLLOWER, "the majority of the past is not asked"
+    assert node.raft.role is StateRole.FOLLOWER, "the old configuration must not be used for an election"
     node.take()
     assert node.raft.conf == conf("1234")
     node.raft.campaign()
@@ -164,8 +164,8 @@ def test_of_several_changes_in_a_log_all_but_the_last_are_committed_also_after_a
 
 
 def test_a_change_is_applied_only_when_its_commit_is_durable() -> None:
-    """Else a crash brings the old configuration back, when those who left may be gone for good."""
-    node = lead_with(THREE)
+    """Otherwise a crash would restore the old configuration, whose members may no longer exist."""
+    node = elected_leader(THREE)
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     node.take()
@@ -180,7 +180,7 @@ def test_a_change_is_applied_only_when_its_commit_is_durable() -> None:
 
 
 def test_a_ready_without_a_change_of_the_membership_does_not_sync_for_a_commit_index() -> None:
-    node = lead_with(THREE)
+    node = elected_leader(THREE)
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     rd: Ready = node.raft.ready()
@@ -190,7 +190,7 @@ def test_a_ready_without_a_change_of_the_membership_does_not_sync_for_a_commit_i
 def test_the_last_member_leads_alone_after_everything_lost_power() -> None:
     cluster = group(conf("12"))
     cluster.elect(1)
-    changed(cluster, 1, conf("1"))
+    change_membership(cluster, 1, conf("1"))
     survivor = Member(1, conf("12"), entries=cluster.nodes[1].disk.items, hard_state=cluster.nodes[1].hard_state)
     survivor.take()
     survivor.raft.campaign()
@@ -198,14 +198,14 @@ def test_the_last_member_leads_alone_after_everything_lost_power() -> None:
     assert survivor.raft.role is StateRole.LEADER
 
 
-# -- leaders that go --------------------------------------------------------------------------------------------------
+# Removing the leader
 
 
 def test_a_leader_that_was_removed_hands_over_at_once() -> None:
     cluster = group(conf("1234"))
     cluster.elect(1)
     cluster.isolate(4)
-    changed(cluster, 1, conf("234"))
+    change_membership(cluster, 1, conf("234"))
     assert cluster[1].role is StateRole.FOLLOWER
     assert cluster.sent(M.TIMEOUT_NOW)[-1].to == 3, "the longest log, not the member that is out of reach"
     cluster.tick()
@@ -216,9 +216,9 @@ def test_a_leader_that_was_removed_hands_over_at_once() -> None:
 def test_a_joint_change_that_takes_the_leader_away_ends_with_another_leader() -> None:
     cluster = group(conf("123"), 4, 5)
     leader = cluster.elect(1)
-    changed(cluster, 1, ConfState(frozenset({3, 4, 5}), frozenset({1, 2, 3}), auto_leave=True))
+    change_membership(cluster, 1, ConfState(frozenset({3, 4, 5}), frozenset({1, 2, 3}), auto_leave=True))
     assert (leader.role, leader.conf.joint) == (StateRole.LEADER, True)
-    changed(cluster, 1, conf("345"))
+    change_membership(cluster, 1, conf("345"))
     assert leader.role is StateRole.FOLLOWER
     cluster.tick()
     assert cluster.leader().id in (3, 4, 5)
@@ -228,7 +228,7 @@ def test_a_joint_change_that_takes_the_leader_away_ends_with_another_leader() ->
     assert cluster.leader().commit == cluster.leader().last_index
 
 
-def test_a_removed_leader_with_the_longer_log_does_not_block_those_who_stay() -> None:
+def test_a_removed_leader_with_a_longer_log_does_not_block_the_election() -> None:
     """It refuses its vote, and says that the removal is committed: then the vote is not needed."""
     cluster = group(conf("12"))
     leader = cluster.elect(1)
@@ -260,8 +260,8 @@ def test_a_candidate_that_learns_of_a_change_stops_and_starts_over_with_the_new_
         assert (node.raft.role, node.raft.conf) == (StateRole.LEADER, conf("1"))
 
 
-def test_only_an_entry_that_is_in_the_log_is_learned_to_be_committed() -> None:
-    node = alone(entries=log_of(1, 1, 2))
+def test_a_commit_index_from_a_vote_request_needs_a_matching_entry() -> None:
+    node = single_node(entries=log_of(1, 1, 2))
     node.raft.step(Message(M.PRE_VOTE, 1, 2, 9, index=9, log_term=3, commit=4, hint_term=2))
     node.raft.step(Message(M.PRE_VOTE, 1, 2, 9, index=9, log_term=3, commit=3, hint_term=3))
     assert node.raft.commit == 0

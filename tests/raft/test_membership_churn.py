@@ -15,7 +15,7 @@ SEEDS = int(os.environ.get("PLASMA_RAFT_SEEDS", "24"))
 
 
 @pytest.mark.slow
-def test_random_changes_are_safe_and_end_well() -> None:
+def test_random_membership_changes_are_safe_and_converge() -> None:
     done = [membership_simulation.run(seed, 3000) for seed in range(SEEDS)]
     # a schedule in which nothing happens would prove nothing
     assert sum(simulation.changes for simulation in done) > 4 * SEEDS
@@ -33,7 +33,7 @@ def test_new_members_catch_up_by_snapshot() -> None:
     assert sum(simulation.snapshots for simulation in done) > 30
 
 
-def test_schedules_of_past_failures() -> None:
+def test_seeds_of_past_membership_bugs_pass() -> None:
     """Each fails without one rule: 8 if votes do not tell what is committed, 32 if the lease of a silent leader never
     runs out on a learner, 168 if a restart does not derive from the log which changes are committed."""
     for seed in (8, 32, 168):
@@ -56,5 +56,5 @@ def test_schedules_of_past_failures() -> None:
         compact=st.sampled_from([0.0, 0.01]),
     ),
 )
-def test_any_mixture_of_faults_and_changes_is_safe_and_ends_well(seed: int, churn: float, faults: Faults) -> None:
+def test_any_mix_of_faults_and_changes_is_safe_and_converges(seed: int, churn: float, faults: Faults) -> None:
     membership_simulation.run(seed, 1500, faults, churn)

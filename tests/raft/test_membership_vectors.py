@@ -94,11 +94,11 @@ class Changer:
 
 
 @pytest.mark.parametrize("path", VECTORS, ids=lambda path: path.stem)
-def test_vectors(path: Path) -> None:
+def test_configuration_changes_match_the_test_vectors(path: Path) -> None:
     # some versions of the format also print the commit index last sent, which begins at 0 here as well
     cases = [case._replace(expected=case.expected.replace(" commit=0 ", " ")) for case in parse(path)]
     check_or_rewrite(path, cases, Changer().run)
 
 
-def test_there_are_vectors() -> None:
+def test_the_vector_files_are_found() -> None:
     assert len(VECTORS) >= 4

@@ -1,7 +1,7 @@
 """What the Raft paper (§) and the Raft thesis (thesis §) say about elections, one test per statement."""
 
 import pytest
-from raft_cluster import Cluster, Node, alone, answers, lead_with, log_of
+from raft_cluster import Cluster, Node, elected_leader, log_of, single_node, step_and_take
 
 from plasmacloud.raft.errors import NoLeader, NotLeader, ProposalRefusal, ProposalRefused, TransferRefused
 from plasmacloud.raft.membership import ConfState
@@ -17,8 +17,8 @@ M = MessageType
 
 
 @pytest.mark.parametrize("role", [StateRole.FOLLOWER, StateRole.CANDIDATE, StateRole.LEADER])
-def test_5_1_whoever_sees_a_higher_term_becomes_its_follower(role: StateRole) -> None:
-    node = alone(pre_vote=False)
+def test_5_1_a_higher_term_makes_any_role_a_follower(role: StateRole) -> None:
+    node = single_node(pre_vote=False)
     if role is not StateRole.FOLLOWER:
         node.raft.campaign()
         node.take()
@@ -29,16 +29,16 @@ def test_5_1_whoever_sees_a_higher_term_becomes_its_follower(role: StateRole) ->
     assert (node.raft.role, node.raft.term, node.raft.leader_id) == (StateRole.FOLLOWER, 9, 3)
 
 
-def test_5_1_a_leader_of_the_past_is_told_so_and_not_followed() -> None:
-    node = alone(hard_state=HardState(term=5))
-    (answer,) = answers(node, Message(M.APPEND, 1, 2, 4, entries=log_of(4)))
+def test_5_1_an_append_from_a_stale_term_is_rejected_with_the_current_term() -> None:
+    node = single_node(hard_state=HardState(term=5))
+    (answer,) = step_and_take(node, Message(M.APPEND, 1, 2, 4, entries=log_of(4)))
     assert (answer.type, answer.term, answer.reject) == (M.APPEND_RESPONSE, 5, True)
     assert node.raft.last_index == 0
     assert node.raft.leader_id == 0
 
 
-def test_5_1_the_term_is_durable_before_it_is_spoken_of() -> None:
-    node = alone()
+def test_5_1_term_and_vote_are_synced_before_the_vote_response() -> None:
+    node = single_node()
     node.raft.step(Message(M.VOTE, 1, 2, 3))
     rd = node.raft.ready()
     assert rd.must_sync
@@ -50,10 +50,10 @@ def test_5_1_the_term_is_durable_before_it_is_spoken_of() -> None:
 # -- §5.2 leader election ----------------------------------------------------------------------------------------------
 
 
-def test_5_2_starts_as_follower_and_stands_after_a_random_timeout() -> None:
+def test_5_2_a_follower_campaigns_after_a_randomized_timeout() -> None:
     timeouts = set()
     for seed in range(40):
-        node = alone(seed=seed, pre_vote=False, election_ticks=10, heartbeat_ticks=2)
+        node = single_node(seed=seed, pre_vote=False, election_ticks=10, heartbeat_ticks=2)
         assert node.raft.role is StateRole.FOLLOWER
         ticks = 0
         while node.raft.role is StateRole.FOLLOWER:
@@ -65,7 +65,7 @@ def test_5_2_starts_as_follower_and_stands_after_a_random_timeout() -> None:
     assert len(timeouts) > 5
 
 
-def test_5_2_a_leader_keeps_its_followers_quiet_with_heartbeats() -> None:
+def test_5_2_heartbeats_prevent_elections() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster.tick(300)
@@ -74,7 +74,7 @@ def test_5_2_a_leader_keeps_its_followers_quiet_with_heartbeats() -> None:
 
 
 def test_5_2_a_candidate_votes_for_itself_and_asks_all_others() -> None:
-    node = alone(pre_vote=False)
+    node = single_node(pre_vote=False)
     node.raft.campaign()
     rd = node.raft.ready()
     assert rd.hard_state == HardState(term=1, vote=1)
@@ -82,8 +82,8 @@ def test_5_2_a_candidate_votes_for_itself_and_asks_all_others() -> None:
     assert rd.after_sync == []
 
 
-def test_5_2_nobody_leads_before_its_own_vote_is_durable_whoever_else_voted_for_it() -> None:
-    node = alone(pre_vote=False)
+def test_5_2_a_candidate_with_a_majority_waits_until_its_own_vote_is_durable() -> None:
+    node = single_node(pre_vote=False)
     node.raft.campaign()
     rd = node.raft.ready()
     for voter in (2, 3):
@@ -94,7 +94,7 @@ def test_5_2_nobody_leads_before_its_own_vote_is_durable_whoever_else_voted_for_
 
 
 def test_5_4_1_a_candidate_asks_for_votes_only_for_a_log_that_is_durable() -> None:
-    node = alone(pre_vote=False)
+    node = single_node(pre_vote=False)
     node.raft.step(Message(M.APPEND, 1, 2, 1, entries=[make_entry(1, 1, EntryKind.COMMANDS, b"a")]))
     node.raft.campaign()
     rd = node.raft.ready()
@@ -119,8 +119,10 @@ def test_5_4_1_a_candidate_asks_for_votes_only_for_a_log_that_is_durable() -> No
         (4, [2], [3, 4], StateRole.FOLLOWER),
     ],
 )
-def test_5_2_the_outcome_of_an_election(size: int, grants: list[int], refusals: list[int], role: StateRole) -> None:
-    node = alone(conf=ConfState(voters=frozenset(range(1, size + 1))), pre_vote=False)
+def test_5_2_a_majority_of_grants_or_rejections_decides_the_election(
+    size: int, grants: list[int], refusals: list[int], role: StateRole
+) -> None:
+    node = single_node(conf=ConfState(voters=frozenset(range(1, size + 1))), pre_vote=False)
     node.raft.campaign()
     node.take()
     for voter in grants:
@@ -131,7 +133,7 @@ def test_5_2_the_outcome_of_an_election(size: int, grants: list[int], refusals: 
 
 
 def test_5_2_repeated_or_foreign_votes_do_not_count() -> None:
-    node = alone(conf=ConfState(voters=frozenset(range(1, 6)), learners=frozenset({6})), pre_vote=False)
+    node = single_node(conf=ConfState(voters=frozenset(range(1, 6)), learners=frozenset({6})), pre_vote=False)
     node.raft.campaign()
     node.take()
     for voter in (2, 2, 2, 6, 77):
@@ -140,17 +142,17 @@ def test_5_2_repeated_or_foreign_votes_do_not_count() -> None:
 
 
 def test_5_2_one_vote_per_term_first_come_first_served_also_after_a_restart() -> None:
-    node = alone()
-    assert [m.reject for m in answers(node, Message(M.VOTE, 1, 2, 1))] == [False]
-    assert [m.reject for m in answers(node, Message(M.VOTE, 1, 3, 1))] == [True]
+    node = single_node()
+    assert [m.reject for m in step_and_take(node, Message(M.VOTE, 1, 2, 1))] == [False]
+    assert [m.reject for m in step_and_take(node, Message(M.VOTE, 1, 3, 1))] == [True]
     node.restart()
-    assert [m.reject for m in answers(node, Message(M.VOTE, 1, 3, 1))] == [True]
-    assert [m.reject for m in answers(node, Message(M.VOTE, 1, 2, 1))] == [False]
+    assert [m.reject for m in step_and_take(node, Message(M.VOTE, 1, 3, 1))] == [True]
+    assert [m.reject for m in step_and_take(node, Message(M.VOTE, 1, 2, 1))] == [False]
 
 
 @pytest.mark.parametrize("kind", [M.APPEND, M.HEARTBEAT, M.COMMIT, M.SNAPSHOT])
-def test_5_2_a_candidate_follows_the_leader_that_its_term_has(kind: MessageType) -> None:
-    node = alone(pre_vote=False)
+def test_5_2_a_candidate_follows_a_leader_of_its_own_term(kind: MessageType) -> None:
+    node = single_node(pre_vote=False)
     node.raft.campaign()
     node.take()
     node.raft.step(Message(kind, 1, 3, 1))
@@ -158,7 +160,7 @@ def test_5_2_a_candidate_follows_the_leader_that_its_term_has(kind: MessageType)
 
 
 def test_5_2_a_split_vote_is_retried_in_a_new_term() -> None:
-    node = alone(pre_vote=False)
+    node = single_node(pre_vote=False)
     node.raft.campaign()
     node.take()
     for _ in range(2 * node.raft.config.election_ticks):
@@ -168,11 +170,11 @@ def test_5_2_a_split_vote_is_retried_in_a_new_term() -> None:
 
 def test_5_2_the_own_vote_counts_only_once_it_is_durable() -> None:
     """Else a single voter, crashing, could lead a term twice and give its learners two histories of it."""
-    node = alone(conf=ConfState(voters=frozenset({1}), learners=frozenset({2})))
+    node = single_node(conf=ConfState(voters=frozenset({1}), learners=frozenset({2})))
     node.held = True
     node.raft.campaign()
     assert node.take() == []
-    node.raft.step(Message(M.VOTE_RESPONSE, 1, 2, 1))  # somebody who has no vote makes us count
+    node.raft.step(Message(M.VOTE_RESPONSE, 1, 2, 1))  # A response from a learner triggers a vote count.
     assert node.raft.role is StateRole.CANDIDATE
     node.held = False
     node.sync()
@@ -180,8 +182,8 @@ def test_5_2_the_own_vote_counts_only_once_it_is_durable() -> None:
     assert [m.type for m in node.take()] == [M.APPEND]
 
 
-def test_5_2_a_learner_never_stands() -> None:
-    node = alone(4, conf=ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4})))
+def test_5_2_a_learner_never_campaigns() -> None:
+    node = single_node(4, conf=ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4})))
     node.raft.campaign()
     for _ in range(100):
         node.raft.tick()
@@ -209,17 +211,17 @@ def test_thesis_3_10_a_follower_forwards_the_request() -> None:
 
 
 def test_thesis_3_10_transfer_goes_to_voters_only() -> None:
-    node = lead_with(ConfState(voters=frozenset({1, 2}), outgoing=frozenset({1, 3}), learners=frozenset({4})))
+    node = elected_leader(ConfState(voters=frozenset({1, 2}), outgoing=frozenset({1, 3}), learners=frozenset({4})))
     for refused in (3, 4, 9):
         with pytest.raises(TransferRefused):
             node.raft.transfer_leader(refused)
     node.raft.transfer_leader(1)
     assert node.raft.status().transferee == 0
     with pytest.raises(NoLeader):
-        alone().raft.transfer_leader(2)
+        single_node().raft.transfer_leader(2)
 
 
-def test_thesis_3_10_no_proposals_meanwhile_and_again_after_an_election_timeout() -> None:
+def test_thesis_3_10_a_transfer_blocks_proposals_for_at_most_an_election_timeout() -> None:
     cluster = Cluster.of(3)
     leader = cluster.elect(1)
     cluster.isolate(2)
@@ -279,7 +281,7 @@ def test_6_2_a_leader_with_a_bare_quorum_stays() -> None:
     assert leader.role is StateRole.LEADER
 
 
-def test_6_2_learners_do_not_keep_a_leader() -> None:
+def test_6_2_learners_do_not_count_for_check_quorum() -> None:
     conf = ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4, 5}))
     cluster = Cluster(Node(id, conf) for id in range(1, 6))
     leader = cluster.elect(1)
@@ -330,7 +332,7 @@ def test_thesis_9_6_a_restarted_member_returns_without_disturbing() -> None:
 
 
 def test_thesis_9_6_a_grant_may_follow_a_refusal_but_is_not_taken_back() -> None:
-    node = alone(conf=ConfState(voters=frozenset(range(1, 6))))
+    node = single_node(conf=ConfState(voters=frozenset(range(1, 6))))
     node.raft.campaign()
     node.take()
     node.raft.step(Message(M.PRE_VOTE_RESPONSE, 1, 2, 1))
@@ -342,7 +344,7 @@ def test_thesis_9_6_a_grant_may_follow_a_refusal_but_is_not_taken_back() -> None
 
 
 def test_thesis_9_6_answers_to_an_earlier_pre_vote_do_not_count() -> None:
-    node = alone(hard_state=HardState(term=3))
+    node = single_node(hard_state=HardState(term=3))
     node.raft.campaign()
     node.take()
     node.raft.step(Message(M.PRE_VOTE_RESPONSE, 1, 2, 3))

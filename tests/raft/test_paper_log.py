@@ -1,7 +1,7 @@
 """What the Raft paper (§) and the Raft thesis (thesis §) say about the log and reads of it, one test per statement."""
 
 import pytest
-from raft_cluster import Cluster, alone, answers, lead_with, log_of
+from raft_cluster import Cluster, elected_leader, log_of, single_node, step_and_take
 
 from plasmacloud.raft.errors import NoLeader
 from plasmacloud.raft.membership import ConfState
@@ -27,7 +27,7 @@ def test_5_3_the_leader_sends_to_its_followers_while_its_own_disk_writes() -> No
 
 
 def test_5_3_the_leader_counts_itself_only_when_its_disk_is_done() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.held = True
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
@@ -38,7 +38,7 @@ def test_5_3_the_leader_counts_itself_only_when_its_disk_is_done() -> None:
 
 
 def test_5_3_a_quorum_of_followers_commits_without_the_leaders_disk_but_it_does_not_apply() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.held = True
     node.take()
     for follower in (2, 3):
@@ -51,8 +51,8 @@ def test_5_3_a_quorum_of_followers_commits_without_the_leaders_disk_but_it_does_
     assert [entry.index for entry in node.applied] == [1]
 
 
-def test_5_3_a_candidate_whose_disk_is_still_writing_leads_once_that_is_done() -> None:
-    node = alone(pre_vote=False)
+def test_5_3_a_candidate_leads_only_after_its_log_is_durable() -> None:
+    node = single_node(pre_vote=False)
     node.held = True
     node.raft.step(Message(M.APPEND, 1, 2, 1, entries=log_of(1, 1)))
     node.take()
@@ -67,7 +67,7 @@ def test_5_3_a_candidate_whose_disk_is_still_writing_leads_once_that_is_done() -
 
 
 def test_5_3_a_follower_answers_once_the_entries_are_durable() -> None:
-    node = alone()
+    node = single_node()
     node.raft.step(Message(M.APPEND, 1, 2, 1, entries=log_of(1, 1)))
     rd = node.raft.ready()
     assert len(rd.entries) == 2
@@ -75,11 +75,11 @@ def test_5_3_a_follower_answers_once_the_entries_are_durable() -> None:
     assert [(m.type, m.index, m.reject) for m in rd.after_sync] == [(M.APPEND_RESPONSE, 2, False)]
 
 
-def test_5_3_a_follower_refuses_what_does_not_fit_and_hints_where_it_could() -> None:
-    node = alone(entries=log_of(1, 1, 2, 2, 2), hard_state=HardState(term=2))
-    (answer,) = answers(node, Message(M.APPEND, 1, 2, 5, index=9, log_term=4))
+def test_5_3_a_mismatched_append_is_rejected_with_a_hint() -> None:
+    node = single_node(entries=log_of(1, 1, 2, 2, 2), hard_state=HardState(term=2))
+    (answer,) = step_and_take(node, Message(M.APPEND, 1, 2, 5, index=9, log_term=4))
     assert (answer.reject, answer.index, answer.hint_index, answer.hint_term) == (True, 9, 5, 2)
-    (answer,) = answers(node, Message(M.APPEND, 1, 2, 5, index=5, log_term=1))
+    (answer,) = step_and_take(node, Message(M.APPEND, 1, 2, 5, index=5, log_term=1))
     assert (answer.reject, answer.index, answer.hint_index, answer.hint_term) == (True, 5, 2, 1)
 
 
@@ -96,28 +96,28 @@ def test_5_3_a_follower_refuses_what_does_not_fit_and_hints_where_it_could() -> 
 def test_5_3_conflicting_entries_are_replaced(
     before: tuple[int, ...], after: tuple[int, ...], kept: tuple[int, ...]
 ) -> None:
-    node = alone(entries=log_of(*before))
-    (answer,) = answers(node, Message(M.APPEND, 1, 2, 2, entries=log_of(*after)))
+    node = single_node(entries=log_of(*before))
+    (answer,) = step_and_take(node, Message(M.APPEND, 1, 2, 2, entries=log_of(*after)))
     assert answer.index == len(after)
     assert tuple(entry.term for entry in node.disk.items) == kept
 
 
-def test_5_3_a_follower_commits_only_what_the_leader_showed_it() -> None:
+def test_5_3_a_follower_commits_only_up_to_the_last_matched_entry() -> None:
     """The rest of its log may yet be replaced."""
-    node = alone(entries=log_of(1, 1, 1), hard_state=HardState(term=1))
-    answers(node, Message(M.APPEND, 1, 2, 2, commit=3, entries=log_of(1)))
+    node = single_node(entries=log_of(1, 1, 1), hard_state=HardState(term=1))
+    step_and_take(node, Message(M.APPEND, 1, 2, 2, commit=3, entries=log_of(1)))
     assert node.raft.commit == 1
 
 
-def test_5_3_news_of_a_commit_say_nothing_about_a_log_that_differs() -> None:
-    node = alone(entries=log_of(1, 1, 1), hard_state=HardState(term=1))
+def test_5_3_a_commit_message_applies_only_to_a_matching_log() -> None:
+    node = single_node(entries=log_of(1, 1, 1), hard_state=HardState(term=1))
     node.raft.step(Message(M.COMMIT, 1, 2, 2, index=3, log_term=2, commit=3))
     assert node.raft.commit == 0
     node.raft.step(Message(M.COMMIT, 1, 2, 2, index=2, log_term=1, commit=3))
     assert node.raft.commit == 2
 
 
-def test_5_3_followers_that_forwarded_a_write_hear_of_its_commit_at_once() -> None:
+def test_5_3_followers_learn_of_a_commit_without_waiting_for_a_tick() -> None:
     cluster = Cluster.of(3)
     leader = cluster.elect(1)
     leader.propose(b"x")
@@ -126,7 +126,7 @@ def test_5_3_followers_that_forwarded_a_write_hear_of_its_commit_at_once() -> No
 
 
 def test_5_3_the_commit_rides_along_with_the_next_entries() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     node.raft.propose(b"x")
@@ -135,7 +135,7 @@ def test_5_3_the_commit_rides_along_with_the_next_entries() -> None:
 
 
 def test_5_3_several_appends_are_acknowledged_in_one_answer() -> None:
-    node = alone()
+    node = single_node()
     first, second = log_of(1, 1)
     node.raft.step(Message(M.APPEND, 1, 2, 1, entries=[first]))
     node.raft.step(Message(M.APPEND, 1, 2, 1, log_term=1, index=1, entries=[second]))
@@ -160,15 +160,15 @@ def test_5_3_several_appends_are_acknowledged_in_one_answer() -> None:
 def test_5_4_1_votes_go_to_logs_at_least_as_complete(
     kind: MessageType, own: tuple[int, ...], index: int, term: int, granted: bool
 ) -> None:
-    node = alone(entries=log_of(*own))
-    (answer,) = answers(node, Message(kind, 1, 2, 7, index=index, log_term=term))
+    node = single_node(entries=log_of(*own))
+    (answer,) = step_and_take(node, Message(kind, 1, 2, 7, index=index, log_term=term))
     assert answer.reject is not granted
 
 
 def test_5_4_2_figure_8_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
     """Replica 1 leads term 4 and has brought its entry of term 2 to a majority; term 3 may still overwrite it."""
     conf = ConfState(voters=frozenset(range(1, 6)))
-    node = alone(conf=conf, entries=log_of(1, 2), hard_state=HardState(term=3), pre_vote=False)
+    node = single_node(conf=conf, entries=log_of(1, 2), hard_state=HardState(term=3), pre_vote=False)
     node.raft.campaign()
     node.take()
     for voter in (2, 3):
@@ -184,7 +184,7 @@ def test_5_4_2_figure_8_entries_of_earlier_terms_are_not_committed_by_counting()
 
 
 def test_5_4_2_a_new_leader_begins_with_an_empty_entry() -> None:
-    node = lead_with()
+    node = elected_leader()
     assert [(entry.kind, entry.term, entry.data) for entry in node.raft.ready().entries] == [(EntryKind.EMPTY, 1, b"")]
 
 
@@ -192,7 +192,7 @@ def test_5_4_2_a_new_leader_begins_with_an_empty_entry() -> None:
 
 
 def test_thesis_6_4_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.raft.read_index(5)
     node.take()
     node.raft.step(Message(M.HEARTBEAT_RESPONSE, 1, 2, 1, context=1))
@@ -207,7 +207,7 @@ def test_thesis_6_4_no_read_before_an_entry_of_the_own_term_is_committed() -> No
 
 
 def test_thesis_6_4_a_round_confirms_those_before_it_but_not_those_after() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     for context in (11, 12, 13):
@@ -222,7 +222,7 @@ def test_thesis_6_4_a_round_confirms_those_before_it_but_not_those_after() -> No
 
 
 def test_thesis_6_4_reads_under_load_share_rounds() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     rounds = set()
@@ -237,8 +237,8 @@ def test_thesis_6_4_reads_under_load_share_rounds() -> None:
     assert [context for context, _ in node.reads] == list(range(20))
 
 
-def test_thesis_6_4_the_index_is_as_of_the_round_and_not_of_its_answer() -> None:
-    node = lead_with()
+def test_thesis_6_4_the_read_index_is_the_commit_at_the_start_of_the_round() -> None:
+    node = elected_leader()
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     node.raft.read_index(5)
@@ -251,8 +251,8 @@ def test_thesis_6_4_the_index_is_as_of_the_round_and_not_of_its_answer() -> None
     assert (node.raft.commit, node.reads) == (2, [(5, 1)])
 
 
-def test_thesis_6_4_learners_and_strangers_confirm_nothing() -> None:
-    node = lead_with(ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4})))
+def test_thesis_6_4_learners_and_non_members_cannot_confirm_a_read() -> None:
+    node = elected_leader(ConfState(voters=frozenset({1, 2, 3}), learners=frozenset({4})))
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     node.raft.read_index(5)
@@ -264,7 +264,7 @@ def test_thesis_6_4_learners_and_strangers_confirm_nothing() -> None:
 
 
 def test_thesis_6_4_a_single_voter_answers_at_once() -> None:
-    node = alone(conf=ConfState(voters=frozenset({1}), learners=frozenset({2})))
+    node = single_node(conf=ConfState(voters=frozenset({1}), learners=frozenset({2})))
     node.raft.campaign()
     node.take()
     node.raft.read_index(5)
@@ -290,20 +290,20 @@ def test_thesis_6_4_rounds_do_not_outlive_the_leadership() -> None:
     assert [context for context, _ in cluster.nodes[1].reads] == [6]
 
 
-def test_thesis_6_4_without_a_leader_the_caller_is_told() -> None:
+def test_thesis_6_4_a_read_without_a_leader_raises_no_leader() -> None:
     with pytest.raises(NoLeader):
-        alone().raft.read_index(1)
+        single_node().raft.read_index(1)
 
 
 # -- storage -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_write_that_a_new_leader_overtook_vouches_for_nothing_that_was_replaced() -> None:
+def test_a_completed_write_does_not_mark_since_truncated_entries_as_durable() -> None:
     """Entry 2 of term 1 is written, replaced by one of term 2, and comes back with a leader that kept it.
 
     Index and term of the first write's entry match again when that write is done - but the disk will yet cut it off.
     """
-    node = alone()
+    node = single_node()
     node.held = True
     old = log_of(1, 1)
     node.raft.step(Message(M.APPEND, 1, 2, 1, entries=old))
@@ -323,7 +323,7 @@ def test_a_write_that_a_new_leader_overtook_vouches_for_nothing_that_was_replace
 
 
 def test_entries_are_handed_out_once_however_many_writes_are_under_way() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.held = True
     node.take()
     for value in (b"a", b"b", b"c"):
@@ -333,8 +333,8 @@ def test_entries_are_handed_out_once_however_many_writes_are_under_way() -> None
     assert handed == [1, 2, 3, 4]
 
 
-def test_the_commit_index_alone_is_no_reason_to_write_and_never_ahead_of_the_disk() -> None:
-    node = lead_with()
+def test_a_commit_index_is_persisted_only_with_the_next_write() -> None:
+    node = elected_leader()
     node.take()
     node.raft.step(Message(M.APPEND_RESPONSE, 1, 2, 1, index=1))
     rd = node.raft.ready()
@@ -345,14 +345,14 @@ def test_the_commit_index_alone_is_no_reason_to_write_and_never_ahead_of_the_dis
 
 def test_the_recorded_commit_index_never_passes_the_disk() -> None:
     """Else a crash between the two could leave a commit index beyond the end of the log."""
-    node = alone()
+    node = single_node()
     node.raft.step(Message(M.APPEND, 1, 2, 1, commit=2, entries=log_of(1, 1)))
     rd = node.raft.ready()
     assert (node.raft.commit, rd.hard_state) == (2, HardState(term=1, commit=0))
 
 
 def test_readys_are_advanced_in_order() -> None:
-    node = lead_with()
+    node = elected_leader()
     node.held = True
     node.take()
     node.raft.propose(b"x")

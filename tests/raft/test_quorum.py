@@ -114,9 +114,9 @@ def evaluate(case: Case) -> str:
 
 
 @pytest.mark.parametrize("path", VECTORS, ids=lambda path: path.stem)
-def test_vectors(path: Path) -> None:
+def test_quorum_results_match_the_test_vectors(path: Path) -> None:
     check_or_rewrite(path, parse(path), evaluate, last_line_only=True)
 
 
-def test_there_are_vectors() -> None:
+def test_the_vector_files_are_found() -> None:
     assert len(VECTORS) >= 4

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from raft_cluster import THREE, Member, Node, alone, changed, conf, group, lead_with
+from raft_cluster import THREE, Member, Node, change_membership, conf, elected_leader, group, single_node
 
 from plasmacloud.raft.errors import StateLost
 from plasmacloud.raft.membership import ConfState
@@ -16,7 +16,7 @@ M = MessageType
 # -- learners ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_learner_never_stands_and_its_vote_does_not_count() -> None:
+def test_a_learner_never_campaigns_and_its_vote_does_not_count() -> None:
     cluster = group(conf("123", learners="4"))
     learner = cluster[4]
     learner.campaign()
@@ -34,11 +34,11 @@ def test_a_learner_never_stands_and_its_vote_does_not_count() -> None:
 
 
 def test_a_learner_that_does_not_know_of_its_promotion_votes() -> None:
-    """The candidate knows better who votes; without this answer the group would stand still with a majority up."""
+    """The candidate has the newer configuration. Without this vote, the group would stall despite a live majority."""
     cluster = group(conf("12", learners="3"))
     cluster.elect(1)
     cluster.lost = lambda m: m.to == 3 and m.type in (M.COMMIT, M.HEARTBEAT)
-    changed(cluster, 1, conf("123"))
+    change_membership(cluster, 1, conf("123"))
     assert [cluster[id].conf == conf("123") for id in (1, 2, 3)] == [True, True, False]
     cluster.heal()
     cluster.isolate(1)
@@ -48,7 +48,7 @@ def test_a_learner_that_does_not_know_of_its_promotion_votes() -> None:
 
 def test_the_lease_of_a_silent_leader_runs_out_on_a_learner_too() -> None:
     for seed in range(40):  # with every election timeout that can be drawn
-        node = alone(4, conf=conf("123", learners="4"), seed=seed)
+        node = single_node(4, conf=conf("123", learners="4"), seed=seed)
         node.raft.step(Message(M.HEARTBEAT, 4, 1, 1))
         node.take()
         for _ in range(2 * node.raft.config.election_ticks + seed):
@@ -60,16 +60,16 @@ def test_the_lease_of_a_silent_leader_runs_out_on_a_learner_too() -> None:
 # -- quorums under change ---------------------------------------------------------------------------------------------
 
 
-def test_a_promoted_member_that_is_silent_costs_the_leader_its_quorum_and_a_learner_does_not() -> None:
+def test_a_silent_new_voter_breaks_the_quorum_but_a_silent_learner_does_not() -> None:
     for new, stays in ((conf("1", learners="2"), True), (conf("12"), False)):
         cluster = group(conf("1"))
         leader = cluster.elect(1)
-        changed(cluster, 1, new)
+        change_membership(cluster, 1, new)
         cluster.tick(3 * leader.config.election_ticks)
         assert (leader.role is StateRole.LEADER) is stays
 
 
-def test_a_read_under_way_is_confirmed_by_the_majority_in_force() -> None:
+def test_a_pending_read_is_confirmed_by_the_current_configuration() -> None:
     cluster = group(THREE)
     leader = cluster.elect(1)
     cluster.lost = lambda m: m.type in (M.HEARTBEAT, M.HEARTBEAT_RESPONSE) and 3 not in (m.sender, m.to)
@@ -85,10 +85,10 @@ def test_a_read_under_way_is_confirmed_by_the_majority_in_force() -> None:
     assert leader.tracker.confirmed_round() == 1
 
 
-def test_after_a_change_the_order_of_standing_follows_the_new_voters() -> None:
+def test_the_successor_order_follows_the_new_voters_after_a_change() -> None:
     cluster = group(conf("123"), 4)
     cluster.elect(1)
-    changed(cluster, 1, conf("134", learners="2"))
+    change_membership(cluster, 1, conf("134", learners="2"))
     cluster.isolate(1)
     for id in (2, 3, 4):
         cluster[id].peer_lost(1)
@@ -97,34 +97,34 @@ def test_after_a_change_the_order_of_standing_follows_the_new_voters() -> None:
     assert cluster[2].leader_id == 3
 
 
-# -- three faults of the past -----------------------------------------------------------------------------------------
+# Regressions
 
 
-def test_a_learner_that_has_received_nothing_is_needed_for_nothing() -> None:
-    """Once a change waited for a learner that had not yet received an entry: joining hung for ever."""
+def test_an_empty_learner_blocks_neither_commits_nor_changes() -> None:
+    """A change that waited for a learner without entries would make joining hang."""
     cluster = group(conf("1"))
     leader = cluster.elect(1)
     for count in range(2, 7):
-        changed(cluster, 1, conf("1", learners="23456"[: count - 1]))
+        change_membership(cluster, 1, conf("1", learners="23456"[: count - 1]))
         leader.propose(b"x")
         leader.read_index(count)
         cluster.tick(leader.config.election_ticks)
         assert not leader.membership_pending
         assert leader.commit == leader.last_index
         assert leader.role is StateRole.LEADER
-    changed(cluster, 1, conf("1"))
-    assert leader.conf == conf("1"), "and goes as it came"
+    change_membership(cluster, 1, conf("1"))
+    assert leader.conf == conf("1"), "the learners must also be removable"
 
 
-def test_a_joining_member_that_knows_nothing_answers_from_the_first_message_on() -> None:
-    """Once a joining node initialised nothing, so it never answered."""
+def test_a_joiner_without_a_configuration_responds_and_catches_up_by_snapshot() -> None:
+    """A joining node must respond before it has any state."""
     for compacted in (False, True):
         cluster = group(conf("1"))
         leader = cluster.elect(1)
         for _ in range(5):
             leader.propose(b"x")
         cluster.settle()
-        changed(cluster, 1, conf("1", learners="2"))
+        change_membership(cluster, 1, conf("1", learners="2"))
         if compacted:
             cluster.nodes[1].disk.compact(leader.applied)
         joining = cluster.nodes[2] = Node(2, ConfState())  # not even a configuration
@@ -142,11 +142,11 @@ def test_a_joining_member_that_knows_nothing_answers_from_the_first_message_on()
         assert (state.state, state.match) == ("replicate", leader.last_index)
 
 
-def test_no_message_order_makes_the_leader_stumble_over_a_learner_that_is_behind() -> None:
-    """Once the leader asserted that a learner's match was not below its own idea of it."""
+def test_reordered_responses_from_a_lagging_learner_do_not_break_the_leader() -> None:
+    """A learner may report a match index below the one that the leader has recorded."""
     for seed in range(200):
         rng = random.Random(seed)
-        leader = lead_with(conf("1", learners="2"))
+        leader = elected_leader(conf("1", learners="2"))
         raft = leader.raft
         for _ in range(60):
             dice = rng.randrange(9)
@@ -177,7 +177,7 @@ def test_no_message_order_makes_the_leader_stumble_over_a_learner_that_is_behind
             assert progress is None or 0 <= progress.match < progress.next
 
 
-def test_a_member_with_an_emptied_disk_under_its_old_id_does_not_go_on() -> None:
+def test_a_wiped_member_with_its_old_id_raises_state_lost() -> None:
     cluster = group(THREE)
     cluster.elect(1)
     cluster.nodes[3] = Member(3, THREE)

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from raft_cluster import THREE, ListLog, changed, conf, group
+from raft_cluster import THREE, ListLog, change_membership, conf, group
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.raft.messages import MessageType
@@ -24,7 +24,7 @@ def test_the_status_tells_when_a_member_was_last_heard_from() -> None:
     assert contact[2] < leader.config.heartbeat_ticks
     assert contact[3] == contact[4]
     assert 21 <= contact[3] < 21 + leader.config.heartbeat_ticks
-    changed(cluster, 1, conf("123", learners="45"))
+    change_membership(cluster, 1, conf("123", learners="45"))
     cluster.tick(9)
     assert leader.status().progress[5].last_contact_ticks == 9, "counted from when it was added"
 
@@ -46,7 +46,7 @@ def test_a_shorter_timeout_does_not_start_an_election_at_once() -> None:
     assert raft.role is StateRole.PRE_CANDIDATE
 
 
-def test_changing_the_timeouts_again_and_again_puts_no_election_off() -> None:
+def test_repeated_timeout_changes_do_not_postpone_an_election() -> None:
     raft = follower(election_ticks=30)
     ticks = 0
     while raft.role is StateRole.FOLLOWER:
@@ -56,14 +56,14 @@ def test_changing_the_timeouts_again_and_again_puts_no_election_off() -> None:
         assert ticks < 80
 
 
-def test_time_in_which_a_follower_did_not_run_is_no_evidence_against_the_leader() -> None:
+def test_missed_ticks_do_not_count_towards_the_election_timeout() -> None:
     raft = follower(election_ticks=30)
     for _ in range(25):
         raft.tick(missed=20)
     assert raft.role is StateRole.FOLLOWER
 
 
-def test_a_leader_that_did_not_run_for_a_while_makes_up_for_the_heartbeats_and_nothing_else() -> None:
+def test_missed_ticks_trigger_heartbeats_but_not_check_quorum() -> None:
     cluster = group(THREE)
     leader = cluster.elect(1)
     leader.tick()
@@ -73,7 +73,7 @@ def test_a_leader_that_did_not_run_for_a_while_makes_up_for_the_heartbeats_and_n
     cluster.isolate(2, 3)
     for _ in range(leader.config.election_ticks - 3):
         leader.tick(missed=leader.config.election_ticks)
-    assert leader.role is StateRole.LEADER, "nobody had a chance to be heard meanwhile"
+    assert leader.role is StateRole.LEADER, "missed ticks must not count as follower silence"
 
 
 def test_a_leader_takes_over_new_timeouts() -> None:

@@ -41,7 +41,7 @@ def run(name: str, seed: int, steps: int) -> Simulation:
 
 
 @pytest.mark.parametrize("name", CONFIGURATIONS)
-def test_random_schedules_are_safe_and_end_well(name: str) -> None:
+def test_random_schedules_are_safe_and_converge(name: str) -> None:
     done = [run(name, seed, 3000) for seed in range(SEEDS)]
     # a schedule in which nothing happens would prove nothing
     assert sum(simulation.highest_commit for simulation in done) > 20 * SEEDS
@@ -49,7 +49,7 @@ def test_random_schedules_are_safe_and_end_well(name: str) -> None:
     assert sum(simulation.answered_reads for simulation in done) > 20 * SEEDS
 
 
-def test_schedules_of_past_failures() -> None:
+def test_seeds_of_past_bugs_pass() -> None:
     """Each fails without one rule: 64 if a candidate counts a snapshot that is still being written as durable."""
     for seed in (64,):
         run("three", seed, 3000)
@@ -80,7 +80,7 @@ def test_random_schedules_include_snapshots() -> None:
         compact=st.sampled_from([0.0, 0.01]),
     ),
 )
-def test_any_mixture_of_faults_is_safe_and_ends_well(seed: int, name: str, faults: Faults) -> None:
+def test_any_mix_of_faults_is_safe_and_converges(seed: int, name: str, faults: Faults) -> None:
     simulation = Simulation(seed, CONFIGURATIONS[name], faults)
     simulation.run(1500)
     simulation.converge()

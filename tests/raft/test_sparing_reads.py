@@ -1,4 +1,4 @@
-"""Read rounds for which only as many members are asked as a quorum needs, and when all are asked after all."""
+"""A read round normally contacts only the fastest quorum, and falls back to all members."""
 
 from raft_cluster import Cluster, conf
 
@@ -7,16 +7,16 @@ from plasmacloud.raft.reads import RACE_EVERY
 
 
 def elected(count: int = 3, **settings: int) -> Cluster:
-    """With one read behind it, so that it is known who is quick: those with the lowest numbers."""
+    """Return a cluster after one read, so that the leader knows the fastest followers: those with the lowest IDs."""
     cluster = Cluster.of(count, **settings)
     cluster.elect(1)
     cluster.tick()
-    assert asked(cluster, 1) == set(range(2, count + 1)), "at first nobody is known to be quick"
+    assert read_round_targets(cluster, 1) == set(range(2, count + 1)), "the first round must contact all followers"
     return cluster
 
 
-def asked(cluster: Cluster, context: int, at: int = 1) -> set[int]:
-    """Who is asked when a client of member ``at`` reads. The read is answered."""
+def read_round_targets(cluster: Cluster, context: int, at: int = 1) -> set[int]:
+    """Complete a read at member ``at``, and return the members that the leader contacted."""
     cluster.trace.clear()
     cluster[at].read_index(context)
     cluster.settle()
@@ -24,36 +24,36 @@ def asked(cluster: Cluster, context: int, at: int = 1) -> set[int]:
     return {message.to for message in cluster.sent(MessageType.HEARTBEAT)}
 
 
-def test_in_a_cluster_of_three_one_is_asked_and_in_one_of_five_two() -> None:
+def test_a_read_round_contacts_only_a_quorum() -> None:
     cluster = elected(3)
-    assert [asked(cluster, context) for context in range(2, 10)] == [{2}] * 8
+    assert [read_round_targets(cluster, context) for context in range(2, 10)] == [{2}] * 8
     cluster = elected(5)
-    assert asked(cluster, 2) == {2, 3}
+    assert read_round_targets(cluster, 2) == {2, 3}
 
 
-def test_whoever_answers_first_is_the_one() -> None:
+def test_the_first_follower_to_respond_is_used_for_later_rounds() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     cluster.lost = lambda message: message.sender == 2
-    asked(cluster, 1)
+    read_round_targets(cluster, 1)
     cluster.heal()
-    assert asked(cluster, 2) == {3}
+    assert read_round_targets(cluster, 2) == {3}
 
 
-def test_now_and_then_all_are_asked() -> None:
+def test_all_followers_are_contacted_periodically() -> None:
     cluster = elected()
-    rounds = [asked(cluster, context) for context in range(2, 2 * RACE_EVERY + 2)]
+    rounds = [read_round_targets(cluster, context) for context in range(2, 2 * RACE_EVERY + 2)]
     assert [at for at, who in enumerate(rounds, 2) if who == {2, 3}] == [RACE_EVERY, 2 * RACE_EVERY]
 
 
-def test_all_are_asked_while_an_entry_is_under_way() -> None:
+def test_all_followers_are_contacted_while_an_entry_is_uncommitted() -> None:
     cluster = elected()
     cluster.lost = lambda message: message.type is MessageType.APPEND_RESPONSE
     cluster[1].propose(b"a")
-    assert asked(cluster, 2) == {2, 3}
+    assert read_round_targets(cluster, 2) == {2, 3}
 
 
-def test_a_quick_one_that_falls_silent_costs_two_ticks() -> None:
+def test_a_silent_preferred_follower_delays_a_read_by_two_ticks() -> None:
     cluster = elected()
     cluster.isolate(2)
     cluster.trace.clear()
@@ -64,10 +64,10 @@ def test_a_quick_one_that_falls_silent_costs_two_ticks() -> None:
     assert cluster.nodes[1].reads[-1][0] == 1
     cluster.tick(1, 1)
     assert cluster.nodes[1].reads[-1][0] == 2
-    assert asked(cluster, 3) == {3}, "the one that answered is asked from now on"
+    assert read_round_targets(cluster, 3) == {3}, "the one that answered is asked from now on"
 
 
-def test_a_lost_connection_is_noticed_at_once() -> None:
+def test_losing_the_preferred_follower_retries_the_read_immediately() -> None:
     cluster = elected()
     cluster.isolate(2)
     cluster[1].read_index(2)
@@ -77,39 +77,39 @@ def test_a_lost_connection_is_noticed_at_once() -> None:
     assert cluster.nodes[1].reads[-1][0] == 2
 
 
-def test_the_loss_of_one_that_is_not_asked_anyway_changes_nothing() -> None:
+def test_losing_another_follower_keeps_the_preferred_one() -> None:
     cluster = elected()
     cluster.isolate(3)
     cluster[1].peer_lost(3)
-    assert asked(cluster, 2) == {2}
+    assert read_round_targets(cluster, 2) == {2}
 
 
-def test_a_reader_elsewhere_that_is_not_asked_is_told_of_the_commit() -> None:
+def test_a_reading_follower_outside_the_round_still_learns_the_commit() -> None:
     cluster = elected(lazy_commit=True)
     _, index = cluster[1].propose(b"a")
     cluster.settle()
     assert cluster[3].commit == index - 1
-    assert asked(cluster, 2, at=3) == {2}
+    assert read_round_targets(cluster, 2, at=3) == {2}
     assert cluster[3].commit == index
     assert not cluster.sent(MessageType.APPEND)
 
 
-def test_a_change_of_the_membership_begins_anew() -> None:
+def test_a_membership_change_resets_the_preferred_followers() -> None:
     cluster = elected(5)
     for member in cluster.nodes:
         cluster[member].apply_membership(conf("1234"))
-    assert asked(cluster, 2) == {2, 3, 4}
-    assert asked(cluster, 3) == {2, 3}
+    assert read_round_targets(cluster, 2) == {2, 3, 4}
+    assert read_round_targets(cluster, 3) == {2, 3}
 
 
-def test_two_quorums_are_both_asked_in_full() -> None:
+def test_a_joint_configuration_contacts_all_voters() -> None:
     cluster = elected(5)
     for member in cluster.nodes:
         cluster[member].apply_membership(conf("123", outgoing="145"))
-    assert [asked(cluster, context) for context in (2, 3)] == [{2, 3, 4, 5}] * 2
+    assert [read_round_targets(cluster, context) for context in (2, 3)] == [{2, 3, 4, 5}] * 2
 
 
-def test_a_new_leader_knows_nobody() -> None:
+def test_a_new_leader_contacts_all_followers() -> None:
     cluster = elected()
     cluster[2].campaign()
     cluster.tick(40, 2, 3)
@@ -120,7 +120,7 @@ def test_a_new_leader_knows_nobody() -> None:
     assert {message.to for message in cluster.sent(MessageType.HEARTBEAT)} == {1, 3}
 
 
-def test_confirmations_of_many_open_rounds_settle_who_is_quick() -> None:
+def test_overlapping_rounds_still_select_the_preferred_follower() -> None:
     cluster = Cluster.of(3)
     cluster.elect(1)
     under_way: list[Message] = []

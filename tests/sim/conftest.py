@@ -1,4 +1,4 @@
-"""For all tests of the simulator."""
+"""Fixtures and markers for all simulator tests."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +18,7 @@ def quiet() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """They run whole clusters, most of them for many seeds."""
+    """Mark these tests as slow, because they run whole clusters, mostly for many seeds."""
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
             item.add_marker("slow")

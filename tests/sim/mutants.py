@@ -1,7 +1,7 @@
-"""Members that break a promise each: what the simulator has to find.
+"""Mutants that each violate one guarantee, and that the simulator must detect.
 
-A mutant is a member class for `Simulation(options, member_class=…)`, made of the parts that `RunningMember` lets be
-replaced. Each changes one thing only, as a slip of the pen would. Production code knows nothing of them.
+A mutant is a member class for `Simulation(options, member_class=…)`, built from the replaceable parts of
+`RunningMember`. Each contains one small bug. Production code does not refer to them.
 """
 
 import asyncio
@@ -51,7 +51,7 @@ class VoteNotPersisted(Raft):
 
 
 class VotesTwice(Raft):
-    """Whoever asks gets the vote, as long as his log is good."""
+    """Grants every vote request with an up-to-date log, even after voting in that term."""
 
     def _on_vote(self, message: Message) -> None:
         if self.role is StateRole.FOLLOWER:
@@ -72,7 +72,7 @@ class VoteBeforeSync(Raft):
 
 
 class AnyLogWillDo(RaftLog):
-    """Every log is as good as the own."""
+    """Treats every candidate's log as up to date."""
 
     def is_up_to_date(self, index: int, term: int) -> bool:
         return True
@@ -85,7 +85,7 @@ class VotesForAnyLog(Raft):
 
 
 class PreVoteRaisesTerm(Raft):
-    """Whoever asks for pre-votes enters the next term at once, as if there were none."""
+    """Increments the term when it starts a pre-vote."""
 
     def _campaign(self, *, pre_vote: bool, force: bool = False) -> None:
         stands = self.role is not StateRole.LEADER and self._promotable and not self.log.has_unapplied_membership
@@ -107,7 +107,7 @@ class WinsWithHalf(Raft):
 
 
 class NeverStands(Raft):
-    """Nobody wants to lead."""
+    """Never campaigns."""
 
     def campaign(self) -> None:
         pass
@@ -126,7 +126,7 @@ class CommitsEarlierTerms(Raft):
 
 
 class CountsLearners(Tracker):
-    """Whoever has an entry counts, voter or not."""
+    """Counts learners towards the commit quorum."""
 
     def committed_index(self) -> int:
         matches = sorted((progress.match for progress in self.progress.values()), reverse=True)
@@ -182,7 +182,7 @@ class StaleAppendCuts(Raft):
 
 
 class KeepsConflicts(RaftLog):
-    """Of an append only what lies behind the own end is taken: what contradicts it stays."""
+    """Appends only entries beyond its last index, and keeps conflicting ones."""
 
     def first_new(self, entries: Sequence[Entry]) -> int:
         return next(
@@ -202,7 +202,7 @@ class ConflictsStay(Raft):
 
 
 class StaleLeaderIsHeard(Raft):
-    """A batch of entries is taken whoever sends it: a leader of the past, although another one is known."""
+    """Accepts appends from a leader of an earlier term."""
 
     def _admit_term(self, message: Message) -> bool:
         if message.type is MessageType.APPEND and self.role is StateRole.FOLLOWER and message.term < self.term:
@@ -297,7 +297,7 @@ class AppliesTwice(StateMachine):
 
 
 class SessionsNotSaved(StateMachine):
-    """What was executed for whom is not part of a checkpoint."""
+    """Omits the client sessions from checkpoints."""
 
     def take_checkpoint(self) -> Checkpoint:
         sessions, self.sessions = self.sessions, {}
@@ -319,7 +319,7 @@ class MembershipNotSaved(StateMachine):
 
 
 class OwnCommandsDiffer(StateMachine):
-    """A command does something more where its client waits for it."""
+    """Executes an additional write on the member whose client sent the command."""
 
     def _execute_in_slices(self, kind: int, body: bytes, want_reply: bool) -> Work[Applied]:
         if want_reply and kind == CommandKind.DELETE_RANGE:
@@ -341,7 +341,7 @@ class CompactsTooFar(Wal):
 
 
 class UnsyncedFile:
-    """A file whose writes are durable when the disk likes."""
+    """A file that skips the sync of durable writes."""
 
     def __init__(self, file: DiskFile) -> None:
         self._file = file
@@ -445,7 +445,7 @@ class InstallsOverNewerState(InstallsWithNewLog):
 
 
 class BelievesEverybody(PeerRegistry):
-    """A member whose disk was emptied is let in as who it was."""
+    """Admits a wiped member under its old identity."""
 
     def judge(self, claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":
         refusal = self.memory.judge(claim, self._evidence(claim.member_id))

@@ -1,4 +1,4 @@
-"""More members that break a promise each (see `mutants`): those whose own books are wrong, which others notice late."""
+"""Mutants (see `mutants`) with wrong internal bookkeeping, which other members notice only later."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ from plasmacloud.storage.wal import Wal
 
 
 class OneForAll(RaftLog):
-    """The first write that is done vouches for all that are under way."""
+    """Treats all pending writes as durable when the first one completes."""
 
     def written(self) -> None:
         self._writes[0].upto = max(self._writes[0].upto, min(self._handed, self._stable.last_index()))
@@ -43,7 +43,7 @@ class SpeaksTooEarly(Raft):
 
 
 class KeepsWhatWasCut(RaftLog):
-    """A change of the membership at the very place where the log is cut is still expected."""
+    """Keeps a membership change pending after its entry was truncated."""
 
     def _truncate(self, index: int) -> None:
         kept = index in self.memberships
@@ -87,7 +87,7 @@ class SendsOnceOnly(Raft):
 
 
 class KnowsItAll(Raft):
-    """What is known to be committed needs no answer."""
+    """Does not acknowledge appends below its commit index."""
 
     def _on_append(self, message: Message) -> None:
         if message.index >= self.commit:
@@ -105,7 +105,7 @@ class NewVotersAreEnough(Tracker):
 
 
 class AsksOnce(Replica):
-    """A question to the leader is not repeated."""
+    """Never retries a read index request."""
 
     def _retry_read_rounds(self, contexts: list[int]) -> None:
         pass
@@ -122,14 +122,14 @@ class KeepsNothing(Wal):
 
 
 class MarksAnything(Wal):
-    """A mark says nothing of who belonged to the cluster."""
+    """Writes log marks without the configuration."""
 
     def mark(self, index: int, term: int, conf: bytes, *, keep: int = 0, on_durable: Any = None) -> None:
         super().mark(index, term, ConfState().encode(), keep=keep, on_durable=on_durable)
 
 
 class ForgetsLeavers(ClusterState):
-    """Who has left is not remembered."""
+    """Does not record departed members."""
 
     def _adopt(self, conf: ConfState, index: int) -> None:
         super()._adopt(conf, index)

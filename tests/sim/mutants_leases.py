@@ -1,4 +1,4 @@
-"""Members that break a promise about leases each."""
+"""Mutants that each violate one guarantee about leases."""
 
 from collections.abc import Container, Iterable
 from typing import Any
@@ -16,7 +16,7 @@ from plasmacloud.chainfire.state.state_meta import Applied
 
 
 class RenewsWithoutAsking(Replica):
-    """Who takes itself for the leader answers renewals at once."""
+    """Confirms renewals without checking its leadership with a quorum."""
 
     def confirm(self, waiter: ReadWaiter) -> None:
         waiter.run()
@@ -35,7 +35,7 @@ class RenewsNothing(Replica):
 
 
 class AnyTermEndsLeases(StateMachine):
-    """The judgement of a leader counts under the next one, too."""
+    """Applies a lease expiry that was decided in an earlier term."""
 
     def _execute_in_slices(self, kind: int, body: bytes, want_reply: bool) -> Work[Applied]:
         if kind == CommandKind.LEASE_EXPIRE:

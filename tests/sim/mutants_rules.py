@@ -1,6 +1,4 @@
-"""More members that break a promise each (see `mutants`): those that only a rule about single steps finds soon, or only
-a request about many keys, or only a fault that waits for its moment.
-"""
+"""Mutants (see `mutants`) whose detection needs a single-step invariant, a multi-key request or a timed fault."""
 
 from typing import Any
 
@@ -63,14 +61,14 @@ class NewVotersConfirm(Tracker):
 
 
 class NewVotersCommit(Tracker):
-    """Nor in what is committed."""
+    """The old half of a joint configuration does not count for commits."""
 
     def committed_index(self) -> int:
         return majority_index([progress.match for progress in self._incoming])
 
 
 class ForgetsMatches(Tracker):
-    """Behind a change of the membership everybody is new."""
+    """Resets all replication progress after a membership change."""
 
     def switch(self, conf: ConfState, next_index: int, tick: int) -> None:
         self.progress = {}
@@ -104,7 +102,7 @@ class LeadsBeforeItsVoteIsDurable(Raft):
 
 
 class AsksForWhatItMayLose(RaftLog):
-    """Everything counts as durable for who stands."""
+    """Reports the log as durable, so that a candidate campaigns with unsynced entries."""
 
     @property
     def is_durable(self) -> bool:
@@ -112,7 +110,7 @@ class AsksForWhatItMayLose(RaftLog):
 
 
 class Impatient(Raft):
-    """What a leader says puts off no election."""
+    """Does not reset the election timer on messages from the leader."""
 
     def _hear_leader(self, sender: int) -> bool:
         elapsed = self._election_elapsed
@@ -122,7 +120,7 @@ class Impatient(Raft):
 
 
 class GoesRoundForEver(Raft):
-    """There is always something to do, and nothing in it."""
+    """Always reports a pending Ready, which causes an infinite loop."""
 
     def has_ready(self) -> bool:
         return self.applied > 20 or super().has_ready()
@@ -148,7 +146,7 @@ class ReplacesAtOnce(StateMachine):
 
 
 class OldCopiesWillDo(PeerIdentities):
-    """It is not asked whether a life knows of the one that was met last."""
+    """Does not check that a peer's history contains its last known incarnation."""
 
     def judge(self, claim: PeerClaim, evidence: Evidence = Evidence()) -> PeerRefusal | None:  # noqa: B008 - immutable
         refusal = super().judge(claim, evidence)

@@ -1,4 +1,4 @@
-"""More members that break a promise each (see `mutants`): where it takes bad luck to see it, or all alike."""
+"""Mutants (see `mutants`) whose bugs rarely cause harm, or affect all members equally."""
 
 import asyncio
 from typing import Any
@@ -63,7 +63,7 @@ class ChangesInHaste(Raft):
 
 
 class HasNoLease(Raft):
-    """That a leader was just heard of is no reason to refuse another one."""
+    """Grants votes even right after it has heard from a leader."""
 
     @property
     def _lease_holds(self) -> bool:
@@ -71,7 +71,7 @@ class HasNoLease(Raft):
 
 
 class AnswersAnybody(Raft):
-    """An answer that waits for the disk serves whoever leads meanwhile."""
+    """Reuses an acknowledgement that is waiting for a sync, even if the leader has changed."""
 
     def _acknowledge(self, leader: int, index: int) -> None:
         pending = self._pending_ack
@@ -81,11 +81,11 @@ class AnswersAnybody(Raft):
         pending.index = max(pending.index, index)
 
 
-# Doors
+# Peer admission
 
 
 class AdmitsAtOnce(PeerRegistry):
-    """A life is let in while it is still being written down."""
+    """Admits a peer before its incarnation is recorded durably."""
 
     def judge(self, claim: PeerClaim) -> "PeerRefusal | asyncio.Future[None] | None":
         verdict = super().judge(claim)
@@ -96,7 +96,7 @@ class AdmitsAtOnce(PeerRegistry):
 
 
 class ShowsNothingOfBefore(StateMachine):
-    """A put does not say what was there."""
+    """Ignores ``prev_kv`` in puts."""
 
     def _execute(self, kind: int, body: bytes, want_reply: bool) -> Applied:
         if kind == CommandKind.PUT:
@@ -137,7 +137,7 @@ class ForgetsDeletions(StateMachine):
 
 
 class RemovesNothing(KeyIndex):
-    """Compactions are promises."""
+    """Compacts without removing anything."""
 
     __slots__ = ()
 

@@ -43,7 +43,7 @@ class ForgetsThePast(WatchHub):
 
 
 class TellsHalf(WatchHub):
-    """Of a revision, what was looked at first is told first."""
+    """Delivers a revision before all of its events are collected."""
 
     def advance(self, most: int = 1) -> bool:
         is_all = super().advance(most)
@@ -102,7 +102,7 @@ class TellsBackwards(WatchHub):
 
 
 class AtTheTip:
-    """A store in which what is half executed counts."""
+    """A store that exposes the revision of a partly applied request."""
 
     def __init__(self, store: MvccStore) -> None:
         self._store = store
@@ -119,7 +119,7 @@ class TellsTheFuture(WatchHub):
 
 
 class PromisesProgress(WatchHub):
-    """Who asks is told the present revision, also while it lags behind."""
+    """Reports the current revision as a watch's progress, even if the watch lags."""
 
     def progress(self, watch: Watch) -> int:
         return self._store.revision

@@ -1,4 +1,4 @@
-"""Members that break a rule of the simulator, and how they are looked for."""
+"""Helpers that build mutant members and search for a seed that detects them."""
 
 from typing import Any, NamedTuple
 

@@ -28,7 +28,7 @@ def write_case(path: Path, options: Options) -> Path:
     return path
 
 
-def hopeless(path: Path) -> Path:
+def write_failing_case(path: Path) -> Path:
     """Answers take longer than an election lasts: no leader can stay."""
     return write_case(
         path,
@@ -84,7 +84,7 @@ def kill_and_close(pidfd: int) -> None:
 
 
 def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(tmp_path: Path) -> None:
-    path = hopeless(tmp_path / "case.json")
+    path = write_failing_case(tmp_path / "case.json")
     result = sim("--case", str(path))
     assert result.exit_code == 1
     assert "rule: a healed majority makes progress" in result.output
@@ -94,7 +94,7 @@ def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(tmp_path: Pat
 
 @pytest.mark.extended
 def test_a_failing_case_is_shrunk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = hopeless(tmp_path / "case.json")
+    path = write_failing_case(tmp_path / "case.json")
     monkeypatch.chdir(tmp_path)
     result = sim("--case", str(path), "--shrink")
     assert result.exit_code == 1

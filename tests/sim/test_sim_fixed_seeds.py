@@ -10,6 +10,6 @@ FIRST = 1_000_000  # the other tests use small seeds
 
 
 @pytest.mark.parametrize(("simulator", "count"), [("run --jobs 1", 2), ("vms", 100), ("regions", 4)])
-def test_no_rule_is_broken(simulator: str, count: int) -> None:
+def test_fixed_seeds_violate_no_invariant(simulator: str, count: int) -> None:
     run = run_process("sim", *simulator.split(), f"--seeds={FIRST}..{FIRST + count - 1}", timeout=3500)
     assert run.returncode == 0, run.stdout + run.stderr

@@ -29,7 +29,7 @@ def test_writes_are_refused_without_space_and_then_resume(kind: FaultKind) -> No
 
 
 class NeverSeesSpaceAgain(DiskSpace):
-    """Once writes are refused, they are for ever."""
+    """Keeps refusing writes after space is freed."""
 
     def _is_blocked(self) -> bool:
         return self.blocked or super()._is_blocked()
@@ -40,7 +40,7 @@ class RefusesForEver(Replica):
 
 
 class ForgetsNobody(DiskSpace):
-    """Who had no space once has none for ever, in the eyes of the others: its word that it has is lost."""
+    """Ignores a peer's report that it has space again."""
 
     def on_space_report(self, sender: int, frame: bytes) -> None:
         if frame[1]:

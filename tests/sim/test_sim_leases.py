@@ -1,4 +1,4 @@
-"""Clients that hold leases, in the simulator: what they may rely on holds, and who breaks it is found."""
+"""The lease guarantees hold in the simulator, and mutants that violate them are detected."""
 
 from typing import Any
 
@@ -56,7 +56,7 @@ def test_leases_are_granted_renewed_and_end_while_leaders_come_and_go() -> None:
         "judgements that outlive",
     ],
 )
-def test_who_breaks_a_promise_about_leases_is_found(
+def test_each_lease_mutant_violates_its_invariant(
     rules: set[str], kinds: tuple[FaultKind, ...], parts: dict[str, Any]
 ) -> None:
     assert find_with_seeds(lambda seed: run(seed, *kinds, **parts).rule in rules, range(1, 1 + MAX_SEEDS))

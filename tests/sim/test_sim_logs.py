@@ -1,4 +1,4 @@
-"""What a log lets go, and what snapshots do to it: members that get it wrong are found, in runs with short logs."""
+"""The simulator detects bugs in log truncation and snapshot installation, in runs with short logs."""
 
 from collections.abc import Callable
 
@@ -37,7 +37,7 @@ class ForgetsSegments(RunningMember):
 
 
 def on_slow_disks(member_class: type[RunningMember], seed: int, duration_s: float = 60.0) -> str:
-    """The rule that is broken."""
+    """Run a simulation with slow disks, and return the violated rule or an empty string."""
     workload = WorkloadOptions(clients=6, think_s=0.02, value_bytes=1500)
     options = Options(
         seed=seed, tuning=MARKS, mean_gap_s={FaultKind.SLOW_DISK: 4.0}, workload=workload, fault_phase_s=duration_s

@@ -1,4 +1,4 @@
-"""FlareDB's groups hold their rules, and who breaks one is found."""
+"""FlareDB's Raft groups keep their invariants, and mutants that violate them are detected."""
 
 from collections import Counter
 
@@ -22,7 +22,7 @@ def run(seeds):
     return counts
 
 
-def test_the_rules_hold_and_a_seed_is_a_run():
+def test_region_invariants_hold_and_seeds_are_reproducible():
     counts = run(range(12))
     assert min(counts[what] for what in ("writes", "reads", "crashes", "moves", "rebuilds")) > 20
     assert run([3]) == run([3])

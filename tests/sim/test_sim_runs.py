@@ -1,4 +1,4 @@
-"""Whole runs: a seed is a run, and the real code passes."""
+"""Whole simulation runs are reproducible from their seed, and the real code passes them."""
 
 import os
 import subprocess

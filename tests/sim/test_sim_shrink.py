@@ -52,11 +52,11 @@ def test_only_the_needed_faults_are_left() -> None:
     assert shrunk.runs == run.runs < 100
 
 
-def test_a_failure_without_faults_needs_none() -> None:
+def test_a_failure_independent_of_faults_shrinks_to_no_faults() -> None:
     assert shrink(case(20), outcome("rule"), FailsWith(set())).case.faults == ()
 
 
-def test_what_comes_behind_the_failure_is_left_out_and_the_time_with_it() -> None:
+def test_shrinking_drops_the_time_after_the_failure() -> None:
     before = case(40)
     late = Case(before.options, (*before.faults, fault(58.0, 99)))
     shrunk = shrink(late, outcome("rule"), FailsWith({1}))

@@ -1,4 +1,4 @@
-"""Members compare their states: who differs is found whatever else happens, and who does not is never accused."""
+"""The corruption check finds a diverged member under any faults, and never reports a healthy one."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -14,7 +14,7 @@ from plasmacloud.sim.simulation import Simulation
 
 NEVER = "a healthy member is never called corrupt"
 MAX_SEEDS = 12
-LIVES = (FaultKind.KILL, FaultKind.POWER, FaultKind.RESTART, FaultKind.PAUSE, FaultKind.PARTITION)
+RESTART_FAULTS = (FaultKind.KILL, FaultKind.POWER, FaultKind.RESTART, FaultKind.PAUSE, FaultKind.PARTITION)
 
 
 def run(seeds: range, *kinds: FaultKind) -> Mapping[str, int]:
@@ -29,18 +29,20 @@ def run(seeds: range, *kinds: FaultKind) -> Mapping[str, int]:
 
 
 def test_a_corrupt_member_is_found_and_rebuilt() -> None:
-    counts = run(range(1, 4), FaultKind.ALTER, *LIVES)
+    counts = run(range(1, 4), FaultKind.ALTER, *RESTART_FAULTS)
     assert counts["alter"] > 2
     assert counts["members rebuilt"] > 2
 
 
-@pytest.mark.parametrize("kinds", [LIVES, (FaultKind.JOIN, FaultKind.REPLACE, FaultKind.WIPE), (FaultKind.UPGRADE,)])
+@pytest.mark.parametrize(
+    "kinds", [RESTART_FAULTS, (FaultKind.JOIN, FaultKind.REPLACE, FaultKind.WIPE), (FaultKind.UPGRADE,)]
+)
 def test_a_restarted_or_new_member_is_never_called_corrupt(kinds: tuple[FaultKind, ...]) -> None:
     assert "members rebuilt" not in run(range(1, 2), *kinds)
 
 
 class ComparesAny(HashVotes):
-    """What was noted last is compared, wherever that was."""
+    """Compares digests from different checks."""
 
     def record(self, member: int, word: HashReport, voters: Collection[int]) -> None:
         super().record(member, word._replace(summary_at=HashId(1, 1)), voters)
@@ -55,7 +57,7 @@ class NotesItsOwnLife(CorruptionCheck):
 
 
 class AccusesNobody(HashVotes):
-    """Everybody is right."""
+    """Ignores all digests."""
 
     def record(self, member: int, word: HashReport, voters: Collection[int]) -> None:
         pass

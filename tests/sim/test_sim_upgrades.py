@@ -28,7 +28,7 @@ def upgraded(seed: int, *more: FaultKind) -> SimulationOutcome:
 
 
 @pytest.mark.extended
-def test_a_cluster_is_upgraded_and_has_leases_then() -> None:
+def test_an_upgraded_cluster_grants_leases() -> None:
     counts: Counter[str] = Counter()
     for seed in range(1, 3):
         outcome = upgraded(seed, FaultKind.KILL, FaultKind.PARTITION)
@@ -40,7 +40,7 @@ def test_a_cluster_is_upgraded_and_has_leases_then() -> None:
 
 @pytest.mark.parametrize("way", ["log", "snapshot"])
 def test_a_member_that_misses_the_version_change_catches_up(way: str) -> None:
-    """Before the raise can reach it, and for so long that others have forgotten that part of the log, or not."""
+    """The member dies before the change reaches it, and catches up from either the log or a snapshot."""
     tuning = msgspec.structs.replace(SMALL, keep_entries=4, max_entries=8) if way == "snapshot" else SMALL
     gaps = {FaultKind.UPGRADE: 2.0}
     simulation = Simulation(Options(seed=1, fault_phase_s=40.0, mean_gap_s=gaps, tuning=tuning))
@@ -71,7 +71,7 @@ def test_a_member_that_misses_the_version_change_catches_up(way: str) -> None:
 
 
 class AsksTheMajority(VersionTasks):
-    """Who is not ready will have to be."""
+    """Raises the version as soon as a majority supports it."""
 
     def next_version(self, view: MembershipView) -> int | None:
         ready = [member for member in view.members if (member.accepts or 0) > view.cluster_version]
@@ -89,7 +89,7 @@ class NeverRaises(Replica):
 
 
 class LeadersRaiseForThemselves(StateMachine):
-    """The version is taken for a matter of the member that proposed it."""
+    """Applies the version change on only some members."""
 
     def _execute_for_members(self, kind: int, body: bytes, want_reply: bool) -> Applied:
         if kind == CommandKind.RAISE_VERSION and self.member_id % 2:

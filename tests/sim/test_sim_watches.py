@@ -1,4 +1,4 @@
-"""The simulator's clients that watch hear every event once, in order: who tells them otherwise is found."""
+"""Simulated watchers receive every event once and in order, and mutants that violate this are detected."""
 
 import pytest
 from mutants_watches import (
@@ -37,7 +37,7 @@ MUTANTS = {
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", MUTANTS)
-def test_the_rule_finds_who_breaks_it(name: str) -> None:
+def test_each_watch_mutant_violates_the_delivery_invariant(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"
 
 
@@ -64,7 +64,7 @@ def test_events_of_a_request_that_is_still_being_executed_are_found(
     assert simulation.run().rule == rule
 
 
-def test_watchers_hear_much_whatever_happens_to_members() -> None:
+def test_watchers_keep_receiving_events_under_member_faults() -> None:
     kinds = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.RESTART, FaultKind.PAUSE)
     simulation = Simulation(Options(seed=2, fault_phase_s=20.0, mean_gap_s=dict.fromkeys(kinds, 4.0)))
     outcome = simulation.run()
@@ -74,7 +74,7 @@ def test_watchers_hear_much_whatever_happens_to_members() -> None:
 
 
 @pytest.mark.extended
-def test_compactions_and_snapshots_are_among_what_happens() -> None:
+def test_random_runs_include_compacted_watches_and_snapshots() -> None:
     counts: dict[str, int] = {}
     for seed in range(1, 12):
         for kind, times in Simulation(draw_options(seed)).run().counts.items():

@@ -13,7 +13,7 @@ FIRST_SEED = {
     "does-not-note-that-it-may-be-replaced": 5458,
     "takes-over-with-an-old-owner": 15784,
 }
-"""Of the rare ones; if the worlds change, the search goes on from there."""
+"""The first seeds that find the rarely detected mutants. If the simulation changes, the search continues from there."""
 
 
 def test_invariants_hold_and_seeds_are_reproducible():

@@ -15,7 +15,7 @@ ALL = 1 << 40
 
 
 class Contents(NamedTuple):
-    """Everything a log promises."""
+    """The state that a log must preserve."""
 
     hard_state: HardState
     mark: LogMark
@@ -39,7 +39,7 @@ def open_wal(disk: Disk, *, segment_bytes: int = 8192, window_bytes: int = 1 << 
 
 
 def contents(wal: Wal) -> Contents:
-    """What the log holds behind its mark."""
+    """Return the log's contents after its mark."""
     first, last = wal.log_mark.index + 1, wal.last_index()
     found = wal.entries(first, last + 1, ALL) if first <= last else []
     assert [e.index for e in found] == list(range(first, last + 1))
@@ -48,7 +48,7 @@ def contents(wal: Wal) -> Contents:
 
 
 def recovered_contents(disk: Disk) -> Contents:
-    """What the next start finds."""
+    """Reopen the log and return its contents."""
     wal = open_wal(disk)
     found = contents(wal)
     wal.close()

@@ -1,4 +1,4 @@
-"""Workers without threads: pieces of work on the event loop, each cut in two by some turns of the loop."""
+"""Workers that run on the event loop instead of threads, with delays before each job and before its report."""
 
 import asyncio
 import random

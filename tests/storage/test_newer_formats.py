@@ -1,4 +1,4 @@
-"""What a newer version has written is refused as that: nobody is told that a disk is failing."""
+"""Data in a newer format is refused as such, and not reported as a disk failure."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -40,14 +40,14 @@ def newer_install(path: Path) -> None:
 
 
 @pytest.mark.parametrize("use", [newer_snapshot, newer_state, newer_install])
-def test_the_advice_is_to_upgrade(tmp_path: Path, use: Callable[[Path], None]) -> None:
+def test_a_newer_format_is_refused_with_advice_to_upgrade(tmp_path: Path, use: Callable[[Path], None]) -> None:
     with pytest.raises(PlasmaError) as refused:
         use(tmp_path / "it")
     assert "upgrade" in str(refused.value.hint)
     assert "fail" not in str(refused.value.hint)
 
 
-def test_bytes_that_are_wrong_are_no_newer_format(tmp_path: Path) -> None:
+def test_garbage_is_not_reported_as_a_newer_format(tmp_path: Path) -> None:
     (tmp_path / "it").write_bytes(b"nothing of ours" * 1000)
     with pytest.raises(PlasmaError) as refused:
         read_info(tmp_path / "it")

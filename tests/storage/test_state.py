@@ -272,7 +272,7 @@ def test_a_full_disk_refuses_the_checkpoint_and_the_next_one_succeeds(tmp_path: 
     assert done.stdout.startswith("full")
 
 
-def test_little_address_space_is_enough(tmp_path: Path) -> None:
+def test_the_store_works_with_1_gib_of_address_space(tmp_path: Path) -> None:
     program = (
         "import resource, sys; from pathlib import Path\n"
         "from plasmacloud.storage.state import StateStore\n"
@@ -286,7 +286,7 @@ def test_little_address_space_is_enough(tmp_path: Path) -> None:
     assert done.stdout == "b'v'\n", done.stderr
 
 
-def test_a_failing_disk_ends_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_io_error_makes_all_later_commits_fail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = StateStore.open(tmp_path)
     store.commit([(b"k", b"1")], [], {})
 

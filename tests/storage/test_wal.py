@@ -63,7 +63,7 @@ def test_what_was_appended_is_there_after_a_restart(tmp_path: Path) -> None:
     wal.close()
 
 
-def test_an_entry_that_exists_cuts_the_log_there_also_after_a_restart() -> None:
+def test_overwriting_an_index_truncates_the_log_durably() -> None:
     disk = FaultDisk()
     wal = open_wal(disk)
     wal.append_blocking(None, entries(1, 10, 1))
@@ -84,7 +84,7 @@ def test_an_entry_that_exists_cuts_the_log_there_also_after_a_restart() -> None:
         (HardState(0, 0, 0), 11, 10, 1),  # the term goes back
     ],
 )
-def test_an_append_that_makes_no_sense_is_refused_and_changes_nothing(
+def test_an_invalid_append_is_refused_and_changes_nothing(
     hard_state: HardState | None, first: int, last: int, term: int
 ) -> None:
     wal = open_wal(FaultDisk())
@@ -99,7 +99,7 @@ def test_an_append_that_makes_no_sense_is_refused_and_changes_nothing(
     assert wal.last_index() == 11
 
 
-def test_reads_outside_the_log_say_why() -> None:
+def test_reads_outside_the_log_raise_compacted_or_unavailable() -> None:
     wal = open_wal(FaultDisk())
     wal.append_blocking(None, entries(1, 10))
     wal.mark_blocking(4, 1, b"")
@@ -208,7 +208,7 @@ def test_everything_queued_during_a_sync_becomes_one_group() -> None:
     run(main)
 
 
-def test_cutting_the_log_while_older_writes_are_under_way() -> None:
+def test_truncation_during_pending_writes_keeps_only_the_newest_entries() -> None:
     async def main() -> None:
         disk = FaultDisk()
         wal = open_wal(disk, window_bytes=0)
@@ -255,7 +255,7 @@ def test_a_failing_callback_does_not_lose_the_others(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_mark_lets_entries_and_segments_go_but_keeps_what_was_asked_for() -> None:
+def test_a_mark_frees_old_segments_but_keeps_the_requested_entries() -> None:
     disk = FaultDisk()
     wal = open_wal(disk, segment_bytes=4096)
     for i in range(1, 101):
@@ -280,7 +280,7 @@ def test_a_mark_lets_entries_and_segments_go_but_keeps_what_was_asked_for() -> N
     assert wal.term(101) == 2
 
 
-def test_a_mark_behind_the_end_replaces_the_log_as_a_snapshot_does() -> None:
+def test_a_mark_beyond_the_last_index_replaces_the_log() -> None:
     disk = FaultDisk()
     wal = open_wal(disk, segment_bytes=4096)
     wal.append_blocking(HardState(1, 0, 10), entries(1, 60))
@@ -294,7 +294,7 @@ def test_a_mark_behind_the_end_replaces_the_log_as_a_snapshot_does() -> None:
     assert wal.first_index() == 501
 
 
-def test_a_mark_of_another_term_than_the_entry_replaces_the_log() -> None:
+def test_a_mark_with_a_conflicting_term_replaces_the_log() -> None:
     disk = FaultDisk()
     wal = open_wal(disk)
     wal.append_blocking(None, entries(1, 60, 1))
@@ -304,7 +304,7 @@ def test_a_mark_of_another_term_than_the_entry_replaces_the_log() -> None:
     assert contents(open_wal(disk)) == (HardState(), LogMark(50, 2, b""), 50, ())
 
 
-def test_a_snapshot_mark_overtakes_writes_under_way() -> None:
+def test_a_snapshot_mark_supersedes_pending_writes() -> None:
     async def main() -> None:
         disk = FaultDisk()
         wal = open_wal(disk, window_bytes=0)
@@ -331,7 +331,7 @@ def test_marks_never_go_back() -> None:
     assert wal.log_mark.conf == b"other conf"
 
 
-def test_a_second_process_is_locked_out_and_told_by_whom(tmp_path: Path) -> None:
+def test_a_second_open_is_refused_with_the_pid_of_the_lock_holder(tmp_path: Path) -> None:
     wal = Wal.open(tmp_path, identity=IDENTITY, segment_bytes=8192)
     with pytest.raises(DirectoryInUse, match=f"in use by process {os.getpid()}"):
         Wal.open(tmp_path, identity=IDENTITY, segment_bytes=8192)
@@ -388,7 +388,7 @@ def test_close_gives_up_after_its_deadline_and_keeps_the_directory_locked() -> N
     run(main)
 
 
-def test_blocking_appends_keep_their_place_among_the_others(tmp_path: Path) -> None:
+def test_blocking_and_asynchronous_appends_stay_in_order(tmp_path: Path) -> None:
     async def main() -> None:
         wal = Wal.open(tmp_path, identity=IDENTITY, segment_bytes=8192)
         seen: list[int] = []
@@ -404,12 +404,10 @@ def test_blocking_appends_keep_their_place_among_the_others(tmp_path: Path) -> N
     run(main)
 
 
-def test_a_group_beyond_the_end_of_its_segment_may_have_lost_its_padding(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A crash in the middle of a write that makes the file longer leaves the group whole and the file unaligned.
+def test_an_oversized_last_group_without_padding_is_recovered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A crash during a write that extends the file can leave the group complete but the file unaligned.
 
-    So wrote 0.1.0, whose segments all have one size.
+    Release 0.1.0, whose segments all have the same size, wrote such groups.
     """
     take = SegmentPool.take
     monkeypatch.setattr(SegmentPool, "take", lambda pool, *_, **__: take(pool))

@@ -1,4 +1,4 @@
-"""Writing on the calling thread: when it happens, when it does not, and that it promises the same."""
+"""Inline writes on the calling thread: when they are used, and that they are equally durable."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -42,7 +42,7 @@ async def started(wal: Wal) -> Wal:
     return wal
 
 
-def test_what_was_written_at_once_survives_a_power_loss() -> None:
+def test_an_inline_write_survives_a_power_loss() -> None:
     async def main() -> None:
         disk = FaultDisk()
         wal = await started(quick_wal(disk))
@@ -102,7 +102,7 @@ def test_an_inline_write_is_declined_if_it_needs_a_new_segment() -> None:
     run(main)
 
 
-def test_a_failed_write_is_the_last_one() -> None:
+def test_a_failed_inline_write_makes_all_later_writes_fail() -> None:
     async def main() -> None:
         disk = FaultDisk()
         wal = await started(quick_wal(disk))

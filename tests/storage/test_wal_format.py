@@ -45,7 +45,7 @@ HEADERS = st.builds(
 
 
 @given(HEADERS)
-def test_a_segment_header_comes_back_as_it_was(header: SegmentHeader) -> None:
+def test_a_segment_header_round_trips(header: SegmentHeader) -> None:
     raw = encode_segment_header(header)
     assert len(raw) % BLOCK_BYTES == 0
     assert len(raw) == header.padded_bytes
@@ -64,7 +64,7 @@ def test_every_flipped_bit_of_a_segment_header_is_noticed() -> None:
 
 
 @given(st.integers(1, 2**64 - 1), st.integers(1, 2**64 - 1), st.sampled_from(EntryKind), st.binary(max_size=300))
-def test_an_entry_record_comes_back_as_it_was(term: int, index: int, kind: EntryKind, data: bytes) -> None:
+def test_an_entry_record_round_trips(term: int, index: int, kind: EntryKind, data: bytes) -> None:
     made = make_entry(term, index, kind, data)
     assert decode_entry(b"ab" + made.record + b"cd", 2) == (made, 2 + made.size_bytes)
 

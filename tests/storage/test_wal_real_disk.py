@@ -70,7 +70,7 @@ def start(program: str, directory: Path) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, "-c", program, str(directory)], stdout=subprocess.PIPE, text=True)
 
 
-def test_a_file_size_limit_is_a_full_disk_and_the_log_goes_on_when_it_is_lifted(tmp_path: Path) -> None:
+def test_appends_wait_at_a_file_size_limit_and_resume_when_it_is_lifted(tmp_path: Path) -> None:
     process = start(APPEND_BEYOND_THE_LIMIT, tmp_path)
     lines = process.communicate(timeout=DEADLINE_S)[0].splitlines()
     assert (process.returncode, lines) == (0, ["ack 1", "waits NoSegment", "ack 2"])
@@ -113,7 +113,9 @@ def test_a_directory_held_by_a_living_process_is_refused_and_free_after_its_deat
     Wal.open(tmp_path, identity=IDENTITY, segment_bytes=65536).close()
 
 
-def test_a_python_that_cannot_pass_the_flag_writes_and_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durable_writes_fall_back_to_fdatasync_without_rwf_dsync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Portable builds are made on systems without ``pwritev2``, and have no ``os.RWF_DSYNC``."""
     synced: list[int] = []
     fdatasync = os.fdatasync

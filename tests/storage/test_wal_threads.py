@@ -113,7 +113,7 @@ def test_a_short_write_is_fatal_and_named(monkeypatch: pytest.MonkeyPatch) -> No
     run(main)
 
 
-def test_what_is_larger_than_a_segment_waits_for_space_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_larger_than_a_segment_waits_for_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_pool, "_RETRY_S", 0.02)
     monkeypatch.setattr(wal_flusher, "_SPACE_RETRY_S", 0.02)
 
@@ -206,7 +206,7 @@ def test_a_log_that_waits_for_space_can_be_closed(monkeypatch: pytest.MonkeyPatc
     run(main)
 
 
-def test_segments_stay_until_the_mark_that_lets_them_go_is_durable() -> None:
+def test_segments_are_deleted_only_after_their_mark_is_durable() -> None:
     async def main() -> None:
         disk = FaultDisk()
         wal = open_wal(disk, segment_bytes=4096)
@@ -238,8 +238,8 @@ def test_segments_stay_until_the_mark_that_lets_them_go_is_durable() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_pipelined_appends_cuts_and_marks_against_a_list(seed: int) -> None:
-    """Nothing waits for anything; reads must always show what was handed over, the disk what was acknowledged."""
+def test_pipelined_appends_truncations_and_marks_match_a_list_model(seed: int) -> None:
+    """Reads must show everything that was submitted, and the disk must hold everything that was acknowledged."""
 
     async def main() -> None:
         chance = random.Random(seed)

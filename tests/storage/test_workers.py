@@ -1,4 +1,4 @@
-"""Where the log's work is done must not matter: threads, and pieces on the event loop."""
+"""The log behaves the same with thread workers and with workers on the event loop."""
 
 import asyncio
 import threading
@@ -48,7 +48,7 @@ async def spin_until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_on_the_loop_everything_is_written_in_order_and_no_thread_is_started(seed: int) -> None:
+def test_loop_workers_write_in_order_without_threads(seed: int) -> None:
     async def main() -> None:
         before = set(threading.enumerate())  # Threads of earlier tests may end meanwhile.
         disk, acknowledged = FaultDisk(seed), list[int]()
@@ -67,7 +67,7 @@ def test_on_the_loop_everything_is_written_in_order_and_no_thread_is_started(see
     run(main)
 
 
-def test_closing_writes_and_reports_what_was_under_way() -> None:
+def test_close_completes_and_acknowledges_pending_writes() -> None:
     async def main() -> None:
         disk, acknowledged = FaultDisk(), list[int]()
         wal = open_on_the_loop(disk)
@@ -79,7 +79,7 @@ def test_closing_writes_and_reports_what_was_under_way() -> None:
     run(main)
 
 
-def test_on_the_loop_the_first_failure_is_the_last_write_too() -> None:
+def test_loop_workers_stop_writing_after_the_first_failure() -> None:
     async def main() -> None:
         disk, acknowledged, fatal = FaultDisk(), list[int](), list[StorageError]()
         wal = open_on_the_loop(disk)
@@ -105,7 +105,7 @@ def test_on_the_loop_the_first_failure_is_the_last_write_too() -> None:
     run(main)
 
 
-def test_on_the_loop_a_full_disk_is_told_and_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loop_workers_report_a_full_disk_and_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_pool, "_RETRY_S", 0.001)
 
     async def main() -> None:
@@ -124,7 +124,7 @@ def test_on_the_loop_a_full_disk_is_told_and_tried_again(monkeypatch: pytest.Mon
     run(main)
 
 
-def test_a_thread_does_a_piece_for_every_wake_that_comes_too_late_for_the_last() -> None:
+def test_a_wake_during_a_job_makes_the_thread_run_again() -> None:
     todo, done = list[int](), list[list[int]]()
     begun, go_on, reported = threading.Event(), threading.Event(), threading.Semaphore(0)
 
@@ -148,13 +148,13 @@ def test_a_thread_does_a_piece_for_every_wake_that_comes_too_late_for_the_last()
     assert reported.acquire(timeout=DEADLINE_S)
     assert reported.acquire(timeout=DEADLINE_S)
     assert done == [[1], [2, 3]]
-    todo.append(4)  # nobody is woken for it: the end finds it
+    todo.append(4)  # There is no wake-up for this item, so `stop` must process it.
     assert worker.stop(10)
     assert done == [[1], [2, 3], [4]]
     assert "test" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_a_thread_tries_again_after_the_time_that_its_report_has_named() -> None:
+def test_a_delayed_wake_makes_the_thread_retry() -> None:
     tries: list[int] = []
     enough = threading.Event()
 

@@ -49,7 +49,7 @@ def test_no_acknowledgement_after_the_fault_is_an_open_gap() -> None:
     assert gap.length_ms == 4991
 
 
-def test_no_acknowledgement_at_all() -> None:
+def test_without_acknowledgements_the_whole_window_is_an_open_gap() -> None:
     gap = longest_gap([], 10 * MS, 20 * MS)
     assert gap == Gap(10 * MS, 20 * MS, open=True)
 
@@ -73,7 +73,7 @@ def test_longest_gap_agrees_with_looking_at_every_pair(acks: list[int], begin: i
         assert all(a <= gap.begin_ns for a in acks)
 
 
-def test_split_of_an_election() -> None:
+def test_an_outage_is_split_into_detection_election_and_serving() -> None:
     statuses = [
         status("n2", 5, leader=1, term=2),
         status("n2", 20, leader=1, term=2),
@@ -85,7 +85,7 @@ def test_split_of_an_election() -> None:
     assert (split.detect_ms, split.elect_ms, split.serve_ms) == (20, 15, 15)
 
 
-def test_split_ignores_the_dead_and_what_was_asked_before_the_fault() -> None:
+def test_the_split_ignores_the_failed_node_and_failed_status_samples() -> None:
     statuses = [status("n1", 20, leader=0, term=2), status("n2", 30, error="timed out")]
     split = split_outage(10 * MS, Gap(9 * MS, 60 * MS), 1, 2, statuses, {"n2", "n3"})
     assert split.detect_ms is None
@@ -103,7 +103,7 @@ def test_split_is_cut_at_the_first_acknowledged_write() -> None:
 
 
 @pytest.mark.parametrize(("acks", "expected"), [((), None), ((5,), None), ((5, 6, 9), 3.0), ((1, 5, 6, 90), 1.0)])
-def test_cadence(acks: tuple[int, ...], expected: float | None) -> None:
+def test_cadence_is_computed_from_the_acknowledgement_times(acks: tuple[int, ...], expected: float | None) -> None:
     assert cadence_ms(ms(*acks), 4 * MS, 10 * MS) == expected
 
 

@@ -1,4 +1,4 @@
-"""A counterexample says what was seen, what it follows from, and what cannot be, in text and as a picture."""
+"""A counterexample shows the valid prefix and the operation that cannot be ordered, as text and as a diagram."""
 
 import re
 from html.parser import HTMLParser
@@ -30,7 +30,7 @@ def stale() -> Result:
     )
 
 
-def test_the_smallest_prefix_ends_with_the_read_that_cannot_be() -> None:
+def test_the_minimal_prefix_ends_with_the_stale_read() -> None:
     (example,) = stale().violations()
     assert example.minimal
     assert example.until_ns == 105 * MS
@@ -40,7 +40,7 @@ def test_the_smallest_prefix_ends_with_the_read_that_cannot_be() -> None:
     assert example.states == ("<old>", "new")
 
 
-def test_in_words() -> None:
+def test_the_text_report_lists_the_order_and_the_violation() -> None:
     assert text(stale().violations()[0]).splitlines() == [
         "k: not linearizable; smallest prefix that no order explains: 4 operations, until 5.000 ms",
         "",
@@ -56,7 +56,7 @@ def test_in_words() -> None:
     ]
 
 
-def test_for_a_report() -> None:
+def test_the_summary_names_the_last_ordered_and_the_stuck_operation() -> None:
     (example,) = stale().violations()
     assert summary(example) == [
         headline(example),
@@ -72,7 +72,7 @@ def test_an_operation_that_nothing_precedes_can_be_the_whole_counterexample() ->
     assert "client 0" in page(check([op(0, 0, 1, Read(), 7)], Register()))
 
 
-def test_without_the_budget_to_minimise_it_says_so() -> None:
+def test_a_counterexample_is_marked_non_minimal_if_the_budget_runs_out() -> None:
     history = [op(0, 0, 1, Read(), 7), *(op(9, t, t + 1, Write(t)) for t in range(10, 100, 2))]
     whole = search(Register(), history, Budget(1_000))
     example = smallest_counterexample("k", Register(), history, whole, Budget(0))
@@ -123,7 +123,7 @@ def test_the_picture_shows_the_last_operations_of_every_kind() -> None:
     assert all(name.startswith("lin") for name in re.findall(r'class="([^" ]+)', document))
 
 
-def test_a_long_history_is_cut_to_what_matters() -> None:
+def test_the_diagram_of_a_long_history_omits_early_operations() -> None:
     history: list[Operation] = objects.simulate(Register(), objects.draw_register, 1, operations=2_000, clients=8)
     end = max(each.return_ns or 0 for each in history) / MS
     result = check([*history, op(99, end + 1, end + 2, Read(), -7)], Register())

@@ -1,4 +1,4 @@
-"""EDN as histories use it: values that can be hashed, and lines for those who have to mend a file."""
+"""The EDN reader returns hashable values and reports errors with line numbers."""
 
 import string
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from plasmacloud.verify.edn import BadEdn, Map, read_forms
 
 
-def test_values() -> None:
+def test_each_edn_value_type_is_parsed() -> None:
     text = r'''nil true -3 4N 2.5 1e3 :a/b sym "a\"b\n\u0041" \a \newline #{1 2} (1 [2]) {:k nil, "s" 1} #inst "2020"'''
     values = [form.value for form in read_forms(text)]
     assert values == [
@@ -42,7 +42,7 @@ def test_forms_know_their_lines() -> None:
         ("[" * 200, "nested more than 100 deep"),
     ],
 )
-def test_what_is_no_edn_is_refused_by_line(text: str, message: str) -> None:
+def test_invalid_edn_is_refused_with_its_line_number(text: str, message: str) -> None:
     with pytest.raises(BadEdn, match=message):
         list(read_forms(text))
 

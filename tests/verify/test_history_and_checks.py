@@ -9,7 +9,7 @@ from plasmacloud.verify.files import UnreadableEvidence, decode_lines, encode_li
 from plasmacloud.verify.history import Op, Outcome, broken_assumptions, count_outcomes
 
 
-def test_combine_takes_the_worst_and_nothing_is_void() -> None:
+def test_combine_returns_the_worst_verdict_and_void_for_none() -> None:
     assert combine([]) is Verdict.VOID
     assert combine([Verdict.PASS, Verdict.PASS]) is Verdict.PASS
     assert combine([Verdict.PASS, Verdict.INCONCLUSIVE]) is Verdict.INCONCLUSIVE
@@ -22,7 +22,7 @@ def test_shorten_says_how_much_it_left_out() -> None:
     assert shorten(["a", "b", "c"], 2) == ("a", "b", "... and 1 more")
 
 
-def test_counts() -> None:
+def test_outcomes_are_counted_by_kind() -> None:
     counts = count_outcomes([op("a", 0, 1), op("b", 0, 1, "info"), op("c", 0, 1, "info"), op("d", 0, 1, "fail")])
     assert (counts.ok, counts.fail, counts.info, counts.total) == (1, 1, 2, 4)
 
@@ -34,7 +34,7 @@ def test_an_operation_cannot_return_before_it_was_invoked_nor_be_acknowledged_wi
         op("a", 1, 2, revision=0)
 
 
-def test_assumptions_clients_are_sequential_and_keys_unique() -> None:
+def test_overlapping_client_operations_and_reused_keys_are_reported() -> None:
     assert broken_assumptions([op("a", 0, 1), op("b", 1, 2), op("c", 0, 5, client=1)]) == []
     assert len(broken_assumptions([op("a", 0, 5), op("b", 4, 6)])) == 1
     assert len(broken_assumptions([op("a", 0, 1), op("a", 2, 3, client=1)])) == 1
@@ -51,7 +51,7 @@ def test_lines_round_trip() -> None:
     assert list(decode_lines(encode_lines(ops), Op, source="history")) == ops
 
 
-def test_a_cut_line_is_reported_with_its_place(tmp_path) -> None:
+def test_a_truncated_line_is_reported_with_its_file_and_number(tmp_path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_bytes(encode_lines([op("a", 0, 1), op("b", 1, 2)])[:-20])
     with pytest.raises(UnreadableEvidence, match=r"history\.jsonl line 2"):

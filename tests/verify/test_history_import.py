@@ -1,4 +1,4 @@
-"""Published histories: their two forms, and what each kind of ending means."""
+"""Importing Jepsen logs and EDN histories, including the meaning of each completion type."""
 
 import pytest
 
@@ -52,7 +52,7 @@ PAIRS = """\
 """
 
 
-def test_a_jepsen_log() -> None:
+def test_a_valid_jepsen_log_is_parsed_and_linearizable() -> None:
     found = read_history(JEPSEN.splitlines(), Register())
     assert [(each.client, each.input, each.output) for each in found] == [
         (0, Read(), ABSENT),
@@ -67,13 +67,13 @@ def test_a_jepsen_log() -> None:
     assert check(found, Register()).answer is Answer.OK
 
 
-def test_a_jepsen_log_with_a_lie_in_it() -> None:
+def test_a_jepsen_log_with_a_false_cas_result_is_a_violation() -> None:
     lines = JEPSEN.replace(":fail\t:cas\t[3 0]", ":ok\t:cas\t[3 0]").splitlines()
     (example,) = check(read_history(lines, Register()), Register()).violations()
     assert [each.input for each in example.stuck] == [Cas(3, 0)]
 
 
-def test_a_history_of_texts() -> None:
+def test_a_text_append_history_is_parsed_and_checked() -> None:
     found = read_history(PAIRS.splitlines(), Text())
     assert [each.key for each in found] == ["8", "8", "8", "9"]
     assert found[1].input == Append('say "z"')
@@ -82,7 +82,7 @@ def test_a_history_of_texts() -> None:
     assert check(read_history(lied.splitlines(), Text()), Text()).answer is Answer.VIOLATION
 
 
-def test_sets_and_counters() -> None:
+def test_add_is_an_insert_for_sets_and_an_increment_for_counters() -> None:
     lines = [
         "{:process 0, :type :invoke, :f :add, :value 3, :time 12, :index 0}",
         "{:process 0, :type :ok, :f :add, :value 3, :time 14, :index 1}",
@@ -104,12 +104,12 @@ NEW_LOG = """\
 """
 
 
-def test_a_log_of_todays_jepsen() -> None:
+def test_the_newer_jepsen_log_format_is_parsed() -> None:
     (write,) = read_history(NEW_LOG.splitlines(), Register())
     assert (write.client, write.input, write.known) == (0, Write(1), True)
 
 
-def test_edn_is_read_in_whole_forms() -> None:
+def test_tagged_and_multiline_edn_records_are_parsed() -> None:
     text = """; a vector, tagged records, one of them on several lines
     [#jepsen.history.Op{:index 0, :process 0, :type :invoke, :f :write, :value 1} {:process 0, :type :ok,
       :f :write, :value 1} #_{:process 9, :type :invoke, :f :write, :value 9}
@@ -161,7 +161,7 @@ def test_an_operation_of_another_model_is_refused() -> None:
         read_history(["{:process 0, :type :invoke, :f :add, :value 1}"], Register())
 
 
-def test_what_failed_did_not_happen() -> None:
+def test_reading_a_failed_write_is_a_violation() -> None:
     lines = [
         "{:process 0, :type :invoke, :f :write, :value 1}",
         "{:process 0, :type :fail, :f :write, :value 1, :error :no-leader}",
@@ -185,6 +185,6 @@ def test_what_failed_did_not_happen() -> None:
         (["{:process 0, :type :invoke, :f :cas, :value [1 2}"], "has no closing ]"),
     ],
 )
-def test_what_cannot_be_read_is_refused(lines: list[str], message: str) -> None:
+def test_a_malformed_history_is_refused(lines: list[str], message: str) -> None:
     with pytest.raises(UnreadableHistory, match=message):
         read_history(lines, Register())

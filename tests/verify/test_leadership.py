@@ -5,7 +5,7 @@ from verify_handmade import MS, status
 from plasmacloud.verify.leadership import check_leadership, elections_between
 
 
-def test_one_leader_per_term() -> None:
+def test_one_leader_per_term_gives_no_finding() -> None:
     result = check_leadership(
         [status("n1", 1, leader=1, term=2), status("n2", 1, leader=1, term=2), status("n2", 9, leader=2, term=3)]
     )
@@ -13,18 +13,18 @@ def test_one_leader_per_term() -> None:
     assert result.leaders == {2: [1], 3: [2]}
 
 
-def test_two_leaders_in_one_term() -> None:
+def test_two_leaders_in_one_term_are_reported() -> None:
     (finding,) = check_leadership([status("n1", 1, leader=1, term=2), status("n2", 1, leader=2, term=2)]).findings
     assert "term 2 has 2 leaders" in finding
 
 
-def test_knowing_no_leader_and_not_answering_are_no_claims() -> None:
+def test_samples_without_a_leader_or_with_an_error_are_not_claims() -> None:
     result = check_leadership([status("n1", 1, leader=1), status("n2", 1), status("n3", 1, error="refused", leader=7)])
     assert result.findings == []
     assert result.samples == 2
 
 
-def test_a_term_that_goes_back_within_one_life() -> None:
+def test_a_decreasing_term_is_reported_only_within_one_incarnation() -> None:
     (finding,) = check_leadership([status("n1", 1, leader=1, term=5), status("n1", 2, leader=1, term=4)]).findings
     assert "went back from term 5 to 4" in finding
     later_life = [status("n1", 1, leader=1, term=5), status("n1", 2, leader=0, term=4, incarnation=2)]
@@ -56,6 +56,6 @@ def test_a_second_leader_that_stays_in_the_term_is_not_excused() -> None:
     assert "term 2 has 2 leaders" in finding
 
 
-def test_elections_between() -> None:
+def test_elections_between_returns_the_terms_and_leaders_in_the_window() -> None:
     seen = elections_between([status("n1", 1, leader=1, term=2), status("n1", 5, leader=0, term=2)], 0, 3 * MS)
     assert seen == {(2, 1)}

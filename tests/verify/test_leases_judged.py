@@ -1,4 +1,4 @@
-"""The end of leases judged by histories written by hand. All times in ms; leases last two seconds."""
+"""The lease checker on small example histories. Times are in milliseconds, and the TTL is two seconds."""
 
 from collections.abc import Sequence
 
@@ -38,7 +38,7 @@ def faults(result: LeaseResult) -> list[LeaseFault]:
     return [finding.fault for finding in result.findings]
 
 
-def test_keys_that_go_together_when_the_lease_is_over() -> None:
+def test_keys_deleted_together_after_expiry_give_no_finding() -> None:
     result = judge(2900)
     assert result.findings == []
     assert (result.held, result.ended, result.renewed) == (1, 1, 1)
@@ -46,11 +46,11 @@ def test_keys_that_go_together_when_the_lease_is_over() -> None:
 
 
 @pytest.mark.parametrize(("gone_ms", "found"), [(2499, [LeaseFault.EARLY]), (2500, [])])
-def test_keys_that_go_before_the_time_of_the_last_good_renewal(gone_ms: int, found: list[LeaseFault]) -> None:
+def test_keys_deleted_before_the_renewed_ttl_ends_are_reported(gone_ms: int, found: list[LeaseFault]) -> None:
     assert faults(judge(gone_ms)) == found
 
 
-def test_a_renewal_without_an_answer_promises_nothing_and_may_have_worked() -> None:
+def test_an_unanswered_renewal_may_or_may_not_extend_the_lease() -> None:
     unanswered = [*HELD, call(Step.RENEW, 1000, Outcome.INFO, took_ms=500)]
     assert faults(judge(2600, unanswered)) == []
     assert judge(3600, unanswered).late_ms == [(1, 100)]
@@ -62,7 +62,7 @@ def test_a_new_leader_gives_a_lease_its_whole_time_again() -> None:
     assert (taken_over.late_ms, taken_over.overtime_ms) == ([(1, 100)], [(1, 1490)])
 
 
-def test_a_holder_that_is_told_too_early_that_its_lease_is_over() -> None:
+def test_a_renewal_refused_before_expiry_is_reported_as_early() -> None:
     told = [*HELD, call(Step.RENEW, 2000, Outcome.INFO, over=True)]
     assert faults(judge(2600, told)) == [LeaseFault.EARLY]
     told = [*HELD, call(Step.RENEW, 2600, Outcome.INFO, over=True)]
@@ -70,11 +70,11 @@ def test_a_holder_that_is_told_too_early_that_its_lease_is_over() -> None:
 
 
 @pytest.mark.parametrize("revisions", [(7, 7, 8), (7, 7)])
-def test_keys_that_go_one_by_one(revisions: tuple[int, ...]) -> None:
+def test_keys_not_deleted_in_one_revision_are_reported(revisions: tuple[int, ...]) -> None:
     assert faults(judge(2600, revisions=revisions)) == [LeaseFault.APART]
 
 
-def test_keys_that_never_go() -> None:
+def test_keys_that_never_expire_are_reported_after_a_finished_run() -> None:
     assert faults(judge(None)) == [LeaseFault.NEVER]
     assert faults(judge(None, finished=False)) == []
 

@@ -11,7 +11,7 @@ def kinds(history, readings) -> list[Disagreement]:
     return [finding.kind for finding in check_ledger(history, readings).findings]
 
 
-def test_everything_acknowledged_is_everywhere() -> None:
+def test_acknowledged_writes_on_all_nodes_give_no_finding() -> None:
     history = [op("a", 0, 1, revision=5), op("b", 2, 3, revision=6)]
     held = [record("a", 5), record("b", 6)]
     result = check_ledger(history, [reading({"n1": held, "n2": held})])
@@ -36,27 +36,27 @@ def test_a_write_lost_on_two_nodes_is_one_lost_write() -> None:
     assert len(result.lost_keys()) == 1
 
 
-def test_another_value() -> None:
+def test_a_different_value_is_reported_as_altered() -> None:
     assert kinds([op("a", 0, 1, revision=5)], [reading({"n1": [record("a", 5, value="x")]})]) == [Disagreement.ALTERED]
 
 
-def test_another_revision() -> None:
+def test_a_different_revision_is_reported_as_moved() -> None:
     assert kinds([op("a", 0, 1, revision=5)], [reading({"n1": [record("a", 9)]})]) == [Disagreement.MOVED]
 
 
-def test_applied_twice_shows_in_the_version() -> None:
+def test_a_write_applied_twice_is_detected_by_its_version() -> None:
     twice = record("a", 9, version=2, created=5)
     assert kinds([op("a", 0, 1, revision=5)], [reading({"n1": [twice]})]) == [Disagreement.TWICE]
     assert kinds([op("a", 0, 1, "info")], [reading({"n1": [twice]})]) == [Disagreement.TWICE]
 
 
-def test_reported_as_not_executed_but_present() -> None:
+def test_a_failed_write_that_is_present_is_reported_as_a_ghost() -> None:
     history = [op("a", 0, 1, "fail", error="refused")]
     assert kinds(history, [reading({"n1": [record("a", 5)]})]) == [Disagreement.GHOST]
     assert kinds(history, [reading({"n1": []})]) == []
 
 
-def test_a_key_that_nobody_wrote() -> None:
+def test_a_key_that_was_never_written_is_reported() -> None:
     assert kinds([], [reading({"n1": [record("a", 5)]})]) == [Disagreement.UNKNOWN_KEY]
 
 

@@ -31,7 +31,7 @@ from plasmacloud.verify.operations import Operation, prefix_until
 from plasmacloud.verify.search import Answer
 
 
-def hard() -> list[Operation]:
+def expensive_history() -> list[Operation]:
     """Fourteen additions at once, one of them negative, and a sum that they do not have: every subset must be tried."""
     adds = [op(client, 0, 100, Add(2**client if client else -1)) for client in range(14)]
     return [*adds, op(20, 101, 102, Read(), 3)]
@@ -55,7 +55,7 @@ def test_a_read_after_a_write_must_see_it() -> None:
     assert answer(Register(), op(0, 0, 10, Write(1)), op(1, 11, 12, Read(), ABSENT)) is Answer.VIOLATION
 
 
-def test_once_one_reader_saw_it_no_later_one_may_miss_it() -> None:
+def test_a_later_read_cannot_miss_a_value_that_was_already_read() -> None:
     #  0: |-------- write 1 --------|
     #  1:   |- read 1 -|
     #  2:                |- read nothing -|
@@ -64,11 +64,11 @@ def test_once_one_reader_saw_it_no_later_one_may_miss_it() -> None:
     assert answer(Register(), write, op(1, 2, 7, Read(), 1), op(2, 6, 9, Read(), ABSENT)) is Answer.OK
 
 
-def test_what_returns_in_the_instant_of_an_invocation_is_concurrent_with_it() -> None:
+def test_operations_that_touch_at_one_instant_are_concurrent() -> None:
     assert answer(Register(), op(0, 0, 10, Write(1)), op(1, 10, 12, Read(), ABSENT)) is Answer.OK
 
 
-def test_a_value_that_nobody_wrote() -> None:
+def test_reading_a_value_that_was_never_written_is_a_violation() -> None:
     assert answer(Register(), op(0, 0, 1, Write(1)), op(1, 2, 3, Read(), 7)) is Answer.VIOLATION
     assert answer(Register(initial=7), op(1, 2, 3, Read(), 7)) is Answer.OK
 
@@ -95,16 +95,16 @@ def test_of_two_compare_and_sets_on_one_value_one_succeeds() -> None:
     assert answer(Register(), begin, both[0], op(2, 2, 5, Cas(1, 3), Found(3))) is Answer.VIOLATION
 
 
-def test_a_comparison_that_failed_although_nothing_else_was_ever_there() -> None:
+def test_a_cas_that_fails_on_the_matching_value_is_a_violation() -> None:
     assert answer(Register(), op(0, 0, 1, Write(1)), op(1, 2, 5, Cas(1, 2), False)) is Answer.VIOLATION
 
 
-def test_deleted_is_absent() -> None:
+def test_a_read_after_a_delete_must_return_absent() -> None:
     assert answer(Register(), op(0, 0, 1, Write(1)), op(0, 2, 3, Delete()), op(0, 4, 5, Read(), ABSENT)) is Answer.OK
     assert answer(Register(), op(0, 0, 1, Write(1)), op(0, 2, 3, Delete()), op(0, 4, 5, Read(), 1)) is Answer.VIOLATION
 
 
-def test_a_lost_update_between_two_clients() -> None:
+def test_a_lost_update_is_a_violation() -> None:
     """Both read 1 and both set what they made of it: the second compare was decided on old data."""
     history = [
         op(0, 0, 1, Write(1)),
@@ -126,18 +126,18 @@ def test_revisions_rise_whatever_the_order_of_returns() -> None:
     assert answer(VersionedRegister(), op(0, 0, 1, Write("a"), 7), op(0, 2, 3, Write("b"), 5)) is Answer.VIOLATION
 
 
-def test_a_right_value_with_a_wrong_revision() -> None:
+def test_a_correct_value_with_a_wrong_revision_is_a_violation() -> None:
     assert answer(VersionedRegister(), op(0, 0, 1, Write("a"), 7), op(0, 2, 3, Read(), ("a", 8))) is Answer.VIOLATION
 
 
-def test_a_write_that_nobody_saw_return_has_the_revision_that_somebody_saw() -> None:
+def test_an_unacknowledged_write_takes_the_revision_that_a_read_observed() -> None:
     lost = op(0, 0, None, Write("a"))
     seen = op(1, 5, 6, Read(), ("a", 7))
     assert answer(VersionedRegister(), lost, seen, op(1, 7, 8, Write("b"), 9)) is Answer.OK
     assert answer(VersionedRegister(), lost, seen, op(1, 7, 8, Write("b"), 6)) is Answer.VIOLATION
 
 
-def test_a_write_at_a_revision() -> None:
+def test_a_conditional_write_succeeds_only_at_the_current_revision() -> None:
     first = op(0, 0, 1, WriteAt(0, "a"), 7)
     assert answer(VersionedRegister(), first, op(0, 2, 3, WriteAt(7, "b"), 9)) is Answer.OK
     assert answer(VersionedRegister(), first, op(0, 2, 3, WriteAt(6, "b"), 9)) is Answer.VIOLATION
@@ -148,7 +148,7 @@ def test_a_write_at_a_revision() -> None:
 # -- other objects -------------------------------------------------------------------------------------------------
 
 
-def test_a_counter_forgets_nothing() -> None:
+def test_a_counter_read_includes_all_completed_additions() -> None:
     adds = [op(0, 0, 5, Add(2)), op(1, 0, 5, Add(3))]
     assert answer(Counter(), *adds, op(2, 6, 7, Read(), 5)) is Answer.OK
     assert answer(Counter(), *adds, op(2, 6, 7, Read(), 3)) is Answer.VIOLATION
@@ -201,11 +201,11 @@ def test_keys_are_judged_one_by_one() -> None:
     assert [example.key for example in result.violations()] == ["other"]
 
 
-def test_nothing_is_linearizable() -> None:
+def test_an_empty_history_is_linearizable() -> None:
     assert check([], Register()).answer is Answer.OK
 
 
-def test_a_budget_that_is_not_enough_is_unknown_never_ok() -> None:
+def test_an_exhausted_step_budget_gives_unknown() -> None:
     history = [op(client, 0, 100, Write(client)) for client in range(8)] + [op(9, 101, 102, Read(), 3)]
     result = check(history, Register(), max_steps=5)
     assert result.answer is Answer.UNKNOWN
@@ -214,24 +214,24 @@ def test_a_budget_that_is_not_enough_is_unknown_never_ok() -> None:
     assert check(history, Register()).answer is Answer.OK
 
 
-def test_a_time_limit_on_the_callers_clock() -> None:
+def test_an_exceeded_time_limit_gives_unknown() -> None:
     ticks = itertools.count()
-    result = check(hard(), Counter(), time_limit=3, clock=lambda: next(ticks))
+    result = check(expensive_history(), Counter(), time_limit=3, clock=lambda: next(ticks))
     assert (result.answer, result.parts[0].reason) == (Answer.UNKNOWN, "the time limit")
     with pytest.raises(ValueError, match="needs a clock"):
-        check(hard(), Counter(), time_limit=3)
+        check(expensive_history(), Counter(), time_limit=3)
 
 
-def test_a_hard_key_leaves_the_others_their_share_of_the_time() -> None:
+def test_an_expensive_key_does_not_use_up_the_time_of_other_keys() -> None:
     ticks = itertools.count()
     bad = [msgspec.structs.replace(op(0, 0, 1, Read(), 7), key="bad")]
-    result = check([*hard(), *bad], Counter(), time_limit=20, clock=lambda: next(ticks))
+    result = check([*expensive_history(), *bad], Counter(), time_limit=20, clock=lambda: next(ticks))
     assert {part.key: part.answer for part in result.parts} == {"k": Answer.UNKNOWN, "bad": Answer.VIOLATION}
 
 
 def test_a_violation_on_one_key_outweighs_an_unknown_on_another() -> None:
     bad = [msgspec.structs.replace(op(0, 0, 1, Read(), 7), key="bad")]
-    result = check([*hard(), *bad], Counter(), max_steps=100)
+    result = check([*expensive_history(), *bad], Counter(), max_steps=100)
     assert {part.key: part.answer for part in result.parts} == {"k": Answer.UNKNOWN, "bad": Answer.VIOLATION}
     assert result.answer is Answer.VIOLATION
 
@@ -243,6 +243,6 @@ def test_an_operation_without_a_return_has_no_output() -> None:
         Operation(0, "k", 5, 4, Read(), 5)
 
 
-def test_a_prefix_knows_only_what_had_returned() -> None:
+def test_a_history_prefix_treats_pending_operations_as_unknown() -> None:
     history = [op(0, 0, 10, Write(1)), op(1, 5, 30, Read(), 1), op(2, 25, 40, Read(), 1)]
     assert prefix_until(history, 20 * MS) == [op(0, 0, 10, Write(1)), op(1, 5, None, Read())]

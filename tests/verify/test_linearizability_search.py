@@ -145,7 +145,7 @@ LONG = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LONG)
-def test_ten_thousand_operations_of_sixteen_clients_on_one_key(name: str) -> None:
+def test_ten_thousand_operations_on_one_key_are_checked_within_the_budget(name: str) -> None:
     kind, draw = LONG[name]
     history = objects.simulate(kind(), draw, 1, operations=10_000, clients=16)
     result = check(history, kind(), max_steps=500_000)
@@ -153,8 +153,8 @@ def test_ten_thousand_operations_of_sixteen_clients_on_one_key(name: str) -> Non
     assert_is_a_linearization(result.parts[0].order, history, kind())
 
 
-def test_memory_grows_with_the_history_even_when_a_few_values_come_again_and_again() -> None:
-    """Some operation always needs every value, so that nothing is ever left behind."""
+def test_memory_grows_linearly_even_with_repeated_values() -> None:
+    """Every value stays relevant to some operation, so the search cannot discard any."""
 
     def peak_bytes(operations: int) -> int:
         history = objects.simulate(Register(), objects.draw_few_values, 1, operations=operations, clients=4)

@@ -11,13 +11,13 @@ def test_overlapping_writes_may_be_ordered_either_way() -> None:
     assert check_real_time_order([op("a", 0, 10, revision=9), op("b", 5, 15, revision=8, client=1)]).findings == []
 
 
-def test_a_later_write_with_a_smaller_revision() -> None:
+def test_a_later_write_with_a_smaller_revision_is_reported() -> None:
     (finding,) = check_real_time_order([op("a", 0, 1, revision=9), op("b", 2, 3, revision=8, client=1)]).findings
     assert "b (revision 8)" in finding
     assert "a (revision 9)" in finding
 
 
-def test_two_writes_at_one_revision() -> None:
+def test_two_writes_at_one_revision_are_reported() -> None:
     (finding,) = check_real_time_order([op("a", 0, 9, revision=4), op("b", 1, 8, revision=4, client=1)]).findings
     assert "revision 4" in finding
 
@@ -43,14 +43,14 @@ def test_real_time_agrees_with_comparing_every_pair(spans: list[tuple[int, int, 
     assert len([f for f in findings if "both acknowledged" in f]) == shared
 
 
-def test_nodes_agree() -> None:
+def test_identical_node_contents_give_no_finding() -> None:
     held = [record("a", 5), record("b", 6)]
     result = check_same_everywhere([reading({"n1": held, "n2": list(reversed(held)), "n3": held})])
     assert result.findings == []
     assert result.compared == 2
 
 
-def test_a_key_on_one_node_only_and_a_different_revision() -> None:
+def test_missing_keys_and_different_revisions_between_nodes_are_reported() -> None:
     result = check_same_everywhere([reading({"n1": [record("a", 5)], "n2": [record("a", 6), record("b", 7)]})])
     assert len(result.findings) == 2
     assert "revision 5" in result.findings[0]

@@ -26,7 +26,7 @@ def read(
     )
 
 
-def test_a_read_that_shows_what_was_acknowledged() -> None:
+def test_a_read_of_the_acknowledged_value_gives_no_finding() -> None:
     result = check_reads([op("a", 0, 1, revision=5)], [read(2, 3, 5, key="a", value="value-of-a")])
     assert (result.compared, result.findings) == (1, [])
 
@@ -41,12 +41,12 @@ def test_a_read_that_began_before_the_acknowledgement_may_miss_the_write() -> No
 
 
 @pytest.mark.parametrize("value", [None, "something else"])
-def test_a_read_that_claims_a_new_revision_and_has_not_the_data(value: str | None) -> None:
+def test_a_read_with_a_current_revision_but_wrong_data_is_reported(value: str | None) -> None:
     (finding,) = check_reads([op("a", 0, 1, revision=5)], [read(2, 3, 9, key="a", value=value)]).findings
     assert "under a" in finding
 
 
-def test_reads_do_not_go_back_behind_each_other() -> None:
+def test_a_read_older_than_an_earlier_read_is_reported() -> None:
     (finding,) = check_reads([], [read(0, 1, 7), read(2, 3, 6, client=1)]).findings
     assert "had shown revision 7" in finding
     assert check_reads([], [read(0, 2, 7), read(1, 3, 6, client=1)]).findings == []
@@ -69,7 +69,7 @@ spans = st.lists(st.tuples(st.integers(0, 30), st.integers(0, 8), st.integers(1,
 
 
 @given(spans, spans)
-def test_stale_is_exactly_what_comparing_every_pair_finds(
+def test_stale_read_detection_matches_a_pairwise_comparison(
     writes: list[tuple[int, int, int]], looks: list[tuple[int, int, int]]
 ) -> None:
     history = [op(f"k{i}", at, at + took, revision=rev, client=i) for i, (at, took, rev) in enumerate(writes)]

@@ -13,7 +13,7 @@ samples = st.lists(st.floats(0, 1e6), min_size=1, max_size=250)
     ("sample", "fraction", "expected"),
     [([5], 0.5, 5), ([1, 2], 0.5, 1), ([3, 1, 2], 0.5, 2), (range(1, 101), 0.99, 99), (range(1, 101), 1.0, 100)],
 )
-def test_nearest_rank(sample: list[float], fraction: float, expected: float) -> None:
+def test_nearest_rank_returns_the_expected_percentile(sample: list[float], fraction: float, expected: float) -> None:
     assert nearest_rank(list(sample), fraction) == expected
 
 
@@ -35,16 +35,16 @@ def test_summary_says_when_p99_is_the_maximum(sample: list[float]) -> None:
         assert summary.p99 == summary.maximum
 
 
-def test_trials_for() -> None:
+def test_trials_for_returns_the_sample_size_that_a_percentile_needs() -> None:
     assert trials_for(0.99) == 100
     assert trials_for(0.5) == 2
 
 
-def test_coverage_of_the_maximum() -> None:
+def test_the_percentile_covered_by_the_maximum_grows_with_the_sample() -> None:
     assert max_coverage(20) == pytest.approx(0.861, abs=1e-3)
     assert max_coverage(299) == pytest.approx(0.99, abs=1e-3)
 
 
-def test_nothing_measured_is_an_error() -> None:
+def test_an_empty_sample_is_an_error() -> None:
     with pytest.raises(ValueError, match="empty"):
         summarize([])

@@ -19,23 +19,23 @@ from support.wait import DEADLINE_S, wait_until
 MIB = 1 << 20
 
 
-def test_what_is_older_than_the_limit_is_forgotten() -> None:
+def test_history_beyond_the_size_limit_is_compacted() -> None:
     limit = HistoryLimit(1600)
     assert [limit.compaction_target(written, 10 + written // 100) for written in range(0, 1600, 100)] == [0] * 16
     assert limit.compaction_target(1600, 26) == 10
     assert limit.compaction_target(1700, 27) == 11
-    assert limit.compaction_target(1700, 27) == 11, "until it is done"
-    assert limit.compaction_target(5000, 60) == 27, "in one go: nobody looked meanwhile"
+    assert limit.compaction_target(1700, 27) == 11, "the target must stay until the compaction is done"
+    assert limit.compaction_target(5000, 60) == 27, "the target must catch up in one step"
     assert limit.compaction_target(6600, 76) == 60
 
 
-def test_without_a_limit_nothing_is_forgotten() -> None:
+def test_a_zero_limit_disables_compaction() -> None:
     limit = HistoryLimit(0)
     assert {limit.compaction_target(written, written) for written in range(0, 10**9, 10**7)} == {0}
 
 
 @given(st.lists(st.tuples(st.integers(0, 500), st.integers(0, 3)), max_size=200), st.integers(1, 3000))
-def test_never_less_than_the_limit_is_kept_and_seldom_much_more(steps: list[tuple[int, int]], size: int) -> None:
+def test_retained_history_stays_slightly_above_the_limit(steps: list[tuple[int, int]], size: int) -> None:
     limit = HistoryLimit(size)
     written, revision = 0, 5
     at = {revision: 0}  # revision -> bytes written when it was made

@@ -1,4 +1,4 @@
-"""Database files of a real etcd, read without etcd; and everything else is refused in words."""
+"""etcd database files are read without etcd, and other files are refused with an explanation."""
 
 import random
 import subprocess
@@ -59,7 +59,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Saved]:
         yield file, list(client.scan()), last + 3, leases
 
 
-def test_a_snapshot_has_what_etcd_had(saved: Saved) -> None:
+def test_an_etcd_snapshot_yields_its_keys_revision_and_leases(saved: Saved) -> None:
     path, keys, revision, leases = saved
     with EtcdFile(path) as file:
         assert list(file) == keys
@@ -103,7 +103,7 @@ def test_other_files_are_no_database_of_etcd(tmp_path: Path, content: bytes) -> 
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_whatever_is_in_a_file_it_is_read_or_refused(saved: Saved, data: st.DataObject) -> None:
+def test_a_corrupted_file_is_read_or_refused_cleanly(saved: Saved, data: st.DataObject) -> None:
     content = bytearray(saved[0].read_bytes()[:-32])  # without its hash nothing but the structure tells
     for _ in range(data.draw(st.integers(1, 4))):
         page = data.draw(st.integers(0, len(content) // 4096 - 1))
@@ -117,7 +117,7 @@ def test_whatever_is_in_a_file_it_is_read_or_refused(saved: Saved, data: st.Data
         pass
 
 
-def test_etcdutl_agrees(saved: Saved) -> None:
+def test_etcdutl_reports_the_same_snapshot_revision(saved: Saved) -> None:
     command = [etcd_binary().with_name("etcdutl"), "snapshot", "status", saved[0], "-w", "fields"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     assert f'"Revision" : {saved[2]}' in done.stdout

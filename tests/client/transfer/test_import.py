@@ -45,7 +45,7 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Store, St
 
 @pytest.fixture
 def etcd(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
-    """Of the etcd, which is empty."""
+    """Yield a client of the emptied etcd."""
     with SyncClient(stores[0].endpoints, timeout=DEADLINE_S) as client:
         clear(client)
         yield client
@@ -53,7 +53,7 @@ def etcd(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
 
 @pytest.fixture
 def chainfire(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
-    """Of the cluster, which is empty."""
+    """Yield a client of the emptied ChainFire cluster."""
     with SyncClient(stores[1].endpoints, timeout=DEADLINE_S) as client:
         clear(client)
         yield client
@@ -118,13 +118,13 @@ def test_all_keys_and_leases_are_imported(etcd: SyncClient, chainfire: SyncClien
     assert (report["leases"], report["leased_keys"]) == (3, 3)
     assert content(chainfire) == content(etcd)
     locks = by_creation(chainfire, "lock/")
-    assert [kv.key for kv in locks] == [b"lock/c", b"lock/a", b"lock/b"], "who waits longest comes first"
+    assert [kv.key for kv in locks] == [b"lock/c", b"lock/a", b"lock/b"], "the lock queue must keep its order"
     assert len({kv.create_revision for kv in locks}) == 3
-    assert chainfire.lease_keep_alive(101).ttl_s == 600, "its owner goes on with the lease that it has"
+    assert chainfire.lease_keep_alive(101).ttl_s == 600, "the lease must keep its ID"
     assert "both hold the same" in run(source, chainfire).stdout, "it can be repeated"
 
 
-def test_a_cluster_with_other_data_is_left_alone(etcd: SyncClient, chainfire: SyncClient) -> None:
+def test_a_target_with_other_data_is_refused_without_replace(etcd: SyncClient, chainfire: SyncClient) -> None:
     etcd.put("a", "old")
     etcd.put("b", "1")
     chainfire.put("a", "new")
@@ -147,7 +147,7 @@ def test_a_prefix_is_imported_without_its_leased_keys(etcd: SyncClient, chainfir
         etcd.put(key, key)
     etcd.put("b/leased", "", lease=200)
     chainfire.put("other", "stays")
-    process = followed(etcd, chainfire, "--prefix", "b/", "--skip-leased")
+    process = start_following(etcd, chainfire, "--prefix", "b/", "--skip-leased")
     etcd.put("b/3", "", lease=200)
     etcd.put("b/4", "")
     etcd.put("b/2", "", lease=200)
@@ -159,7 +159,7 @@ def test_a_prefix_is_imported_without_its_leased_keys(etcd: SyncClient, chainfir
 
 
 class Writer(threading.Thread):
-    """A program that works with etcd, and notes nothing."""
+    """An application that keeps writing to etcd."""
 
     def __init__(self, client: SyncClient) -> None:
         super().__init__(daemon=True)
@@ -184,8 +184,8 @@ class Writer(threading.Thread):
                     self.client.put(key, b"x" * number)
 
 
-def followed(etcd: SyncClient, chainfire: SyncClient, *more: str) -> subprocess.Popen[str]:
-    """The command, and it has caught up."""
+def start_following(etcd: SyncClient, chainfire: SyncClient, *more: str) -> subprocess.Popen[str]:
+    """Start the import with ``--follow``, and wait until it has caught up."""
     process = launch(
         [*PLASMA, *command(url(etcd), chainfire, "--follow", *more)],
         stdin=subprocess.PIPE,
@@ -204,7 +204,7 @@ def test_follow_copies_writes_until_the_cutover(etcd: SyncClient, chainfire: Syn
     fill(etcd)
     writer = Writer(etcd)
     writer.start()
-    process = followed(etcd, chainfire, "-o", "json")
+    process = start_following(etcd, chainfire, "-o", "json")
     revision = chainfire.get("work/n").header.revision
     wait_until(lambda: chainfire.get("work/n").header.revision > revision + 20, "further writes are copied")
     assert process.poll() is None
@@ -222,7 +222,7 @@ def test_follow_copies_writes_until_the_cutover(etcd: SyncClient, chainfire: Syn
 def test_writes_after_the_cutover_are_detected(etcd: SyncClient, chainfire: SyncClient) -> None:
     writer = Writer(etcd)
     writer.start()
-    process = followed(etcd, chainfire)
+    process = start_following(etcd, chainfire)
     _, err = process.communicate("\n", timeout=DEADLINE_S)
     writer.stopped.set()
     writer.join()
@@ -230,8 +230,8 @@ def test_writes_after_the_cutover_are_detected(etcd: SyncClient, chainfire: Sync
     assert "its clients are still writing" in err or "a client may be writing" in err
 
 
-def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient) -> None:
-    """Short ones, renewed in etcd only, outlive the time until their owners come."""
+def test_follow_keeps_imported_leases_alive(etcd: SyncClient, chainfire: SyncClient) -> None:
+    """A short lease that is renewed only in etcd must survive until the cutover."""
     stop = threading.Event()
     etcd.lease_grant(6, 300)
     etcd.put("leader", "me", lease=300)
@@ -242,7 +242,7 @@ def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient)
 
     owner = threading.Thread(target=renew, daemon=True)
     owner.start()
-    process = followed(etcd, chainfire)
+    process = start_following(etcd, chainfire)
     time.sleep(7.0)  # longer than the TTL
     assert chainfire.get("leader").first is not None
     _, err = process.communicate("\n", timeout=DEADLINE_S)
@@ -254,7 +254,7 @@ def test_leases_last_as_long_as_in_etcd(etcd: SyncClient, chainfire: SyncClient)
 @pytest.mark.extended
 def test_changes_that_etcd_has_compacted_are_still_imported(etcd: SyncClient, chainfire: SyncClient) -> None:
     fill(etcd)
-    process = followed(etcd, chainfire)
+    process = start_following(etcd, chainfire)
     process.send_signal(signal.SIGSTOP)
     for number in range(600):  # more than the buffers between etcd and the command can hold
         etcd.put("busy", bytes(20_000) + b"%d" % number)
@@ -267,9 +267,9 @@ def test_changes_that_etcd_has_compacted_are_still_imported(etcd: SyncClient, ch
     assert content(chainfire) == content(etcd)
 
 
-def test_an_interrupted_import_goes_on(etcd: SyncClient, chainfire: SyncClient) -> None:
+def test_an_interrupted_import_can_be_repeated(etcd: SyncClient, chainfire: SyncClient) -> None:
     fill(etcd)
-    process = followed(etcd, chainfire)
+    process = start_following(etcd, chainfire)
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 130
@@ -298,7 +298,7 @@ def etcdctl(store: Store, *arguments: str) -> None:
     )
 
 
-def test_an_etcd_with_users(tmp_path: Path, chainfire: SyncClient) -> None:
+def test_import_works_from_an_etcd_with_auth(tmp_path: Path, chainfire: SyncClient) -> None:
     with Etcd(tmp_path) as old:
         with SyncClient(old.endpoints) as client:
             client.put("secret", "1")
@@ -314,7 +314,7 @@ def test_an_etcd_with_users(tmp_path: Path, chainfire: SyncClient) -> None:
         assert chainfire.get("secret").first is not None
 
 
-def test_an_etcd_with_certificates(tmp_path: Path, chainfire: SyncClient) -> None:
+def test_import_works_from_an_etcd_with_tls(tmp_path: Path, chainfire: SyncClient) -> None:
     directory = tmp_path / "pki"
     pki.init_authority(directory)
     pki.issue(directory, "etcd", ["127.0.0.1"])
@@ -344,7 +344,7 @@ def test_an_etcd_with_certificates(tmp_path: Path, chainfire: SyncClient) -> Non
         old.stop()
 
 
-def test_what_status_says_of_an_etcd_file(etcd: SyncClient, tmp_path: Path) -> None:
+def test_snapshot_status_recognizes_an_etcd_file(etcd: SyncClient, tmp_path: Path) -> None:
     etcd.put("a", "1")
     file = save(etcd, tmp_path / "backup.db")
     words = ["chainfire", "snapshot", "status", file]

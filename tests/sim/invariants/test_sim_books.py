@@ -1,4 +1,4 @@
-"""What members note down for themselves: each rule is broken by somebody, and finds it within a few seeds."""
+"""Each invariant about a member's internal bookkeeping detects its mutant within a few seeds."""
 
 import random
 from pathlib import Path
@@ -61,11 +61,11 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_the_rule_finds_who_breaks_it(name: str) -> None:
+def test_each_bookkeeping_mutant_violates_its_invariant(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"
 
 
-def test_torn_ends_and_interrupted_starts_happen_and_are_borne() -> None:
+def test_torn_writes_and_interrupted_starts_occur_and_are_survived() -> None:
     counts: dict[str, int] = {}
     for seed in range(1, 5):
         options = Options(
@@ -82,7 +82,7 @@ def test_torn_ends_and_interrupted_starts_happen_and_are_borne() -> None:
     assert counts["false starts"] > 3
 
 
-def test_a_disk_knows_what_would_survive() -> None:
+def test_would_survive_requires_a_synced_name_and_synced_data() -> None:
     disk, folder = SimDisk(random.Random(1)), Path("/data")
     disk.make_directory(folder)
     file = disk.create(folder / "a")

@@ -1,4 +1,4 @@
-"""The rules by themselves. That members which break them are found: `test_sim_mutants`."""
+"""Unit tests of the observer's invariants. `test_sim_mutants` checks that they detect faulty members."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ def observer() -> Observer:
     return Observer(Trace(World()))
 
 
-def test_a_vote_may_be_given_once() -> None:
+def test_a_second_vote_in_one_term_is_a_violation() -> None:
     watching = observer()
     watching.voted(1, 5, 2)
     watching.voted(1, 5, 2)
@@ -23,7 +23,7 @@ def test_a_vote_may_be_given_once() -> None:
         watching.voted(1, 5, 3)
 
 
-def test_what_the_simulation_ends_with_names_the_rule() -> None:
+def test_a_violation_names_its_rule() -> None:
     violation: Any = Violation("a rule", "and what broke it")
     assert (violation.rule, str(violation)) == ("a rule", "a rule: and what broke it")
 
@@ -36,7 +36,7 @@ def test_acknowledgements_go_to_the_leader_of_their_term() -> None:
         watching.acknowledged(1, 5, 10, 3)
 
 
-def test_who_has_lost_its_memory_keeps_silent() -> None:
+def test_participation_after_data_loss_is_a_violation() -> None:
     watching = observer()
     watching.promised(1, 5)
     watching.took_part(1)

@@ -1,6 +1,6 @@
-"""Rules about single steps, about many keys and about the past: each is broken by somebody, and finds it.
+"""The invariants about single steps, multi-key requests and history each detect their mutants.
 
-Like `test_sim_mutants`; here most are found by one seed in three.
+About one seed in three finds most of these mutants.
 """
 
 import pytest
@@ -67,7 +67,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_the_rule_finds_who_breaks_it(name: str) -> None:
+def test_each_protocol_mutant_violates_its_invariant(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"
 
 
@@ -75,7 +75,7 @@ def _step_unwatched(raft: WatchedRaft, message: Message, _: object) -> None:
     super(WatchedRaft, raft).step(message)
 
 
-def test_a_leader_that_lacks_what_is_committed_is_found_whoever_voted_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_without_committed_entries_violates_leader_completeness(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WatchedRaft, "_step_watched", _step_unwatched)
     mutant = breaks(
         "leader completeness",
@@ -85,7 +85,7 @@ def test_a_leader_that_lacks_what_is_committed_is_found_whoever_voted_for_it(mon
     assert is_found(mutant, MAX_SEEDS)
 
 
-def test_code_that_does_not_end_is_a_defect_with_a_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_infinite_loop_is_reported_with_its_location(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog, "LIMIT_S", 1.5)
     member_class = type("MutantMember", (RunningMember,), {"raft_class": GoesRoundForEver})
     outcome = Simulation(Options(seed=1, fault_phase_s=20.0), member_class=member_class).run()
@@ -93,7 +93,7 @@ def test_code_that_does_not_end_is_a_defect_with_a_place(monkeypatch: pytest.Mon
     assert "exceeded its CPU time limit in" in outcome.text
 
 
-def test_steps_of_the_membership_keep_a_majority_in_common() -> None:
+def test_unsafe_configuration_transitions_are_detected() -> None:
     three = ConfState(frozenset({1, 2, 3}))
     joint = change(three, REPLACEMENT)
     after = leave_joint(joint)
@@ -105,7 +105,7 @@ def test_steps_of_the_membership_keep_a_majority_in_common() -> None:
     assert bad_step(after, joint) == "the outgoing voters are not the previous voters"
 
 
-def test_a_group_of_keys_is_there_as_a_whole_or_not_at_all() -> None:
+def test_a_partly_visible_key_group_violates_atomicity() -> None:
     kvs = [kv_pb2.KeyValue(key=b"m%d" % number, value=b"x", mod_revision=7) for number in range(3)]
     assert seen_together(3, kvs) == ("x", 7)
     assert seen_together(3, []) is None
@@ -116,7 +116,7 @@ def test_a_group_of_keys_is_there_as_a_whole_or_not_at_all() -> None:
         seen_together(3, kvs)
 
 
-def test_the_past_is_remembered() -> None:
+def test_inconsistent_reads_of_a_past_revision_are_violations() -> None:
     past = RevisionHistory()
     kv = kv_pb2.KeyValue(key=b"k", value=b"x", create_revision=3, mod_revision=5, version=2)
     past.saw(5, rpc_pb2.RangeResponse(kvs=[kv]))

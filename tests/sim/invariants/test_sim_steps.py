@@ -1,7 +1,4 @@
-"""Rules about steps that harm only with bad luck, and about what all members do alike: each is broken by somebody.
-
-Like `test_sim_books`.
-"""
+"""Invariants detect unsafe steps that rarely cause harm, and bugs that all members share."""
 
 import random
 from collections.abc import Callable
@@ -81,7 +78,7 @@ MUTANTS = {
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", MUTANTS)
-def test_the_rule_finds_who_breaks_it(name: str) -> None:
+def test_each_unsafe_step_mutant_violates_its_invariant(name: str) -> None:
     assert is_found(MUTANTS[name], MAX_SEEDS), f"not found with {MAX_SEEDS} seeds"
 
 
@@ -94,7 +91,7 @@ def _wait_for_nobody(admission: PeerAdmission, members: Any) -> None:
 
 
 @pytest.mark.parametrize(("name", "broken"), [("let_in", _open_at_once), ("wait_for", _wait_for_nobody)])
-def test_who_speaks_before_all_have_judged_is_found(
+def test_raft_messages_before_all_handshakes_are_a_violation(
     monkeypatch: pytest.MonkeyPatch, name: str, broken: Callable[..., None]
 ) -> None:
     monkeypatch.setattr(PeerAdmission, name, broken)
@@ -102,7 +99,7 @@ def test_who_speaks_before_all_have_judged_is_found(
     assert outcome.rule == "handshakes precede Raft messages"
 
 
-def test_who_looks_at_a_member_may_stumble_over_its_code(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_in_an_observer_check_is_reported_as_a_defect(monkeypatch: pytest.MonkeyPatch) -> None:
     def stumble(*_: Any) -> None:
         raise KeyError("lost")
 
@@ -128,20 +125,20 @@ class Directory:
         self.disk.on_name = self.steps.changes
 
     def decide(self, *, synced: bool = True) -> None:
-        """Write down what is to be done."""
+        """Write the pending installation file."""
         self.disk.create(self.path / "install.tmp")
         self.disk.rename(self.path / "install.tmp", self.path / "install.json")
         if synced:
             self.disk.sync_directory(self.path)
 
     def rename(self, source: str, target: str, *, synced: bool = True) -> None:
-        """One step."""
+        """Perform one rename of the installation."""
         self.disk.rename(self.path / source, self.path / target)
         if synced:
             self.disk.sync_directory(self.path)
 
 
-def test_an_installation_in_durable_steps() -> None:
+def test_an_installation_with_synced_steps_is_accepted() -> None:
     directory = Directory()
     directory.decide()
     directory.rename("state", "state.old")
@@ -149,7 +146,7 @@ def test_an_installation_in_durable_steps() -> None:
     assert directory.problems == []
 
 
-def test_an_installation_whose_step_could_be_undone_behind_the_next_one() -> None:
+def test_an_unsynced_rename_before_the_next_step_is_a_violation() -> None:
     directory = Directory()
     directory.decide()
     directory.rename("state", "state.old", synced=False)
@@ -157,21 +154,21 @@ def test_an_installation_whose_step_could_be_undone_behind_the_next_one() -> Non
     assert directory.problems == ["snapshot installation steps are durable"]
 
 
-def test_an_installation_that_is_decided_before_it_is_prepared() -> None:
+def test_committing_an_installation_with_unsynced_files_is_a_violation() -> None:
     directory = Directory()
     directory.disk.create(directory.path / "state.json")
     directory.decide()
     assert directory.problems == ["snapshot installation steps are durable"]
 
 
-def test_an_installation_whose_decision_could_be_undone() -> None:
+def test_a_rename_after_an_unsynced_install_file_is_a_violation() -> None:
     directory = Directory()
     directory.decide(synced=False)
     directory.rename("state", "state.old")
     assert directory.problems == ["snapshot installation steps are durable"]
 
 
-def test_a_decision_of_an_earlier_life_is_made_durable_before_it_is_carried_out() -> None:
+def test_an_inherited_install_file_is_synced_before_it_is_executed() -> None:
     directory = Directory()
     directory.decide(synced=False)
     later = InstallSteps(directory.disk, directory.path, lambda violation: directory.problems.append(violation.rule))
@@ -183,7 +180,7 @@ def test_a_decision_of_an_earlier_life_is_made_durable_before_it_is_carried_out(
     assert directory.problems == []
 
 
-def test_an_end_that_an_earlier_life_has_not_made_durable_is_none_of_this_one() -> None:
+def test_an_inherited_unsynced_removal_of_the_install_file_is_no_violation() -> None:
     directory = Directory()
     directory.decide()
     directory.disk.remove(directory.path / "install.json")
@@ -193,7 +190,7 @@ def test_an_end_that_an_earlier_life_has_not_made_durable_is_none_of_this_one() 
     assert directory.problems == []
 
 
-def test_an_installation_that_is_left_half_done() -> None:
+def test_a_half_finished_installation_is_a_violation() -> None:
     directory = Directory()
     member = SimpleNamespace(
         environment=SimpleNamespace(disk=directory.disk),
@@ -219,7 +216,9 @@ def test_an_installation_that_is_left_half_done() -> None:
         (5, 3, 52, ""),  # more than the log has to keep
     ],
 )
-def test_what_a_log_has_to_keep(shared: int, snapshot: int | None, first_index: int, rule: str) -> None:
+def test_the_retention_invariant_detects_a_log_truncated_too_far(
+    shared: int, snapshot: int | None, first_index: int, rule: str
+) -> None:
     member = SimpleNamespace(
         wal=SimpleNamespace(log_mark=LogMark(100, 2, ConfState().encode())),
         raft=SimpleNamespace(id=1, log=SimpleNamespace(first_index=first_index)),
@@ -286,7 +285,7 @@ def test_the_model_executes_a_command_once_and_none_behind_a_gap() -> None:
     assert commands.model.revision == 3
 
 
-def test_the_model_compares_and_decides() -> None:
+def test_the_model_evaluates_transaction_comparisons() -> None:
     commands = Commands()
     commands.put(b"b")
 
@@ -303,7 +302,7 @@ def test_the_model_compares_and_decides() -> None:
     assert holds(key=b"a", range_end=b"z", target=Compare.VERSION, result=Compare.GREATER, version=0)
 
 
-def test_the_model_refuses_what_was_compacted_and_reads_what_was() -> None:
+def test_the_model_reads_past_revisions_unless_they_are_compacted() -> None:
     commands = Commands()
     for value in (b"a", b"b", b"c"):
         commands.put(value)

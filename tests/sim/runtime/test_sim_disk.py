@@ -1,4 +1,4 @@
-"""The simulated disk keeps the promises of a disk, and not one more."""
+"""The simulated disk gives exactly the durability guarantees of a real one."""
 
 import errno
 import random
@@ -30,7 +30,7 @@ def content(disk: SimDisk, path: Path = FILE) -> bytes:
     return file.pread(file.size_bytes(), 0)
 
 
-def test_it_is_a_disk() -> None:
+def test_disks_with_the_same_seed_give_the_same_random_numbers() -> None:
     disk: Disk = SimDisk(random.Random(1))
     assert disk.random_u64() == SimDisk(random.Random(1)).random_u64()
 
@@ -121,7 +121,7 @@ def test_errors_are_those_of_an_operating_system() -> None:
     disk.lock_directory(HOME)
 
 
-def test_a_full_disk_takes_what_fits() -> None:
+def test_a_full_disk_gives_a_short_write_and_then_enospc() -> None:
     disk = disk_with_file(1, b"12345")
     disk.capacity_bytes = 8
     file = disk.open(FILE)
@@ -133,7 +133,7 @@ def test_a_full_disk_takes_what_fits() -> None:
     assert caught.value.errno == errno.ENOSPC
 
 
-def test_a_failed_sync_says_nothing_about_what_is_on_the_medium() -> None:
+def test_data_may_or_may_not_survive_a_failed_sync() -> None:
     outcomes = set()
     for seed in range(50):
         disk = disk_with_file(seed, b"-")
@@ -155,7 +155,7 @@ def test_a_failed_sync_says_nothing_about_what_is_on_the_medium() -> None:
     assert outcomes == {b"-", b"x"}
 
 
-def test_a_durable_write_says_nothing_about_the_writes_before_it() -> None:
+def test_a_durable_write_does_not_sync_earlier_writes() -> None:
     found = set()
     for seed in range(50):
         disk = disk_with_file(seed, bytes(2 * SECTOR_BYTES))
@@ -188,7 +188,7 @@ def test_a_process_may_die_in_the_middle_of_a_piece_of_work() -> None:
     assert reached >= {b"", b"0", b"01", b"012", b"0123"}
 
 
-def test_a_write_in_which_everything_ends_is_done_in_part() -> None:
+def test_a_write_interrupted_by_power_loss_is_partly_applied() -> None:
     found = set()
     for seed in range(60):
         disk = disk_with_file(seed)
@@ -203,8 +203,8 @@ def test_a_write_in_which_everything_ends_is_done_in_part() -> None:
     assert found == {0, SECTOR_BYTES, 2 * SECTOR_BYTES, 3 * SECTOR_BYTES}
 
 
-def test_what_a_dead_process_still_tries_has_no_effect() -> None:
-    """Its threads were each somewhere when it died; the code that tidies up behind them runs in the simulation only."""
+def test_writes_of_a_dead_process_have_no_effect() -> None:
+    """In the simulation, cleanup code still runs after a crash, which it would not do in a real process."""
     for seed in range(30):
         disk = disk_with_file(seed)
         file = disk.open(FILE)

@@ -69,7 +69,7 @@ def test_a_clock_that_runs_fast_reaches_its_timers_early() -> None:
     assert machine.run(main()).result() == NS_PER_S
 
 
-def test_everything_of_one_moment_is_one_turn() -> None:
+def test_simultaneous_events_run_in_one_loop_iteration() -> None:
     machine = Machine()
     seen: list[str] = []
 
@@ -84,7 +84,7 @@ def test_everything_of_one_moment_is_one_turn() -> None:
     assert machine.turns == 1
 
 
-def test_blocking_calls_end_after_the_time_of_the_disk() -> None:
+def test_executor_calls_complete_after_the_disk_latency() -> None:
     machine = Machine()
 
     def fail() -> None:
@@ -101,7 +101,7 @@ def test_blocking_calls_end_after_the_time_of_the_disk() -> None:
     assert time_s == pytest.approx(0.02)
 
 
-def test_a_worker_does_one_piece_at_a_time_and_reports_behind_it() -> None:
+def test_a_worker_runs_one_job_at_a_time_and_reports_after_each() -> None:
     machine = Machine()
     queue = [1, 2, 3]
     done: list[tuple[int, float]] = []
@@ -124,7 +124,7 @@ def test_a_worker_does_one_piece_at_a_time_and_reports_behind_it() -> None:
     assert [item for item, _ in done] == [1, 2, 3]
 
 
-def test_a_paused_process_misses_nothing_and_is_late() -> None:
+def test_timers_of_a_paused_process_fire_after_it_resumes() -> None:
     machine = Machine()
     woken: list[float] = []
 
@@ -139,7 +139,7 @@ def test_a_paused_process_misses_nothing_and_is_late() -> None:
     assert woken == [5.0, 6.0, 7.0]
 
 
-def test_a_dead_process_is_quiet() -> None:
+def test_a_killed_process_runs_no_further_iterations() -> None:
     """Its coroutines end without a warning, even those that want to wait for something on their way out."""
     machine = Machine()
     said: list[str] = []
@@ -181,7 +181,7 @@ def test_an_exception_in_a_callback_is_kept_and_the_others_go_on() -> None:
     assert [str(context["exception"]) for context in machine.loop.errors] == ["defect"]
 
 
-def test_no_loop_is_running_behind_a_run() -> None:
+def test_the_running_loop_is_cleared_after_a_run() -> None:
     machine = Machine()
     machine.run(asyncio.sleep(1))
     assert asyncio._get_running_loop() is None

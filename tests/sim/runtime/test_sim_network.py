@@ -89,7 +89,7 @@ def test_bytes_arrive_in_order() -> None:
     assert pair.trace.counts["stall"] > 10
 
 
-def test_whole_frames_may_be_lost_doubled_and_overtaken() -> None:
+def test_whole_frames_may_be_dropped_duplicated_and_reordered() -> None:
     pair = Pair(NetworkOptions(drop=0.1, duplicate=0.1, reorder=0.1))
     pieces = [FRAME + bytes([number]) for number in range(200)]
     for piece in pieces:
@@ -102,7 +102,7 @@ def test_whole_frames_may_be_lost_doubled_and_overtaken() -> None:
     assert list(dict.fromkeys(got)) != sorted(set(got))
 
 
-def test_a_blocked_way_holds_what_is_written_until_it_opens() -> None:
+def test_a_blocked_link_buffers_data_until_it_is_unblocked() -> None:
     pair = Pair()
     pair.network.block("a", "b")
     pair.network.block("a", "b")
@@ -137,7 +137,7 @@ def test_a_cut_connection_is_noticed_by_both_sides() -> None:
     assert isinstance(pair.b.lost[0], ConnectionResetError)
 
 
-def test_a_dark_connection_is_noticed_by_nobody() -> None:
+def test_a_blackholed_connection_is_noticed_by_neither_side() -> None:
     pair = Pair()
     pair.network.darken("a", "b")
     pair.send(b"1")
@@ -146,7 +146,7 @@ def test_a_dark_connection_is_noticed_by_nobody() -> None:
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_the_end_of_a_process_is_told_by_its_kernel_unless_the_machine_is_gone(silently: bool) -> None:
+def test_a_process_exit_closes_its_connections_unless_the_machine_is_down(silently: bool) -> None:
     pair = Pair()
     pair.loops["b"].kill()
     pair.network.process_ended("b", silently=silently)
@@ -158,7 +158,7 @@ def test_the_end_of_a_process_is_told_by_its_kernel_unless_the_machine_is_gone(s
         assert pair.a.lost == [None]
 
 
-def test_dialling_is_refused_or_hangs() -> None:
+def test_dialling_a_dead_process_is_refused_and_an_unreachable_machine_times_out() -> None:
     pair = Pair()
     pair.network.process_ended("b", silently=False)
     assert pair.dial() is ConnectionRefusedError
@@ -169,7 +169,7 @@ def test_dialling_is_refused_or_hangs() -> None:
     assert pair.dial() is TimeoutError
 
 
-def test_who_closes_is_told_once_and_the_other_reads_the_rest_first() -> None:
+def test_close_delivers_pending_data_and_reports_the_loss_once() -> None:
     pair = Pair()
 
     def close() -> None:
@@ -195,7 +195,7 @@ def test_a_paused_reader_loses_nothing() -> None:
     assert pair.b.got == [b"1", b"2", b"3"]
 
 
-def test_what_was_written_before_the_end_arrives_before_it() -> None:
+def test_data_written_before_close_arrives_before_eof() -> None:
     for grain_s in (0.0, 0.001):
         pair = Pair(NetworkOptions(stall=0.0, grain_s=grain_s))
         pair.a.transport.write(b"farewell")

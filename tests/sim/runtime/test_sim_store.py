@@ -34,7 +34,7 @@ def contents(store: RecordStore) -> Any:
 
 @settings(max_examples=30, deadline=None)
 @given(commits)
-def test_it_answers_like_the_real_store(tmp_path_factory: pytest.TempPathFactory, changes: Any) -> None:
+def test_the_simulated_store_matches_the_real_store(tmp_path_factory: pytest.TempPathFactory, changes: Any) -> None:
     real: RecordStore = StateStore.open(tmp_path_factory.mktemp("state"), map_bytes=1 << 20, identity=ME)
     simulated = SimStores(SimDisk(random.Random(1))).open(PATH, identity=ME)
     for number, (puts, deletes) in enumerate(changes):
@@ -67,7 +67,7 @@ def test_a_commit_survives_a_crash_whole_or_not_at_all() -> None:
     assert found == {(False, nothing), (False, everything), (True, everything)}
 
 
-def test_it_moves_with_its_directory_and_knows_its_owner() -> None:
+def test_the_store_survives_a_directory_rename_and_checks_its_identity() -> None:
     disk = SimDisk(random.Random(1))
     stores = SimStores(disk)
     stores.build(Path("/data/state.new"), [[(b"k", seal(b"k", b"v"))]], {"m": b"1"}, identity=ME)
