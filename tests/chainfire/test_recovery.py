@@ -1,4 +1,4 @@
-"""One survivor of a lost majority goes on alone, and snapshots become new clusters; cut short anywhere."""
+"""Recovery from a lost quorum and restores from snapshots, including crashes at every step."""
 
 import json
 from pathlib import Path
@@ -38,12 +38,12 @@ from support.crashes import CrashHarness
 
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Logs that are quick to make and to read."""
+    """Use small log segments, which are quick to create and read."""
     monkeypatch.setitem(create_log.__kwdefaults__, "segment_bytes", SEGMENT_BYTES)
 
 
 def recover(directory: Path) -> RecoveryPlan | None:
-    """The command without its questions. None: an earlier run was finished."""
+    """Recover without prompts. Return None if an earlier run had already done the work."""
     with open_survivor(directory) as survivor:
         if survivor is None or survivor.findings.alone_already:
             return None
@@ -67,7 +67,7 @@ def files(directory: Path) -> dict[str, bytes]:
 # --- recovery --------------------------------------------------------------------------------------------------------
 
 
-def test_the_survivor_keeps_everything_in_its_log_and_is_a_cluster_of_its_own(tmp_path: Path) -> None:
+def test_recovery_makes_a_one_member_cluster_with_all_logged_entries(tmp_path: Path) -> None:
     old = make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
     plan = recover(tmp_path / "n1")
     assert plan is not None
@@ -85,7 +85,7 @@ def test_the_survivor_keeps_everything_in_its_log_and_is_a_cluster_of_its_own(tm
     wal.close()
 
 
-def test_no_revision_is_reused_and_watchers_are_told_to_reread(tmp_path: Path) -> None:
+def test_recovery_bumps_the_revision_and_cancels_old_watches_as_compacted(tmp_path: Path) -> None:
     make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
     plan = recover(tmp_path / "n1")
     assert plan is not None
@@ -104,7 +104,7 @@ def test_no_revision_is_reused_and_watchers_are_told_to_reread(tmp_path: Path) -
     wal.close()
 
 
-def test_what_was_there_is_shown_before_anything_changes(tmp_path: Path) -> None:
+def test_inspecting_a_survivor_reports_its_state_without_changing_files(tmp_path: Path) -> None:
     old = make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
     before = files(tmp_path / "n1")
     found = findings(tmp_path / "n1")
@@ -118,7 +118,7 @@ def test_what_was_there_is_shown_before_anything_changes(tmp_path: Path) -> None
     assert not found.alone_already
 
 
-def test_the_new_member_starts_with_the_printed_flags_and_a_new_birth(tmp_path: Path) -> None:
+def test_a_recovered_member_starts_with_the_printed_flags_and_a_new_store_id(tmp_path: Path) -> None:
     old = make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
     before = open_data_dir(
         tmp_path / "n1", name="n1", cluster_id=old.cluster_id, member_id=old.members[0].id, now_ns=100
@@ -141,7 +141,7 @@ def test_the_new_member_starts_with_the_printed_flags_and_a_new_birth(tmp_path: 
     after.close()
 
 
-def test_the_old_parts_stay_aside_until_a_successful_start(tmp_path: Path) -> None:
+def test_the_old_files_are_kept_until_a_successful_start(tmp_path: Path) -> None:
     old = make_survivor(tmp_path / "n1", saved=30, commit=40, last=55)
     (tmp_path / "n1" / "peers.json").write_text("{}")
     recover(tmp_path / "n1")
@@ -175,7 +175,7 @@ def test_a_member_that_never_saved_its_state_is_recovered_from_its_log_alone(tmp
     wal.close()
 
 
-def test_a_running_member_is_left_alone(tmp_path: Path) -> None:
+def test_recovery_refuses_a_directory_in_use(tmp_path: Path) -> None:
     old = make_survivor(tmp_path / "n1", saved=3, commit=4, last=5)
     identity = Identity(old.cluster_id, old.members[0].id)
     wal = Wal.open(tmp_path / "n1" / "wal", identity=identity)
@@ -197,7 +197,7 @@ def test_a_recovered_member_has_nothing_to_recover(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("missing", ["member.json", "state", "wal"])
-def test_something_else_than_a_data_directory_is_refused(tmp_path: Path, missing: str) -> None:
+def test_recovery_refuses_an_incomplete_data_directory(tmp_path: Path, missing: str) -> None:
     make_survivor(tmp_path / "n1", saved=3, commit=4, last=5)
     (tmp_path / "n1" / missing).rename(tmp_path / "gone")
     with pytest.raises((ConfigError, StorageError)), open_survivor(tmp_path / "n1"):
@@ -270,7 +270,7 @@ def test_every_member_of_the_new_cluster_begins_with_the_same_state(tmp_path: Pa
     assert len(hashes) == 1
 
 
-def test_a_restored_cluster_may_begin_above_every_revision_that_anybody_has_seen(tmp_path: Path) -> None:
+def test_a_restore_can_bump_the_revision_without_changing_data(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
     cluster = found_cluster("a=127.0.0.1:31,b=127.0.0.1:32", "new")
     hashes = set()
@@ -296,7 +296,7 @@ def test_a_restored_cluster_may_begin_above_every_revision_that_anybody_has_seen
 
 
 @pytest.mark.parametrize("bump", [-1, 1 << 62])
-def test_revisions_are_not_bumped_out_of_range(tmp_path: Path, bump: int) -> None:
+def test_an_out_of_range_revision_bump_is_refused(tmp_path: Path, bump: int) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
     cluster = found_cluster("a=127.0.0.1:31", "new")
     with pytest.raises(ConfigError, match="out of range"):
@@ -304,7 +304,7 @@ def test_revisions_are_not_bumped_out_of_range(tmp_path: Path, bump: int) -> Non
     assert not (tmp_path / "a").exists()
 
 
-def test_a_directory_with_something_in_it_is_not_restored_into(tmp_path: Path) -> None:
+def test_a_restore_into_a_nonempty_directory_is_refused(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
     cluster = found_cluster("a=127.0.0.1:31", "new")
     (tmp_path / "full").mkdir()
@@ -316,13 +316,13 @@ def test_a_directory_with_something_in_it_is_not_restored_into(tmp_path: Path) -
         assert files(directory) == before
 
 
-def test_the_root_of_a_fresh_volume_is_restored_into(tmp_path: Path) -> None:
+def test_a_restore_accepts_a_directory_with_only_lost_and_found(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
     (tmp_path / "volume" / "lost+found").mkdir(parents=True)
     restore_member(snapshot, tmp_path / "volume", name="a", cluster=found_cluster("a=127.0.0.1:31", "new"))
 
 
-def test_the_old_cluster_is_not_made_a_second_time(tmp_path: Path) -> None:
+def test_a_restore_that_reuses_the_old_cluster_id_is_refused(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
     with pytest.raises(ConfigError, match="same ID as the old one"):
         restore_member(snapshot, tmp_path / "again", name="n1", cluster=found_cluster(THREE, "old"))
@@ -351,7 +351,7 @@ def test_a_restore_that_a_crash_interrupts_can_be_repeated(tmp_path: Path) -> No
     assert set(crashes.verify(start_or_repeat)) == {False, True}
 
 
-def test_a_damaged_snapshot_makes_no_member(tmp_path: Path) -> None:
+def test_a_damaged_snapshot_is_refused_without_creating_a_member(tmp_path: Path) -> None:
     snapshot, _ = saved_snapshot(tmp_path)
     data = bytearray(snapshot.read_bytes())
     data[-1] ^= 1

@@ -53,7 +53,7 @@ ELECTIONS = nested_names(ELECTION_WORDS, "/")
 
 @few
 @given(nested_names(["a", "group", "users"], ".@_-"), st.data())
-def test_iam_records_come_back_under_their_names_and_are_deleted_alone(names, data):
+def test_iam_records_with_nested_names_are_read_and_deleted_independently(names, data):
     store = {}
 
     def apply(plan, *arguments, **options):
@@ -82,7 +82,7 @@ def test_iam_records_come_back_under_their_names_and_are_deleted_alone(names, da
 
 @few
 @given(PLAIN_NAMES, nested_names(["a", "key", "é"], "/- "))
-def test_ec2_records_come_back_only_in_their_project(projects, names):
+def test_ec2_records_are_listed_only_in_their_project(projects, names):
     records = {
         project: {key_id(name): Record(name=name, description=project) for name in names} for project in projects
     }
@@ -108,7 +108,7 @@ def test_an_ec2_page_token_leads_to_the_next_page_after_its_resource_is_deleted(
 
 @few
 @given(PLAIN_NAMES, st.sampled_from(["vms", "buckets", "metrics", "images"]))
-def test_the_backup_markers_of_a_source_lead_back_to_it(names, kind):
+def test_backup_marker_keys_resolve_to_their_source(names, kind):
     excluded, *lost = (f"{kind}/{qualify(name, names[0]) if kind == 'vms' else name}" for name in names)
     coverage = Coverage.of([EXCLUDED + excluded, *(LOST + source for source in lost)])
     assert (coverage.excluded, set(coverage.lost)) == ({excluded}, set(lost))
@@ -118,7 +118,7 @@ def test_the_backup_markers_of_a_source_lead_back_to_it(names, kind):
 
 @few
 @given(PLAIN_NAMES)
-def test_a_machine_that_leaves_takes_only_its_own_backup_records(machines):
+def test_removing_a_machine_deletes_only_its_own_backup_records(machines):
     owners = {identity_key(FOLDERS, machine, Path(f"/nas/{machines[0]}:")): machine for machine in machines}
     owners |= {(REPORTS + reporter).encode(): reporter for reporter in (*machines, f"job/{machines[0]}")}
     client = AsyncMock()

@@ -1,4 +1,4 @@
-"""Snapshots: one moment, whole or absent, and any altered byte is noticed."""
+"""Snapshots are consistent and written atomically, and any altered byte is detected."""
 
 import hashlib
 import random
@@ -61,10 +61,10 @@ def small(tmp_path: Path) -> Path:
     return tmp_path / "snapshot"
 
 
-# --- there and back --------------------------------------------------------------------------------------------------
+# Round trips
 
 
-def test_a_snapshot_comes_back_as_an_equal_store_of_another_member(tmp_path: Path) -> None:
+def test_a_snapshot_restores_to_an_equal_store_for_another_member(tmp_path: Path) -> None:
     store = filled(tmp_path / "state", 5000)
     info = take(store, tmp_path / "snapshot")
     assert (info.cluster_id, info.index, info.term, info.conf) == (0xC1, 1, 3, b"conf")
@@ -95,7 +95,7 @@ def test_equal_states_give_equal_files_whatever_their_history(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("count", [0, 1, 257, 4000])
-def test_the_size_is_the_one_by_which_etcdctl_recognises_a_hash_at_the_end(tmp_path: Path, count: int) -> None:
+def test_a_snapshot_has_the_size_and_trailing_hash_that_etcdctl_expects(tmp_path: Path, count: int) -> None:
     store = filled(tmp_path / "state", count)
     info = take(store, tmp_path / "snapshot")
     data = (tmp_path / "snapshot").read_bytes()
@@ -107,7 +107,7 @@ def test_the_size_is_the_one_by_which_etcdctl_recognises_a_hash_at_the_end(tmp_p
 
 @given(st.dictionaries(st.binary(min_size=1, max_size=511), st.binary(max_size=2000), max_size=30))
 @settings(max_examples=30, deadline=None)
-def test_any_records_survive_the_way_through_a_file(
+def test_arbitrary_records_round_trip_through_a_snapshot(
     tmp_path_factory: pytest.TempPathFactory, kv: dict[bytes, bytes]
 ) -> None:
     directory = tmp_path_factory.mktemp("any")
@@ -121,7 +121,7 @@ def test_any_records_survive_the_way_through_a_file(
     store.close()
 
 
-def test_restored_for_a_new_cluster_the_named_values_can_be_others(tmp_path: Path, small: Path) -> None:
+def test_a_restore_can_replace_the_metadata(tmp_path: Path, small: Path) -> None:
     restore_state(small, tmp_path / "r", identity=OTHER, change_meta=lambda info: {"applied": b"%d" % (info.index + 1)})
     restored = StateStore.open(tmp_path / "r")
     assert restored.meta("applied") == b"2"
@@ -129,10 +129,10 @@ def test_restored_for_a_new_cluster_the_named_values_can_be_others(tmp_path: Pat
     restored.close()
 
 
-# --- one moment ------------------------------------------------------------------------------------------------------
+# Consistency
 
 
-def test_commits_that_finish_meanwhile_are_not_in_the_snapshot_and_its_index_is_of_its_records(tmp_path: Path) -> None:
+def test_a_snapshot_excludes_concurrent_commits(tmp_path: Path) -> None:
     store = filled(tmp_path / "state", 6000, map_bytes=1 << 26)
     commits = 0
 
@@ -202,7 +202,7 @@ def test_a_store_that_must_grow_does_not_wait_for_a_snapshot(tmp_path: Path) -> 
     store.close()
 
 
-def test_a_reader_that_is_stuck_loses_its_moment_with_the_next_commit(tmp_path: Path) -> None:
+def test_an_expired_pin_is_dropped_by_the_next_commit(tmp_path: Path) -> None:
     store = filled(tmp_path / "state", 4000)
     with store.pin(max_age_s=0.0) as stuck:
         chunks = stuck.chunks(1000)
@@ -239,7 +239,7 @@ def test_pages_freed_during_a_pin_are_reused_afterwards(tmp_path: Path) -> None:
     store.close()
 
 
-def test_the_pace_is_asked_for_every_block_and_given_up_when_the_pin_gets_old(tmp_path: Path) -> None:
+def test_each_block_is_throttled_until_the_pin_gets_old(tmp_path: Path) -> None:
     store = filled(tmp_path / "state", 6000, 200, map_bytes=1 << 24)
     asked: list[int] = []
     info = take(store, tmp_path / "snapshot", pace=asked.append)
@@ -251,7 +251,7 @@ def test_the_pace_is_asked_for_every_block_and_given_up_when_the_pin_gets_old(tm
     store.close()
 
 
-# --- whole or absent -------------------------------------------------------------------------------------------------
+# Atomicity
 
 
 def test_a_damaged_record_stops_the_snapshot_and_leaves_the_old_one(tmp_path: Path) -> None:
@@ -357,7 +357,7 @@ def test_garbage_is_refused(garbage: bytes) -> None:
     assert valid_prefix(Path("/data/s"), disk=disk) == 0
 
 
-def test_the_good_beginning_of_a_partial_file_ends_with_a_whole_block(small: Path) -> None:
+def test_the_valid_prefix_of_a_partial_file_ends_at_a_block_boundary(small: Path) -> None:
     data = small.read_bytes()
     blocks = [at for at in range(len(data)) if data.startswith(b"PSBK", at)]
     end = len(data.rstrip(b"\0"))

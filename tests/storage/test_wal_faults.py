@@ -1,4 +1,4 @@
-"""What the log does when the disk, or the power, fails: nothing acknowledged is lost, nothing altered is believed."""
+"""Under disk faults and power loss, the log loses no acknowledged entry and accepts no corrupt one."""
 
 import itertools
 import random
@@ -77,7 +77,7 @@ def written_and_not_synced(disk: FaultDisk, *, failed: bool) -> Contents:
 
 
 @pytest.mark.parametrize("failed", [False, True], ids=["killed", "sync failed"])
-def test_what_the_next_process_reads_is_durable_before_it_is_believed(failed: bool) -> None:
+def test_recovery_syncs_the_unsynced_data_that_it_reads(failed: bool) -> None:
     disk = FaultDisk()
     found = written_and_not_synced(disk, failed=failed)
     assert recovered_contents(disk.power_loss(lambda: False)) == found
@@ -121,7 +121,7 @@ def test_a_last_group_torn_at_any_byte_is_cut(rest: str) -> None:
         assert recovered_contents(image) == before
 
 
-def test_what_was_cut_is_reported_and_gone() -> None:
+def test_a_torn_tail_is_reported_and_erased() -> None:
     disk = FaultDisk()
     before, _ = small_log(disk)
     path, start, group = last_group(disk)
@@ -309,7 +309,7 @@ def test_a_file_of_garbage_is_refused(garbage: bytes) -> None:
 
 
 @pytest.mark.parametrize("operation", ["pwritev", "fdatasync"])
-def test_a_failed_write_or_sync_ends_the_log_for_good(operation: str) -> None:
+def test_a_failed_write_or_sync_stops_the_log_permanently(operation: str) -> None:
     disk = FaultDisk()
     wal = open_wal(disk)
     wal.append_blocking(None, entries(1, 5))
@@ -349,8 +349,8 @@ def test_failing_reads_during_recovery_are_reported_as_such() -> None:
     assert recovered_contents(image).last_index == 12
 
 
-def test_a_record_of_a_later_version_is_no_torn_end() -> None:
-    """Its writer acknowledged it: to cut it would lose what somebody was told is safe."""
+def test_an_unknown_record_kind_is_refused_instead_of_truncated() -> None:
+    """The newer version acknowledged the record, so truncating it would lose data."""
     disk = FaultDisk()
     open_wal(disk).append_blocking(HardState(1, 7, 0), [entry(1), entry(2)])
     disk.kill_process()  # nothing follows the last group
@@ -367,6 +367,6 @@ def test_a_record_of_a_later_version_is_no_torn_end() -> None:
 
 
 @given(st.binary(max_size=40), st.integers(0, 70_000), st.integers(0, 50))
-def test_the_end_of_what_was_written_is_found_among_zeros(content: bytes, zeros: int, start: int) -> None:
+def test_the_end_of_content_ignores_trailing_zeros(content: bytes, zeros: int, start: int) -> None:
     data = bytes(start) + content + bytes(zeros)
     assert _end_of_content(data, start) == start + len(content.rstrip(b"\0"))
