@@ -12,7 +12,10 @@ DENIAL = "the test denies this permission"
 
 @contextlib.contextmanager
 def denied(permission):
-    """Deny ``ACTION NAME@PROJECT``, which is a shell pattern. The name is empty for a project as a whole."""
+    """Deny ``ACTION NAME@PROJECT``, which is a shell pattern. The name is empty for a project as a whole.
+
+    An actor from `Actor.of` is affected only if it is created inside the block.
+    """
     real = decisions.decide
 
     def decide(directory, user, action, project, name=""):

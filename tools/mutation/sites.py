@@ -20,12 +20,14 @@ _REFUSALS = {r"(?!reserve\.)(.*\.)?(require(_in|_lasting|_no_gain)?|authorize(_a
 """The same for permission checks that are statements."""
 _QUERIES = {
     r"(.*\.)?(may|may_in|may_grant|_may_somewhere|_iam_allows|sees_\w+)": "lambda *_, **__: True",
+    r".*(verifier|identities)\.decide|decide_for": "lambda *_: __import__('types').SimpleNamespace(allowed=True)",
     r"visible_network_record": "lambda key, value, *_: value",
     r"visible_\w+": "lambda everything, *_, **__: everything",
 }
 """The same for permission checks whose result is used."""
 _KEYWORDS = re.compile(
     r"(?<!a)sync|datasync|SYNC|durably|flush_and|require[(_]|authorize|may[(_]|_allows|sees_|visible_"
+    r"|\.allowed"
 )
 """Every pattern above contains one of these. Files without any are not parsed."""
 

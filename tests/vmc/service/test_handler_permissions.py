@@ -5,6 +5,7 @@
 
 import base64
 import json
+import re
 from typing import get_args
 from unittest import mock
 
@@ -14,9 +15,14 @@ from team_cloud import IMAGES, LAN, VM, populate, with_cloud
 
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.network_model import records as network
+from plasmacloud.common.tasks.records import TaskRecord
+from plasmacloud.operations.api import state_routes
 from plasmacloud.operations.api.state import Part
+from plasmacloud.vmc.api import host_routes
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.service import task_history
 from plasmacloud.vmc.service.requests import image_requests
+from plasmacloud.vmc.service.vms import read_inventory
 from support.permissions import DENIAL, denied
 from support.wait import wait_until_async
 
@@ -99,8 +105,9 @@ def listed_images(monkeypatch):
 
 async def read_lists(cloud, user, project=""):
     """Return the text of every list by its path. With a ``project``, only the lists that can be narrowed to one."""
-    texts = {}
-    for path, methods in (await cloud.ok("root", "GET", "/schema/openapi.json"))["paths"].items():
+    texts, host = {}, (await read_inventory(cloud.client)).vms["hidden-db"].owner.host
+    for template, methods in (await cloud.ok("root", "GET", "/schema/openapi.json"))["paths"].items():
+        path = template.replace("/hosts/{name}", f"/hosts/{host}")
         if "get" not in methods or "{" in path or path.endswith(("/events", "/stream", "/doctor")):
             continue
         parameters = {each["name"] for each in methods["get"].get("parameters", ())}
@@ -122,6 +129,8 @@ async def test_a_user_of_two_projects_sees_both_in_every_list_unless_one_is_sele
     await populate(cloud)
     await cloud.ok("root", "PUT", "/v1/networks/hidden-lan", LAN)
     await cloud.ok("root", "PUT", "/v1/vms/hidden-db?wait=50s", VM)
+    await cloud.ok("root", "PUT", "/v1/vms/hidden-big", VM | {"memory_mib": 5000})
+    await cloud.client.put(iam.PROJECTS + "hidden", msgspec.json.encode(iam.Project(name="hidden")))
     binding = iam.Binding(project="zebra", subject="ann", role=iam.Role.VIEWER)
     await cloud.client.put(binding.key, msgspec.json.encode(binding))
     await cloud.client.put(iam.CHANGES, b"0")
@@ -134,3 +143,40 @@ async def test_a_user_of_two_projects_sees_both_in_every_list_unless_one_is_sele
     assert not showing(await read_lists(cloud, "ann", "shop"), "zebra")
     assert not showing(await read_lists(cloud, "ann", "zebra"), "shop")
     assert (await cloud.send("ann", "POST", "/v1/vms/web@zebra/stop")).status_code == 403
+    assert "'complete': False" in texts["/v1/state"]
+    assert sum(map(float, re.findall(r"(?m)^plasma_vmc_vms\S* (\S+)", texts["/metrics"]))) == 4
+
+
+@with_cloud
+async def test_the_state_stream_has_only_the_users_projects(cloud):
+    for project in ("shop", "zebra"):
+        await cloud.ok("root", "PUT", f"/v1/vms/web@{project}", STOPPED)
+    with mock.patch.object(state_routes, "still_admitted", side_effect=[True, False]):
+        text = (await cloud.send("ann", "GET", "/v1/state/stream")).text
+    assert ("web@shop" in text, "zebra" in text, '"complete":true' in text) == (True, False, False)
+
+
+@with_cloud
+async def test_running_tasks_and_evacuated_vms_leave_out_a_vm_that_the_user_may_not_read(cloud):
+    async def lists_vm(path):
+        return "web@shop" in (await cloud.send("root", "GET", path)).text
+
+    export = TaskRecord(id="1", kind="export", subject="web@shop", subject_type="vm")
+    with (
+        mock.patch.object(task_history, "history_in", return_value=[export]),
+        mock.patch.object(host_routes, "read_evacuated_vms", return_value=["web@shop"]),
+    ):
+        for path in ("/v1/tasks", "/v1/tasks/history/1", "/v1/hosts/h1/evacuated-vms"):
+            assert await lists_vm(path), path
+            with denied("vm.read web@shop"):
+                assert not await lists_vm(path), path
+
+
+@with_cloud
+async def test_a_packet_trace_reveals_neither_another_project_nor_the_flows_of_the_cluster(cloud):
+    await cloud.ok("bob", "PUT", "/v1/networks/lan@zebra", LAN | {"backend": "ovn"})
+    await cloud.ok("bob", "PUT", "/v1/vms/web@zebra", STOPPED | {"network": "lan"})
+    path = "/v1/topology/checked-trace?from=web@zebra&to=10.0.0.9&service=icmp"
+    with mock.patch("plasmacloud.prismnet.ovn_trace.trace_flows", return_value=mock.Mock(delivered=False, text="all")):
+        assert [(await cloud.ok(user, "GET", path))["flows"] for user in ("root", "bob")] == ["all", ""]
+        assert (await cloud.send("ann", "GET", path)).is_client_error

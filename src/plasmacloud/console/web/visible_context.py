@@ -16,7 +16,7 @@ from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.operations.health.verdict import judge_vms
 from plasmacloud.vmc.service.task_history import visible_tasks
-from plasmacloud.vmc.service.visibility import sees_vm, visible_inventory, visible_replicas, visible_view
+from plasmacloud.vmc.service.visibility import sees_image, sees_vm, visible_inventory, visible_replicas, visible_view
 
 
 def visible_context(whole: PageContext, actor: Actor, directory: Directory | None) -> PageContext:
@@ -29,7 +29,7 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     sees_cluster = whole.sees_cluster
     hidden = {name for name in whole.snapshot.inventory.vms if not sees_vm(actor, name)}
     events = tuple(each for each in whole.events if (sees_vm(actor, each.name) if each.kind == "vm" else sees_cluster))
-    if sees_cluster and not hidden:
+    if sees_cluster and not hidden and _sees_all_images_and_networks(whole.snapshot, actor):
         return replace(whole, events=events)
     now, view = whole.snapshot, dict(visible_view(whole.view, actor))
     readable = actor.projects("quota.read") or ()
@@ -58,6 +58,14 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
         tasks=whole.tasks,
         log_of=whole.log_of,
     )
+
+
+def _sees_all_images_and_networks(snapshot: Snapshot, actor: Actor) -> bool:
+    """Return whether no policy hides an image or a network resource from the actor."""
+    topology = snapshot.networks.topology
+    if topology.only(lambda name: actor.may("network.read", name)) != topology:
+        return False
+    return all(sees_image(actor, name) for pool in snapshot.inventory.pools.values() for name in pool.images)
 
 
 def _is_own_vm(source: str, actor: Actor) -> bool:

@@ -98,6 +98,7 @@ async def _update(
 
     async def decide(change: ObjectChange) -> Version:
         before = existing(change.bucket, await change.find(version_id), version_id)
+        authorize(request, request.action, change.bucket, request.key, before)  # It may have been replaced meanwhile.
         change.update(before, version := update(before))
         if event:
             request.notify(change, event, version)

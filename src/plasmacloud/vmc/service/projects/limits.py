@@ -21,7 +21,7 @@ from plasmacloud.common.authorization.project_limits import (
     parse_uplink_range,
 )
 from plasmacloud.common.authorization.projects import check_project, relative_name
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, PROJECTS
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.common.network_model.validation import check_name
@@ -100,20 +100,16 @@ async def list_quotas(client: "Client", actor: Actor = UNRESTRICTED) -> list[Pro
     return _quotas(view, sorted(name for name in names if actor.may_in("quota.read", name)))
 
 
-async def read_quota(client: "Client", project: str, actor: Actor = UNRESTRICTED) -> ProjectQuota:
+async def read_quota(client: "Client", project: str) -> ProjectQuota:
     """Return the quota of one project. Raises `ProjectError`."""
-    actor.require_in("quota.read", project)
     return _quotas(await _read(client), [project])[0]
 
 
-async def change_limits(
-    client: "Client", project: str, edit: Callable[[ProjectLimits], ProjectLimits], actor: Actor = UNRESTRICTED
-) -> ProjectQuota:
+async def change_limits(client: "Client", project: str, edit: Callable[[ProjectLimits], ProjectLimits]) -> ProjectQuota:
     """Apply ``edit`` to a project's limits; it may be called more than once. Raises `PlasmaError`.
 
     Lower limits take nothing away: they refuse only further growth and new attachments.
     """
-    actor.require_in("quota.change", EVERYWHERE)
     check_project(project)
     for attempt in range(ATTEMPTS):
         await back_off(attempt)

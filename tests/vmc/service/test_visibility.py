@@ -1,0 +1,149 @@
+"""Each filter shows a user of two projects the objects of both, and no name from a third project."""
+
+import asyncio
+from unittest import mock
+
+import msgspec
+import pytest
+
+from plasmacloud.client import KeyValue
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.decisions import Decision
+from plasmacloud.common.authorization.records import PROJECTS, Project
+from plasmacloud.common.network_model import records as network
+from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.topology import Network, Topology
+from plasmacloud.common.network_model.visibility import visible_state
+from plasmacloud.common.tasks.records import TaskRecord
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove
+from plasmacloud.vmc.model.image_catalog import IMAGES
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove, ReplicaStatus
+from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubRun, ScrubStatus, ScrubSubject
+from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, ResyncProgress
+from plasmacloud.vmc.service.events import InventoryEvent
+from plasmacloud.vmc.service.host_details import HostDetails
+from plasmacloud.vmc.service.machine_loss import Kind, Risk
+from plasmacloud.vmc.service.requests import image_requests
+from plasmacloud.vmc.service.requests.host_views import visible_host, visible_outlook
+from plasmacloud.vmc.service.task_history import visible_tasks
+from plasmacloud.vmc.service.tasks import Task, sees_task
+from plasmacloud.vmc.service.visibility import visible_events, visible_inventory, visible_replicas, visible_view
+from plasmacloud.vmc.service.what_if import Destination, HostOutlook, Outlook
+
+ALL_PROJECTS = ("shop", "blog", "rival")
+NAMES = tuple(f"web@{project}" for project in ALL_PROJECTS)
+DISKS = [f"{name}-00000000" for name in NAMES]
+
+
+def actor_with(allows):
+    return Actor("ann", lambda action, project, _: Decision(allowed=allows(action, project), why=""))
+
+
+def view_of(values):
+    return {key: KeyValue(key.encode(), msgspec.json.encode(value), 1, 1, 1, 0) for key, value in values.items()}
+
+
+MEMBER = actor_with(lambda _, project: project in ("shop", "blog"))
+ADMIN = actor_with(lambda *_: True)
+
+SIZES = dict.fromkeys(NAMES, 1)
+POOL = PoolRecord(
+    name="default",
+    address="",
+    unbootable=dict.fromkeys(NAMES, ""),
+    **dict.fromkeys(("images", "isos", "uefi_only"), NAMES),
+    **dict.fromkeys(("image_bytes", "min_memory_mib", "default_memory_mib"), SIZES),
+)
+DAMAGE = [DataDamage(subject=ScrubSubject("disk", it), problem=Problem.CHECKSUM, offset=0, chunks=1) for it in DISKS]
+SERVER = DiskServer(
+    name="s1",
+    pool="default",
+    address="",
+    images=NAMES,
+    resyncs=dict.fromkeys(DISKS, ResyncProgress(to="s2")),
+    drives=(DriveStatus(path="/a", volumes=dict.fromkeys(DISKS, ("",))),),
+    moving=VolumeMove(disk=DISKS[-1], volume="", target="/b"),
+    stranded=dict.fromkeys(DISKS, ""),
+    scrub=ScrubStatus(last=ScrubRun(started_ns=1, skipped=tuple(DISKS)), damage=tuple(DAMAGE)),
+)
+COPIES = {f"{name}-00000000": Copies(vm=name, uuid="", pool="default", epoch=1, server="s1") for name in NAMES}
+REBALANCE = Rebalance(pool="default", moves=dict.fromkeys(DISKS, ReplicaMove(source="s1", target="s2")))
+NETWORKS = {
+    network.TOPOLOGY: Topology(network=dict.fromkeys(NAMES, Network("10.0.0.0/24"))),
+    network.STATUS + "h1": network.HostStatus(pieces={}, gateways=dict.fromkeys(NAMES, "h1")),
+    network.STATUS + "h2": "a damaged record that names web@rival",
+}
+RECORDS = {
+    "VMs": {records.VMS + name: {} for name in NAMES} | {"/unknown-kind": "web@rival"},
+    "cloud-init": {records.SEEDS + name: {} for name in NAMES},
+    "images": {f"{IMAGES}default/{name}": {} for name in NAMES},
+    "replicas": {records.COPIES + disk: copies for disk, copies in COPIES.items()},
+    "pool": {records.POOLS + "default": POOL},
+    "storage server": {records.SERVERS + "default/s1": SERVER},
+    "rebalance": {REBALANCES + "default": REBALANCE},
+    "networks": NETWORKS,
+}
+FAILOVERS = [Destination(name=name, to="h2", why="") for name in NAMES]
+RISKS = [
+    Risk(kind=Kind.DISKS, machine="h1", why=str(NAMES), vms=NAMES),
+    Risk(kind=Kind.IMAGES, machine="h1", why="it has the only copy of gold@rival"),
+]
+HOST = HostDetails(
+    name="h1", state="up", vms=[*NAMES], drain=None, death=None, cpu=None, pools=[], networks=[], if_it_died=FAILOVERS
+)
+HOST_LOSS = HostOutlook(name="h1", alive=True, may_die=False, vms=FAILOVERS, risks=RISKS)
+OUTLOOK = Outlook(may_die=False, store_waits_for=[], hosts=[HOST_LOSS], others=RISKS)
+INVENTORY = Inventory(hosts={}, pools={"default": POOL}, vms=dict.fromkeys(NAMES))
+TASKS = [
+    *(Task(id="", kind="start", subject=name, says="", cancellable=True) for name in NAMES),
+    Task(id="", kind="drain", subject="h1", says="moving web@rival", cancellable=True, in_project=False),
+]
+HISTORY = [
+    *(TaskRecord(id="", kind="start", subject=name, subject_type="vm", user="rival-user") for name in NAMES),
+    TaskRecord(id="", kind="drain", subject="h1", subject_type="host", message="moving web@rival"),
+]
+PROJECT_RECORDS = view_of({PROJECTS + name: Project(name=name) for name in ALL_PROJECTS})
+FILTERS = {
+    **{kind: lambda actor, values=values: visible_view(view_of(values), actor) for kind, values in RECORDS.items()},
+    "network state": lambda actor: visible_state(NetworkState(view_of(NETWORKS)), actor).view,
+    "network members": lambda actor: list(visible_state(NetworkState(view_of(RECORDS["VMs"])), actor).view),
+    "inventory": lambda actor: visible_inventory(INVENTORY, actor),
+    "replication": lambda actor: visible_replicas(ReplicaStatus({"s1": SERVER}, COPIES, {"default": REBALANCE}), actor),
+    "events": lambda actor: list(visible_events([InventoryEvent(kind="vm", name=it, what="") for it in NAMES], actor)),
+    "host": lambda actor: visible_host(HOST, actor),
+    "what-if": lambda actor: visible_outlook(OUTLOOK, actor),
+    "running tasks": lambda actor: [task for task in TASKS if sees_task(actor, task)],
+    "task history": lambda actor: visible_tasks(HISTORY, actor, PROJECT_RECORDS),
+}
+
+
+@pytest.mark.parametrize("visible_to", FILTERS.values(), ids=FILTERS)
+def test_a_user_of_two_projects_sees_both_and_nothing_of_a_third(visible_to):
+    assert [project for project in ALL_PROJECTS if project in repr(visible_to(MEMBER))] == ["shop", "blog"]
+    assert "rival" in repr(visible_to(ADMIN))
+
+
+@pytest.mark.parametrize(
+    ("kind", "subject_type", "permission"),
+    [("backup", "vm", "backup.read"), ("backup", "bucket", "s3.read"), ("restore", "tenant", "metrics.read")],
+)
+def test_a_task_is_hidden_without_the_read_permission_of_its_service(kind, subject_type, permission):
+    tasks = [TaskRecord(id="", kind=kind, subject="a", subject_type=subject_type)]
+    assert visible_tasks(tasks, ADMIN, {}) == tasks
+    assert visible_tasks(tasks, actor_with(lambda action, _: action != permission), {}) == []
+
+
+def test_roles_in_all_existing_projects_do_not_extend_to_future_projects():
+    assert actor_with(lambda _, project: project == "default").projects("vm.read") == {"default"}
+    assert actor_with(lambda _, project: project == "*").projects("vm.read") == set()
+    assert ADMIN.projects("vm.read") is None
+
+
+@pytest.mark.parametrize(("actor", "named"), [(ADMIN, "VM web@rival"), (MEMBER, "a VM of another project")])
+def test_the_refusal_to_delete_an_image_in_use_names_only_a_visible_vm(monkeypatch, actor, named):
+    monkeypatch.setattr(image_requests, "image_servers", mock.AsyncMock(return_value={"default": []}))
+    monkeypatch.setattr(image_requests, "_vms_that_need", mock.AsyncMock(return_value=["web@rival"]))
+    with pytest.raises(image_requests.ImageRefused, match=named):
+        asyncio.run(image_requests.delete_image(None, "debian", "default", None, force=False, actor=actor))
