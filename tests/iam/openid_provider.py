@@ -75,7 +75,7 @@ class OpenIdProvider:
             do_POST = do_GET
 
             def log_message(self, format: str, *args: object) -> None:
-                """Nobody reads it."""
+                """Suppress the request log."""
 
         server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         if tls is not None:
@@ -125,7 +125,7 @@ class OpenIdProvider:
         return (200, self.person) if request.headers.get("authorization") == "Bearer for userinfo" else (401, {})
 
     def _log_in(self, asked: dict[str, str]) -> tuple[int, dict[str, str], bytes]:
-        """The page, on which somebody has just logged in."""
+        """Serve the authorization endpoint as if the user had just logged in."""
         assert (asked["client_id"], asked["response_type"], asked["code_challenge_method"]) == (CLIENT, "code", "S256")
         code = secrets.token_hex(8)
         self._codes[code] = asked

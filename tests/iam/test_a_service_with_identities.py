@@ -86,7 +86,7 @@ class Site:
             client.put(key, value)
 
     def token_for(self, name: str, role: str) -> str:
-        """Of a machine with this role for all VMs."""
+        """Return the token of a service account that has this role for all VMs."""
         self.ann.does("iam", "user", "add", name, "--machine")
         self.ann.does("iam", "bind", name, role, "default")
         token = self.ann.does("token", "create", "--user", name).strip()
@@ -104,7 +104,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.stop()
 
 
-def test_what_each_role_may_do(site: Site) -> None:
+def test_each_role_is_allowed_exactly_its_own_requests(site: Site) -> None:
     calls = {
         "read": ("GET", "/v1/vms"),
         "start": ("POST", "/v1/vms/web1/start"),
@@ -189,7 +189,7 @@ def test_without_a_token_only_health_checks_and_the_schema_are_readable(site: Si
         assert site.vms.ask("", "GET", path)[0] == 200
 
 
-def test_a_stream_of_events_ends_with_the_right_to_read_it(site: Site) -> None:
+def test_an_event_stream_ends_when_its_permission_is_revoked(site: Site) -> None:
     token = site.token_for("listener", "viewer")
     with site.vms.listen(token) as events:
         assert events.readline() == b"event: live\r\n"

@@ -195,7 +195,7 @@ def test_metrics_count_only_the_callers_vms(site: Site) -> None:
 
 
 @pytest.mark.parametrize("app", ["api", "iam"])
-def test_the_document_has_what_generators_need(site: Site, app: str) -> None:
+def test_the_openapi_document_has_what_client_generators_need(site: Site, app: str) -> None:
     document = site.documents[app]
     calls = [call for methods in document["paths"].values() for call in methods.values()]
     titles = [schema["title"] for schema in document["components"]["schemas"].values()]

@@ -83,7 +83,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.stop()
 
 
-def test_changes_and_refusals_say_who_what_and_from_where(site: Site) -> None:
+def test_changes_and_refusals_are_logged_with_user_action_and_address(site: Site) -> None:
     site.ann.does("iam", "user", "add", "bob", "--machine")
     site.ann.does("iam", "bind", "bob", "operator", "default")
     bob = site.ann.does("token", "create", "--user", "bob").strip()

@@ -1,4 +1,4 @@
-"""What is known of a change when the store's answer to it was lost."""
+"""The outcome of an IAM change when the store's response is lost."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ LOST, AWAY = OutcomeUnknown("no answer in time"), Unavailable("there is no leade
 
 
 class Store:
-    """Answers transactions as it is told, one after the other. ``logged``: the change of number 7."""
+    """A store with scripted responses to transactions. ``logged`` is entry 7 of the change log."""
 
     def __init__(self, *answers: bool | ClientError, logged: Change | None = None) -> None:
         self.answers = [*answers]
@@ -40,20 +40,20 @@ def written(store: Store) -> bool:
     return asyncio.run(write_once(store, Txn(), OURS))  # type: ignore[arg-type]
 
 
-def test_an_answer_is_believed() -> None:
+def test_a_definite_store_response_decides_the_outcome_of_a_change() -> None:
     assert written(Store(True))
     assert not written(Store(False))
     with pytest.raises(Unavailable):
         written(Store(AWAY))
 
 
-def test_after_a_lost_answer_the_number_tells_whose_change_it_was() -> None:
+def test_after_a_lost_response_the_change_log_decides_the_outcome() -> None:
     assert written(Store(LOST, True))
     assert written(Store(LOST, False, logged=OURS))
     assert not written(Store(LOST, False, logged=THEIRS))
     assert not written(Store(LOST, False))
 
 
-def test_what_is_unknown_stays_so_although_the_second_attempt_was_certainly_in_vain() -> None:
+def test_the_outcome_stays_unknown_if_the_retry_finds_the_store_unavailable() -> None:
     with pytest.raises(OutcomeUnknown):
         written(Store(LOST, AWAY))

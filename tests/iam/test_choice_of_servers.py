@@ -1,4 +1,4 @@
-"""Which of several identity servers a command, or the console, gets its answer from."""
+"""Failover of the CLI and the console between identity servers."""
 
 import asyncio
 import contextlib
@@ -22,8 +22,8 @@ DONE = (200, {"name": "shop"})
 
 
 @contextlib.asynccontextmanager
-async def answering(answers):
-    """The addresses of servers that answer so; which of them were asked, and which were probed."""
+async def scripted_servers(answers):
+    """Start scripted servers. Yield their addresses, and the lists of those that were asked and probed."""
     asked, probed = [], []
 
     async def answer(number, reader, writer):
@@ -46,10 +46,10 @@ async def answering(answers):
 
 
 def change(answers):
-    """What comes of a change when each server answers so, and which of them were asked."""
+    """Send a change to scripted servers. Return its result and the servers that received it."""
 
     async def main():
-        async with answering(answers) as (urls, asked, _):
+        async with scripted_servers(answers) as (urls, asked, _):
             try:
                 return str(await ask(urls, "", "PUT", "/v1/projects/shop", {}, timeout_s=10)), asked
             except Refused as refused:
@@ -59,11 +59,11 @@ def change(answers):
 
 
 async def sign_in(answers):
-    async with answering(answers) as (urls, _, _):
+    async with scripted_servers(answers) as (urls, _, _):
         return await IdentityService([*map(parse_url, urls)]).log_in("ann", "correct horse")
 
 
-def test_a_server_that_has_lost_the_store_leaves_it_to_another_one() -> None:
+def test_a_change_goes_to_the_next_server_if_the_first_has_lost_the_store() -> None:
     assert change([AWAY, DONE]) == ("{'name': 'shop'}", [0, 1])
 
 
@@ -71,7 +71,7 @@ def test_without_a_store_no_server_is_asked_twice() -> None:
     assert change([AWAY, AWAY]) == ("no store", [0, 1])
 
 
-def test_what_one_server_refuses_no_other_one_is_asked() -> None:
+def test_a_forbidden_request_is_not_retried_on_another_server() -> None:
     assert change([FORBIDDEN, DONE]) == ("bob may not", [0])
 
 
@@ -84,15 +84,15 @@ def test_the_console_signs_in_at_another_server(first) -> None:
     assert asyncio.run(sign_in([first, TOKENS])).access_token == "a"
 
 
-def test_the_console_does_not_take_a_lost_store_for_a_wrong_password() -> None:
+def test_the_console_does_not_report_a_store_outage_as_a_wrong_password() -> None:
     with pytest.raises(Problem, match="no identity server answers"):
         asyncio.run(sign_in([AWAY]))
 
 
-def test_a_silent_server_is_left_alone_for_a_while_and_then_first_again() -> None:
+def test_an_unresponsive_server_is_tried_last_until_it_recovers() -> None:
     async def main():
         answers, now_s = [FROZEN, DONE], 0.0
-        async with answering(answers) as (urls, _, probed):
+        async with scripted_servers(answers) as (urls, _, probed):
             first, second = map(parse_url, urls)
             breaker = CircuitBreaker([first, second], now=lambda: now_s)
             assert await breaker.in_order() == await breaker.in_order() == [second, first]

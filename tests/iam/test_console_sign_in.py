@@ -70,7 +70,7 @@ def kind_of(answer: httpx.Response) -> str:
     return str(answer.json()["type"]).rpartition(":")[2]
 
 
-def test_a_second_factor_from_the_command_line(site: Site, tmp_path: Path) -> None:
+def test_a_second_factor_works_on_the_command_line(site: Site, tmp_path: Path) -> None:
     add_person(site, "bob")
     bob = User(tmp_path, site.store)
     bob.log_in("bob", PASSWORD, site.iam)
@@ -100,7 +100,7 @@ def test_a_second_factor_from_the_command_line(site: Site, tmp_path: Path) -> No
     assert site.log_in("bob", "battery staple").is_success
 
 
-def test_a_second_factor_in_the_console(site: Site, browser: Browser) -> None:
+def test_a_second_factor_works_in_the_console(site: Site, browser: Browser) -> None:
     name = "Eve+x_example.org#EXT#@tenant.example"
     add_person(site, name)
     assert browser.sign_in(name).status_code == 303
@@ -159,7 +159,7 @@ def test_a_sign_in_link_works_once(site: Site, browser: Browser) -> None:
     assert browser.get("/vms").status_code == 200
 
 
-def test_sign_in_through_a_provider(site: Site, browser: Browser) -> None:
+def test_console_sign_in_works_through_a_provider(site: Site, browser: Browser) -> None:
     with OpenIdProvider().serving() as provider, Browser(site) as other:
         provider.person["preferred_username"] = "Carol_example.org#EXT#@tenant.example"
         settings = {"issuer": provider.url, "client_id": CLIENT, "client_secret": SECRET, "make_users": True}

@@ -171,7 +171,7 @@ def test_login_over_tls_needs_the_ca(ann: User, iam_store: Store, tmp_path: Path
         server.process.stop()
 
 
-def test_tokens_are_renewed_by_themselves(ann: User) -> None:
+def test_an_expired_access_token_is_refreshed_automatically(ann: User) -> None:
     path = ann.directory / "plasma" / "credentials.json"
     before = json.loads(path.read_text())
     path.write_text(json.dumps(before | {"expires_s": 0}))
@@ -180,7 +180,7 @@ def test_tokens_are_renewed_by_themselves(ann: User) -> None:
     assert after["refresh_token"] != before["refresh_token"]
 
 
-def test_wrong_passwords_and_the_last_administrator(ann: User, server: IamServer) -> None:
+def test_wrong_passwords_and_removing_the_last_administrator_are_refused(ann: User, server: IamServer) -> None:
     for name in ("ann", "nobody"):
         wrong = ann.plasma("login", name, "--server", server.url, "--password-file", "-", input="wrong password")
         assert "wrong user name or password" in wrong.stderr
@@ -193,7 +193,7 @@ def test_wrong_passwords_and_the_last_administrator(ann: User, server: IamServer
     )
 
 
-def test_api_tokens(ann: User) -> None:
+def test_api_tokens_are_created_listed_without_their_secret_and_revoked(ann: User) -> None:
     ann.does("iam", "user", "add", "backup", "--machine")
     token = json.loads(ann.does("token", "create", "--user", "backup", "-o", "json"))
     assert token["token"].startswith("plasma-api_")

@@ -1,4 +1,4 @@
-"""Hashes take long on purpose: whoever would wait in vain is told so at once."""
+"""Password hashing is slow by design, so a login that would time out in the queue is refused at once."""
 
 import asyncio
 
@@ -8,7 +8,7 @@ from plasmacloud.iam.passwords import MAX_CHARS, Passwords, TooManyLogins
 from plasmacloud.iam.plans import IamError
 
 
-def test_nobody_waits_longer_than_clients_do() -> None:
+def test_password_checks_beyond_the_queue_time_limit_are_refused() -> None:
     async def main(longest_wait_s: float) -> list[object]:
         passwords = Passwords(64, longest_wait_s)
         try:
@@ -35,7 +35,7 @@ def test_nobody_waits_longer_than_clients_do() -> None:
     ],
     ids=["longest", "late-difference", "other-keyboard", "nul", "megabyte"],
 )
-def test_every_character_counts(chosen, typed, right) -> None:
+def test_every_character_of_a_password_is_significant(chosen, typed, right) -> None:
     passwords = Passwords(64)
     hashed = asyncio.run(passwords.hash(chosen))
     assert hashed.startswith("$argon2id$")
@@ -43,7 +43,7 @@ def test_every_character_counts(chosen, typed, right) -> None:
     passwords.close()
 
 
-def test_what_is_no_hash_lets_nobody_in_and_what_is_no_password_gets_none() -> None:
+def test_invalid_hashes_never_match_and_invalid_password_lengths_are_refused() -> None:
     passwords = Passwords(64)
     for hashed in ("", "correct horse", "$argon2id$v=19$m=64"):
         assert not asyncio.run(passwords.is_right("correct horse", hashed))

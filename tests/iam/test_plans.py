@@ -1,4 +1,4 @@
-"""What changes of identities write, and what is refused."""
+"""The records that IAM changes write, and the changes that are refused."""
 
 import msgspec
 import pytest
@@ -44,7 +44,7 @@ def test_the_last_administrator_cannot_be_locked_out(here: Installation) -> None
     check_administrators(here.found, ways["unbound"])
 
 
-def test_whoever_comes_later_by_the_same_name_inherits_nothing(here: Installation) -> None:
+def test_a_recreated_user_inherits_no_roles_groups_or_tokens(here: Installation) -> None:
     here.write(plans.add_user(here.directory, "bob", hashed="x", machine=False, now_s=NOW_S))
     before = here.directory.users["bob"]
     here.write(plans.put_group(here.directory, "ops", ("ann", "bob")))
@@ -56,7 +56,7 @@ def test_whoever_comes_later_by_the_same_name_inherits_nothing(here: Installatio
     assert here.directory.groups["ops"].members == ("ann",)
 
 
-def test_names_that_are_refused(here: Installation) -> None:
+def test_invalid_duplicate_and_unknown_names_are_refused(here: Installation) -> None:
     for name in ("", "Ann", "a/b", "group:ops", "a" * 129, "*", "ann\n", "-a"):
         with pytest.raises(BadName):
             plans.add_user(here.directory, name, hashed="x", machine=False, now_s=NOW_S)
@@ -67,7 +67,7 @@ def test_names_that_are_refused(here: Installation) -> None:
             plans.bind(here.directory, EVERYWHERE, subject, Role.VIEWER)
 
 
-def test_the_next_key_is_known_before_it_signs_and_the_last_one_stays_a_while() -> None:
+def test_key_rotation_publishes_the_new_key_early_and_retains_the_old_key() -> None:
     here = Installation()
     here.found = {}
     here.write(rotate(here.directory.keys, NOW_S))
@@ -89,7 +89,7 @@ def test_the_next_key_is_known_before_it_signs_and_the_last_one_stays_a_while() 
     assert records.SIGNING_KEYS + first not in here.found
 
 
-def test_a_refresh_token_is_good_once_but_for_a_lost_answer() -> None:
+def test_a_refresh_token_is_single_use_except_after_a_lost_response() -> None:
     first, second, third, fourth = (secret_tokens.make_token(secret_tokens.REFRESH, "0" * 24) for _ in range(4))
     session = Session(user="ann", epoch="e1", digest=first.digest)
     after = rotated(session, first, second, NOW_S)

@@ -1,4 +1,4 @@
-"""What the console believes about a request that has passed a reverse proxy, and other applications' cookies."""
+"""The console's handling of forwarded headers, sub-paths and other applications' cookies."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ def seen(peer: str, headers: dict[str, str], public_url: str = "", path: str = "
     return as_sent_by_browser(scope, make_proxy_settings("10.0.0.4/30", public_url))
 
 
-def test_only_a_trusted_proxy_is_believed() -> None:
+def test_forwarded_headers_are_accepted_only_from_a_trusted_proxy() -> None:
     found = seen("10.0.0.5", FORWARDED)
     assert (public_url_of(found, "/"), found["client"][0], PROXIED in found) == (
         "https://cloud.example/",
@@ -51,12 +51,12 @@ def test_the_sub_path_is_removed_if_it_is_there(path: str, inside: str) -> None:
 @pytest.mark.parametrize(
     "url", ["cloud.example", "ftp://a", 'https://a/"x', "https://a/../b", "https://u@a", "https://[", "https://a?b"]
 )
-def test_invalid_public_urls(url: str) -> None:
+def test_invalid_public_urls_are_refused(url: str) -> None:
     with pytest.raises(ConfigError, match="--public-url"):
         make_proxy_settings(public_url=url)
 
 
-def test_only_links_are_moved_and_never_text() -> None:
+def test_the_base_path_is_added_to_local_links_but_not_to_text() -> None:
     def page(base: str) -> bytes:
         return el(
             "p", el("a", ' href="/x"', href=f"{base}/vms"), el("a", href="//other"), el("a", href="#main")

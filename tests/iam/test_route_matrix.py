@@ -128,7 +128,9 @@ def test_every_route_declares_what_it_needs(apps: dict[str, Litestar], app: str)
 
 
 @pytest.mark.parametrize("app", MAKERS)
-def test_every_route_against_every_role(here: Installation, apps: dict[str, Litestar], app: str) -> None:
+def test_every_route_admits_exactly_the_roles_that_have_its_permission(
+    here: Installation, apps: dict[str, Litestar], app: str
+) -> None:
     tokens = {name: here.token(sub=name) for name in (*PEOPLE, "no-role")}
     wrong = []
     for operation in operations(apps[app]):

@@ -18,7 +18,7 @@ def code(at_s: int) -> str:
 
 
 @pytest.mark.parametrize(("at_s", "digits"), [(59, "287082"), (1111111109, "081804"), (20000000000, "353130")])
-def test_the_vectors_of_rfc_6238(at_s: int, digits: str) -> None:
+def test_the_test_vectors_of_rfc_6238_are_accepted(at_s: int, digits: str) -> None:
     assert attempt(FACTOR, f"{digits[:3]} {digits[3:]}", at_s)[1] is Outcome.ACCEPTED
 
 

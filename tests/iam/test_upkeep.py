@@ -1,9 +1,9 @@
-"""What identity servers do unasked."""
+"""The periodic housekeeping of identity servers."""
 
 from plasmacloud.iam.housekeeping import EVERY_S, is_due
 
 
-def test_one_of_them_says_that_they_are_there() -> None:
+def test_the_service_heartbeat_is_due_when_the_last_one_is_old_or_in_the_future() -> None:
     assert not is_due(1000.0, 1000.0 + EVERY_S / 2), "another one has"
     assert is_due(1000.0, 1000.0 + EVERY_S)
     assert is_due(0.0, 1000.0)

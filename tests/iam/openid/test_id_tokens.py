@@ -1,4 +1,4 @@
-"""Which ID tokens are believed (OpenID Connect Core, 3.1.3.7). They are made by joserfc."""
+"""Validation of ID tokens (OpenID Connect Core, 3.1.3.7). The tokens are created by joserfc."""
 
 import hmac
 import json
@@ -44,11 +44,11 @@ def refusal(token: str, expected: Expected = EXPECTED) -> str:
     ("algorithm", "key"), [("RS256", RSA), ("PS256", RSA), ("RS512", RSA), ("ES256", EC), ("EdDSA", ED)]
 )
 @pytest.mark.filterwarnings("ignore:EdDSA is deprecated")
-def test_good_tokens(algorithm: str, key: Key) -> None:
+def test_a_valid_token_is_accepted_with_each_algorithm(algorithm: str, key: Key) -> None:
     assert read_id_token(signed(algorithm, key, email="a@b"), KEYS, EXPECTED, NOW_S)["email"] == "a@b"
 
 
-def test_what_is_allowed_to_differ() -> None:
+def test_permitted_variations_of_the_claims_are_accepted() -> None:
     without_nonce = Expected(issuer=EXPECTED.issuer, client_id="plasma", nonce=None)
     for token, expected in (
         (signed(aud=["plasma"]), EXPECTED),
@@ -81,11 +81,11 @@ def test_what_is_allowed_to_differ() -> None:
         ({"exp": "soon"}, "lacks required claims"),
     ],
 )
-def test_claims_that_are_refused(claims: dict[str, Any], why: str) -> None:
+def test_invalid_claims_are_refused_with_the_reason(claims: dict[str, Any], why: str) -> None:
     assert why in refusal(signed(**claims))
 
 
-def test_signatures_that_prove_nothing() -> None:
+def test_missing_and_forged_signatures_are_refused() -> None:
     unsigned = f"{encoded({'alg': 'none'})}.{encoded(CLAIMS)}."
     assert "is not accepted" in refusal(unsigned)
     signing = f"{encoded({'alg': 'HS256', 'kid': 'rsa'})}.{encoded(CLAIMS)}"
@@ -101,12 +101,12 @@ def test_signatures_that_prove_nothing() -> None:
         assert refusal(nonsense + "?")
 
 
-def test_a_key_that_is_not_published_may_be_new() -> None:
+def test_an_unpublished_signing_key_raises_unknown_key() -> None:
     with pytest.raises(UnknownKey):
         read_id_token(signed(key=ECKey.generate_key("P-256", {"kid": "new"})), KEYS, EXPECTED, NOW_S)
 
 
-def test_keys_for_other_purposes_are_left_out() -> None:
+def test_keys_that_are_not_for_signing_are_ignored() -> None:
     key = EC.as_dict(private=False)
     others = [key | {"use": "enc"}, key | {"key_ops": ["encrypt"]}, {"kty": "oct", "k": "AAAA"}, "no key"]
     assert read_keys(json.dumps({"keys": [*others, key]}).encode()) == [key]
@@ -133,7 +133,9 @@ ODD_KEYS = st.builds(
 
 
 @given(HEADERS | JSON, JSON, st.binary(max_size=70), st.lists(ODD_KEYS | JSON, max_size=3))
-def test_nonsense_is_refused_and_nothing_else(header: object, claims: object, signature: bytes, odd: list[Any]) -> None:
+def test_a_malformed_token_raises_only_login_refused(
+    header: object, claims: object, signature: bytes, odd: list[Any]
+) -> None:
     keys = read_keys(json.dumps({"keys": [*odd, EC.as_dict(private=False)]}).encode())
     token = f"{encoded(header)}.{encoded(claims)}.{urlsafe_b64encode(signature).rstrip(b'=').decode()}"
     with pytest.raises(LoginRefused):

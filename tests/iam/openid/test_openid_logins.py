@@ -82,7 +82,7 @@ def logging_in(user: User, server: IamServer, *flags: str) -> Iterator[Login]:
 
 
 def browse(url: str) -> str:
-    """What the user sees in the end; redirects are followed."""
+    """Follow redirects and return the final page."""
     try:
         with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
             return str(answer.read().decode())

@@ -1,4 +1,4 @@
-"""Whom a provider's words log in, and what is written before. No name takes over what another person has."""
+"""The mapping of a provider's claims to users. A matching name never takes over another account."""
 
 from typing import Any
 
@@ -34,14 +34,14 @@ def log_in(here: Installation, claims: dict[str, Any], **changed: Any) -> str:
     return name
 
 
-def test_somebody_stays_himself_whatever_he_is_called(here: Installation) -> None:
+def test_a_user_is_identified_by_subject_and_not_by_name(here: Installation) -> None:
     assert log_in(here, CAROL) == "carol"
     assert log_in(here, CAROL | {"preferred_username": "ann"}) == "carol"
     with pytest.raises(LoginRefused, match="carol is linked to a different account"):
         log_in(here, {"sub": "u2", "preferred_username": "carol"})
 
 
-def test_a_local_user_is_taken_over_by_nobody(here: Installation) -> None:
+def test_a_provider_login_reaches_a_local_user_only_after_linking(here: Installation) -> None:
     with pytest.raises(LoginRefused, match="is not linked to corp"):
         log_in(here, {"sub": "u1", "preferred_username": "ann"})
     here.write(plans.link_user(here.directory, "ann", "corp"))
@@ -73,12 +73,14 @@ def test_a_service_account_does_not_log_in(here: Installation) -> None:
         (CAROL, {"make_users": False}, "there is no such user"),
     ],
 )
-def test_who_is_refused(here: Installation, claims: dict[str, Any], changed: dict[str, Any], why: str) -> None:
+def test_an_unacceptable_provider_login_is_refused_with_the_reason(
+    here: Installation, claims: dict[str, Any], changed: dict[str, Any], why: str
+) -> None:
     with pytest.raises(LoginRefused, match=why):
         log_in(here, claims, **changed)
 
 
-def test_only_groups_that_were_named_follow_the_provider(here: Installation) -> None:
+def test_only_configured_groups_are_synchronized_from_the_provider(here: Installation) -> None:
     for group in ("ops", "admins"):
         here.write(plans.put_group(here.directory, group, ("ann",)))
     groups = {"/Cloud Team": "ops", "gone": "deleted"}
@@ -91,7 +93,7 @@ def test_only_groups_that_were_named_follow_the_provider(here: Installation) -> 
     assert here.directory.groups["admins"].members == ("ann",)
 
 
-def test_a_secret_never_goes_to_another_issuer(here: Installation) -> None:
+def test_changing_the_issuer_drops_the_client_secret(here: Installation) -> None:
     secret = records.PROVIDER_SECRETS + "corp"
     assert secret not in plans.put_provider(here.directory, msgspec.structs.replace(CORP, scope="openid"), None)
     for changed in ({"issuer": "https://elsewhere.example"}, {"client_id": "other"}):
@@ -100,7 +102,7 @@ def test_a_secret_never_goes_to_another_issuer(here: Installation) -> None:
         assert plans.put_provider(here.directory, moved, "new")[secret] == ProviderSecret(secret="new")
 
 
-def test_the_last_administrators_provider_stays(here: Installation) -> None:
+def test_the_provider_of_the_last_administrator_cannot_be_removed(here: Installation) -> None:
     log_in(here, CAROL)
     here.give("carol", EVERYWHERE, Role.ADMIN)
     assert here.directory.administrators() == ["carol"]

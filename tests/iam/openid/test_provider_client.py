@@ -31,7 +31,7 @@ def always(status: int, body: bytes = b"", **headers: str) -> ANSWERS:
 
 
 def log_in(corp: OpenIdProvider, secret: str = SECRET, ca: str = "") -> str:
-    """By the device flow, under which name."""
+    """Log in by the device flow and return the user name."""
 
     async def main() -> str:
         client = ProviderClient(Provider(name="corp", issuer=corp.url, client_id=CLIENT, ca=ca))
@@ -98,19 +98,19 @@ def test_user_info_about_another_subject_is_not_trusted(corp: OpenIdProvider) ->
         log_in(corp)
 
 
-def test_a_wrong_secret(corp: OpenIdProvider) -> None:
+def test_a_wrong_client_secret_is_reported_without_being_quoted(corp: OpenIdProvider) -> None:
     with pytest.raises(ProviderFailed, match="rejected the client credentials") as failed:
         log_in(corp, "wrong secret")
     assert "--client-secret-file" in str(failed.value.hint)
     assert "wrong secret" not in f"{failed.value} {failed.value.hint}"
 
 
-def test_a_provider_that_wants_the_secret_in_the_form(corp: OpenIdProvider) -> None:
+def test_login_works_with_client_secret_post(corp: OpenIdProvider) -> None:
     corp.metadata = {"token_endpoint_auth_methods_supported": ["client_secret_post"]}
     assert log_in(corp) == "Carol"
 
 
-def test_a_provider_with_a_private_ca(tmp_path: Path) -> None:
+def test_a_provider_with_a_private_ca_is_trusted_only_with_its_ca_file(tmp_path: Path) -> None:
     init_authority(tmp_path)
     issue(tmp_path, "login", ["127.0.0.1"])
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -146,7 +146,7 @@ def test_provider_metadata_is_validated() -> None:
             read_metadata(described(**changed), issuer)
 
 
-def test_issuers() -> None:
+def test_an_issuer_must_be_a_plain_https_or_loopback_url() -> None:
     for good in ("https://login.example/realms/x", "http://127.0.0.1:8080", "http://localhost:8080"):
         assert check_issuer(good) == good
     for bad in (
