@@ -16,7 +16,7 @@ from plasmacloud.operations.backup.sources import StoreSource
 from support.cli import Cli
 
 
-def test_a_backup_is_proven_and_can_begin_a_store(kv: Cli, tmp_path: Path) -> None:
+def test_a_backup_is_verified_and_restored_into_a_new_store(kv: Cli, tmp_path: Path) -> None:
     folder, key = tmp_path / "backups", str(tmp_path / "key")
     assert kv("kv", "put", "backup/a", "secret of mine").exit_code == 0
     assert kv("backup", "key", key).exit_code == 0
@@ -44,7 +44,7 @@ def test_a_backup_is_proven_and_can_begin_a_store(kv: Cli, tmp_path: Path) -> No
     assert (tmp_path / "r1" / "member.json").exists()
 
 
-def test_a_backup_that_lacks_something_is_found_out(kv: Cli, tmp_path: Path) -> None:
+def test_an_incomplete_or_altered_backup_is_detected(kv: Cli, tmp_path: Path) -> None:
     assert kv("backup", "run", str(tmp_path), "--no-trial").exit_code == 0
     folder = Folder(tmp_path)
     (backup,) = folder.backups()

@@ -26,13 +26,13 @@ def history(tmp_path: Path) -> Path:
     return path
 
 
-def test_linearizable_is_0(history: Path) -> None:
+def test_a_linearizable_history_exits_0(history: Path) -> None:
     ran = CliRunner().invoke(check_history, [str(history)])
     assert ran.exit_code == 0, ran.output
     assert ran.output.startswith("linearizable: 2 operations (0 of unknown outcome) on 1 keys, model register")
 
 
-def test_not_linearizable_is_1_and_is_explained(history: Path, tmp_path: Path) -> None:
+def test_a_non_linearizable_history_exits_1_with_an_explanation(history: Path, tmp_path: Path) -> None:
     history.write_text(GOOD.replace(":read\t4", ":read\t5"))
     page = tmp_path / "page.html"
     ran = CliRunner().invoke(check_history, [str(history), "--html", str(page)])
@@ -42,27 +42,27 @@ def test_not_linearizable_is_1_and_is_explained(history: Path, tmp_path: Path) -
     assert "<svg" in page.read_text()
 
 
-def test_a_page_that_cannot_be_written_is_named(history: Path, tmp_path: Path) -> None:
+def test_an_unwritable_html_path_is_reported(history: Path, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot write"):
         CliRunner().invoke(
             check_history, [str(history), "--html", str(tmp_path / "none" / "page.html")], catch_exceptions=False
         )
 
 
-def test_not_decided_is_4(history: Path) -> None:
+def test_an_undecided_search_exits_4(history: Path) -> None:
     ran = CliRunner().invoke(check_history, [str(history), "--max-steps", "1"])
     assert ran.exit_code == 4
     assert "unknown, search stopped after more than 1 steps" in ran.output
 
 
-def test_files_as_people_save_them(history: Path) -> None:
+def test_files_with_a_bom_utf_16_or_crlf_are_accepted(history: Path) -> None:
     for encoding in ("utf-8-sig", "utf-16"):
         history.write_bytes(GOOD.replace("\n", "\r\n").encode(encoding))
         ran = CliRunner().invoke(check_history, [str(history)])
         assert ran.exit_code == 0, ran.output
 
 
-def test_what_is_no_history_has_an_exit_code_of_its_own(history: Path) -> None:
+def test_an_invalid_history_file_exits_8(history: Path) -> None:
     for text in ("dear diary\n", "", "0 :invoke :write 1\n"):
         history.write_text(text)
         ran = CliRunner().invoke(check_history, [str(history)])
@@ -70,7 +70,7 @@ def test_what_is_no_history_has_an_exit_code_of_its_own(history: Path) -> None:
         assert ran.exception.exit_code == 8
 
 
-def test_the_labs_own_files(tmp_path: Path) -> None:
+def test_history_files_written_by_the_lab_can_be_checked(tmp_path: Path) -> None:
     def attempt(seq: int, kind: Kind, **facts: object) -> RegisterOp:
         begin_ns = 10 * seq
         return RegisterOp(1, 0, seq, "n1", "lab-register/0", kind, begin_ns, begin_ns + 5, Outcome.OK, **facts)

@@ -1,4 +1,4 @@
-"""Which Python ``./dev`` makes its virtual environment with: made-up interpreters, the real script."""
+"""The real ``./dev`` script chooses among fake Python interpreters."""
 
 import subprocess
 from pathlib import Path
@@ -22,7 +22,7 @@ def find_python(path: str, python: str = "") -> subprocess.CompletedProcess[str]
 
 
 def interpreter(directory: Path, name: str, kind: str) -> Path:
-    """One that says of itself what ``kind_of`` would find out; without a kind it is too old."""
+    """Create a fake interpreter that reports this kind to ``kind_of``. An empty kind means that it is too old."""
     directory.mkdir(exist_ok=True)
     made = directory / name
     made.write_text(f"#!/bin/bash\n[ -n '{kind}' ] && echo {kind}\n")
@@ -30,19 +30,19 @@ def interpreter(directory: Path, name: str, kind: str) -> Path:
     return made
 
 
-def test_an_optimised_interpreter_is_taken_before_a_plain_one_that_comes_first(tmp_path: Path) -> None:
+def test_an_optimised_interpreter_is_preferred_regardless_of_path_order(tmp_path: Path) -> None:
     interpreter(tmp_path / "from source", "python3.11", "plain")
     packaged = interpreter(tmp_path / "packaged", "python3.11", "optimised")
     assert find_python(f"{tmp_path}/from source:{tmp_path}/packaged").stdout == f"{packaged}\n"
 
 
-def test_the_version_that_is_tested_most_counts_more_than_speed(tmp_path: Path) -> None:
+def test_python_3_11_is_preferred_to_an_optimised_newer_version(tmp_path: Path) -> None:
     plain = interpreter(tmp_path / "bin", "python3.11", "plain")
     interpreter(tmp_path / "bin", "python3.13", "optimised")
     assert find_python(str(tmp_path / "bin")).stdout == f"{plain}\n"
 
 
-def test_one_without_pip_or_too_old_is_passed_over(tmp_path: Path) -> None:
+def test_an_interpreter_that_is_too_old_or_lacks_pip_is_skipped(tmp_path: Path) -> None:
     interpreter(tmp_path / "bin", "python3.11", "without-pip")
     interpreter(tmp_path / "bin", "python3.12", "")
     last = interpreter(tmp_path / "bin", "python3.14", "plain")
@@ -54,7 +54,7 @@ def test_an_interpreter_without_pip_is_used_if_there_is_no_other(tmp_path: Path)
     assert find_python(str(tmp_path / "bin")).stdout == f"{only}\n"
 
 
-def test_a_named_interpreter_is_taken_whatever_it_is(tmp_path: Path) -> None:
+def test_an_explicitly_chosen_interpreter_overrides_the_search(tmp_path: Path) -> None:
     interpreter(tmp_path / "bin", "python3.11", "optimised")
     named = interpreter(tmp_path / "mine", "python", "plain")
     assert find_python(str(tmp_path / "bin"), python=str(named)).stdout == f"{named}\n"

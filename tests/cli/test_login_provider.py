@@ -1,4 +1,4 @@
-"""What a browser brings back, and how often a command asks whether somebody has logged in elsewhere."""
+"""The CLI's side of OpenID logins: callback validation, and polling in the device flow."""
 
 import asyncio
 from typing import Any
@@ -13,13 +13,13 @@ ISSUER = "https://login.example"
 PAGE = {"issuer": ISSUER, "issuer_in_response": True}
 
 
-def test_the_challenge_of_rfc_7636() -> None:
-    """Its appendix B."""
+def test_the_pkce_challenge_matches_the_example_in_rfc_7636() -> None:
+    """The values are from appendix B."""
     verifier = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"
     assert Secrets("", "", verifier).challenge == "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM"
 
 
-def test_only_the_answer_to_this_login_counts() -> None:
+def test_a_callback_with_a_wrong_state_or_repeated_parameters_is_ignored() -> None:
     assert read_answer("/callback?code=c&state=s", "s") == {"code": "c", "state": "s"}
     for other in (
         "/callback",
@@ -32,7 +32,7 @@ def test_only_the_answer_to_this_login_counts() -> None:
     assert read_answer("/callback?code=c&code=d&state=s", "s") is None, "nothing comes twice (RFC 6749, 3.1)"
 
 
-def test_who_has_answered() -> None:
+def test_a_callback_from_another_issuer_is_refused() -> None:
     """RFC 9207, 2.4."""
     assert check_answer({"code": "c", "iss": ISSUER}, PAGE) == "c"
     assert check_answer({"code": "c"}, PAGE | {"issuer_in_response": False}) == "c"
@@ -41,7 +41,7 @@ def test_who_has_answered() -> None:
             check_answer(answer, PAGE | {"issuer_in_response": promised})
 
 
-def test_a_refusal_is_told_without_what_a_terminal_would_obey() -> None:
+def test_control_characters_in_a_provider_error_are_escaped() -> None:
     answer = {"error": "access_denied", "error_description": "No \x1b[31mway", "iss": ISSUER}
     with pytest.raises(NotLoggedIn, match=r"No \\x1b\[31mway"):
         check_answer(answer, PAGE)
@@ -51,8 +51,8 @@ def refused(kind: str) -> Refused:
     return Refused("iam", 400, {"type": f"urn:plasma:problem:{kind}"})
 
 
-def test_how_often_it_asks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """RFC 8628, 3.5: five seconds more from each `slow_down` on."""
+def test_the_device_flow_polls_more_slowly_after_slow_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each `slow_down` adds five seconds to the interval (RFC 8628, 3.5)."""
     pauses = []
     pending, slower = refused("authorization-pending"), refused("slow-down")
     lost = Unanswered("", unknown=True)

@@ -25,7 +25,7 @@ from support.wait import DEADLINE_S, wait_until
 
 
 class Hook(ThreadingHTTPServer):
-    """Keeps what is posted to it; refuses the first ``refuses`` requests."""
+    """A webhook that records its requests and refuses the first ``refuses`` of them."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Request)
@@ -53,7 +53,7 @@ class _Request(BaseHTTPRequestHandler):
 
 
 class _MailRequest(socketserver.StreamRequestHandler):
-    """As much of SMTP as it takes to get a message."""
+    """A minimal SMTP server that accepts one message."""
 
     def handle(self) -> None:
         self.wfile.write(b"220 here\r\n")

@@ -60,7 +60,7 @@ def test_a_dry_run_shows_everything_and_changes_nothing(plasma: Cli, survivor: P
     assert len(body["commands"]) == 5
 
 
-def test_without_a_terminal_it_refuses_to_go_on_unasked(plasma: Cli, survivor: Path) -> None:
+def test_recover_without_a_terminal_requires_yes(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), input="n1\n")
     assert result.exit_code == ExitCode.CONFIG
     assert "--yes" in result.stderr
@@ -69,7 +69,7 @@ def test_without_a_terminal_it_refuses_to_go_on_unasked(plasma: Cli, survivor: P
 
 
 @pytest.mark.parametrize(("answer", "done"), [("n1\n", True), ("yes\n", False), ("", False)])
-def test_it_asks_for_the_name_of_the_member(
+def test_recover_is_confirmed_by_typing_the_member_name(
     plasma: Cli, survivor: Path, monkeypatch: pytest.MonkeyPatch, answer: str, done: bool
 ) -> None:
     import click.testing
@@ -81,7 +81,7 @@ def test_it_asks_for_the_name_of_the_member(
     assert (read_owner(survivor) != old) is done
 
 
-def test_recover_says_what_to_type_next_and_can_be_repeated(plasma: Cli, survivor: Path) -> None:
+def test_recover_prints_the_next_command_and_is_idempotent(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--yes")
     assert result.exit_code == 0, result.output
     owner = read_owner(survivor)
@@ -95,7 +95,7 @@ def test_recover_says_what_to_type_next_and_can_be_repeated(plasma: Cli, survivo
     assert read_owner(survivor) == owner
 
 
-def test_recover_in_json(plasma: Cli, survivor: Path) -> None:
+def test_recover_prints_its_result_as_json(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--yes", "-o", "json")
     body = json.loads(result.stdout)
     owner = read_owner(survivor)
@@ -115,7 +115,7 @@ def test_recover_refuses_a_running_member_and_foreign_directories(plasma: Cli, s
     assert plasma("chainfire", "recover", "--data-dir", str(tmp_path / "empty")).exit_code == ExitCode.CONFIG
 
 
-def test_recover_says_whom_it_asked(plasma: Cli, survivor: Path) -> None:
+def test_recover_lists_the_members_that_it_probed(plasma: Cli, survivor: Path) -> None:
     result = plasma("chainfire", "recover", "--data-dir", str(survivor), "--dry-run")
     assert "probed n2  no answer at 127.0.0.1:12 within 1.50s" in result.stdout
     assert "probed n3  no answer at 127.0.0.1:13" in result.stdout
@@ -143,7 +143,7 @@ def test_recover_refuses_while_a_majority_could_serve(plasma: Cli, tmp_path: Pat
         assert (tmp_path / "n1" / "member.json").read_bytes() != before
 
 
-def test_one_of_five_that_answers_is_no_majority(plasma: Cli, tmp_path: Path) -> None:
+def test_recover_proceeds_if_only_one_other_member_of_five_answers(plasma: Cli, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as alive:
         port = alive.getsockname()[1]
         members = ",".join(f"n{n}=127.0.0.1:{port if n == 2 else 10 + n}" for n in range(1, 6))
@@ -156,7 +156,7 @@ def test_one_of_five_that_answers_is_no_majority(plasma: Cli, tmp_path: Path) ->
 # --- snapshots -------------------------------------------------------------------------------------------------------
 
 
-def test_snapshot_status(plasma: Cli, saved: Path) -> None:
+def test_snapshot_status_shows_revision_key_count_and_size(plasma: Cli, saved: Path) -> None:
     result = plasma("chainfire", "snapshot", "status", str(saved))
     assert result.exit_code == 0, result.output
     head, row = result.stdout.splitlines()

@@ -36,7 +36,7 @@ def test_a_table_cell_never_holds_a_control_character(data: bytes) -> None:
 
 
 @given(st.text())
-def test_json_says_the_same_without_commands_for_the_terminal(text: str) -> None:
+def test_json_output_round_trips_and_escapes_control_characters(text: str) -> None:
     printed = io.StringIO()
     with contextlib.redirect_stdout(printed):
         emit({text: [text]}, "json")
@@ -45,13 +45,13 @@ def test_json_says_the_same_without_commands_for_the_terminal(text: str) -> None
 
 
 @given(st.binary(), st.binary())
-def test_different_bytes_look_different(a: bytes, b: bytes) -> None:
+def test_different_bytes_are_printed_differently(a: bytes, b: bytes) -> None:
     if a != b and _is_utf8(a) == _is_utf8(b):
         assert printable(a) != printable(b)
 
 
 @given(st.binary())
-def test_json_loses_nothing(data: bytes) -> None:
+def test_json_uses_base64_only_for_values_that_are_not_utf_8(data: bytes) -> None:
     shown = plain(data)
     if isinstance(shown, str):
         assert shown.encode() == data
@@ -69,7 +69,7 @@ def _is_utf8(data: bytes) -> bool:
 
 
 class Terminal(io.StringIO):
-    """Standard output of somebody who looks at it."""
+    """A standard output that claims to be a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -106,7 +106,7 @@ def test_a_table_that_does_not_fit_becomes_paragraphs(monkeypatch: pytest.Monkey
     assert len(screen.split("\n\n")) == 2
 
 
-def test_details_are_left_out_where_there_is_no_room_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detail_columns_are_omitted_on_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     def show() -> None:
         table(["GEN", "STEP", "WHOLE"], [[1, "x" * 24, "y" * 24]], details=["STEP"])
 
@@ -114,25 +114,25 @@ def test_details_are_left_out_where_there_is_no_room_for_them(monkeypatch: pytes
     assert shown_on_terminal(monkeypatch, 40, show).splitlines()[0].split() == ["GEN", "WHOLE"]
 
 
-def test_numbers_stand_to_the_right_and_a_column_of_gaps_does_not(capsys: pytest.CaptureFixture[str]) -> None:
+def test_numbers_are_right_aligned_and_empty_columns_are_left_aligned(capsys: pytest.CaptureFixture[str]) -> None:
     table(["SIZE", "GEN", "WHY"], [["1 B", 7, "-"], ["2 B", "-", "-"]])
     assert capsys.readouterr().out.splitlines() == ["SIZE  GEN  WHY", "1 B     7  -", "2 B     -  -"]
 
 
 @given(st.text(), st.integers(24, 200))
-def test_what_is_in_a_cell_stays_in_its_line(text: str, columns: int) -> None:
+def test_a_table_cell_never_spans_several_lines(text: str, columns: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         screen = shown_on_terminal(patch, columns, lambda: table(["A"], [[text]]))
     assert len(screen.split("\n")) == 3
     assert not any(char < " " or "\x7f" <= char <= "\x9f" for char in screen.replace("\n", ""))
 
 
-def test_a_value_on_a_terminal_keeps_its_lines_but_commands_nothing() -> None:
+def test_a_printed_value_keeps_newlines_but_escapes_control_sequences() -> None:
     assert readable(b"one\r\n\ttwo \\ \x1b[2J") == "one\n\ttwo \\ \\x1b[2J"
     assert readable(b"\xff\n") == r"\xff\x0a"
 
 
-def test_json_carries_the_name_of_a_file_that_is_not_text() -> None:
+def test_a_file_name_that_is_not_utf_8_becomes_base64_in_json() -> None:
     printed = io.StringIO()
     with contextlib.redirect_stdout(printed):
         emit({"file": "a\udcff", "more": ["é"]}, "json")

@@ -11,7 +11,7 @@ from support.cli import Cli
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Its store does not run, so errors say who was asked."""
+    """Configure a machine whose store is not running, so that errors reveal the endpoint that was used."""
     (tmp_path / "server").mkdir()
     (tmp_path / "server" / "endpoints").write_text(f"127.0.0.1:{free_ports(1)[0]}\n")
     file = tmp_path / "server.toml"
@@ -21,13 +21,13 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-def test_the_cluster_of_this_machine_is_asked(plasma: Cli, machine: Path) -> None:
+def test_commands_default_to_the_cluster_of_this_machine(plasma: Cli, machine: Path) -> None:
     own = (machine.parent / "server" / "endpoints").read_text().strip()
     assert f"{own} cannot be reached" in plasma("kv", "get", "x").output
 
 
-def test_another_one_is_asked_when_it_is_named(plasma: Cli, machine: Path) -> None:
-    """Without the certificates of this machine."""
+def test_explicit_endpoints_override_the_cluster_of_this_machine(plasma: Cli, machine: Path) -> None:
+    """The machine's certificates are not used for the other cluster."""
     machine.write_text(machine.read_text().replace("[store]", 'pki = "/nowhere"\n[store]'))
     other = f"127.0.0.1:{free_ports(1)[0]}"
     assert "/nowhere" in plasma("kv", "get", "x").output
@@ -35,7 +35,7 @@ def test_another_one_is_asked_when_it_is_named(plasma: Cli, machine: Path) -> No
     assert f"{other} cannot be reached" in plasma("kv", "get", "x", "--endpoints", other).output
 
 
-def test_a_machine_that_has_never_run_says_so(plasma: Cli, machine: Path) -> None:
+def test_a_missing_endpoints_file_is_reported_with_a_hint(plasma: Cli, machine: Path) -> None:
     (machine.parent / "server" / "endpoints").unlink()
     output = plasma("kv", "get", "x").output
     assert "cannot read the endpoints" in output

@@ -37,7 +37,7 @@ def test_the_console_script_and_the_module_are_the_same() -> None:
         (["--config", "/nonexistent", "version"], 6),
     ],
 )
-def test_exit_codes(args: list[str], code: int) -> None:
+def test_the_process_exits_with_the_expected_code_and_no_traceback(args: list[str], code: int) -> None:
     result = run_process(*args)
     assert result.returncode == code
     assert "Traceback" not in result.stderr
@@ -131,7 +131,7 @@ def test_a_closed_output_pipe_is_handled_quietly(store: Store) -> None:
         (["plasma", "lab", "run", "--preset", "de"], "demo"),
     ],
 )
-def test_completion_completes(words: list[str], expected: str) -> None:
+def test_bash_completion_suggests_the_expected_words(words: list[str], expected: str) -> None:
     done = run_process(
         env={"_PLASMA_COMPLETE": "bash_complete", "COMP_WORDS": " ".join(words), "COMP_CWORD": str(len(words) - 1)}
     )
@@ -154,7 +154,7 @@ def imported(code: str) -> set[str]:
     return set(done.stderr.splitlines()[-1].split())
 
 
-def test_reading_a_key_loads_what_it_needs_and_little_else() -> None:
+def test_kv_get_imports_no_heavy_or_server_modules() -> None:
     loaded = imported(
         "from plasmacloud.cli.main import cli\n"
         "try: cli.main(['--endpoints', '127.0.0.1:1', 'kv', 'get', 'a'])\n"

@@ -1,4 +1,4 @@
-"""The tree of commands: help that teaches, settings from three places, exit codes."""
+"""The command tree: help texts, the precedence of settings, and exit codes."""
 
 import json
 from collections.abc import Iterator
@@ -99,13 +99,15 @@ def test_an_unusable_endpoint_exits_6(plasma: Cli) -> None:
     assert "unknown scheme" in result.stderr
 
 
-def test_the_version_as_every_command_line_tells_it(plasma: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_version_flag_prints_the_version_and_ignores_the_environment(
+    plasma: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert plasma("--version").stdout == f"plasma {__version__}\n"
     monkeypatch.setenv("PLASMA_VERSION", "1")  # somebody's own variable
     assert "Commands:" in plasma("--help").stdout
 
 
-def test_version_in_all_forms(plasma: Cli) -> None:
+def test_version_prints_text_json_and_yaml(plasma: Cli) -> None:
     assert plasma("version").stdout.startswith("plasma ")
     as_json = json.loads(plasma("-o", "json", "version").stdout)
     assert as_json == yaml.safe_load(plasma("version", "-o", "yaml").stdout)
@@ -113,7 +115,7 @@ def test_version_in_all_forms(plasma: Cli) -> None:
 
 
 def endpoints_used(plasma: Cli, *args: str, **env: str) -> str:
-    """Which endpoint a command line asks: the one it complains about."""
+    """Return the endpoint that a command contacts, as named in its error message."""
     result = plasma(*args, env=env)
     assert result.exit_code == ExitCode.UNAVAILABLE, result.output
     return result.stderr.split()[1]
@@ -193,7 +195,7 @@ def test_errors_have_one_shape_in_json(plasma: Cli, args: list[str], exit_code: 
 
 
 @pytest.mark.parametrize("path", [path for path, command in ALL.items() if not isinstance(command, click.Group)])
-def test_a_form_of_output_is_taken_or_refused(plasma: Cli, path: tuple[str, ...]) -> None:
+def test_the_output_flag_is_refused_by_commands_that_do_not_support_it(plasma: Cli, path: tuple[str, ...]) -> None:
     result = plasma("-o", "json", *path, "--help")
     takes_it = any(param.name == "output" for param in ALL[path].params)
     assert result.exit_code == (ExitCode.OK if takes_it else ExitCode.USAGE), result.output

@@ -1,4 +1,4 @@
-"""What `plasma vm forward` and `plasma vm screen` share."""
+"""The port forwarding behind `plasma vm forward` and `plasma vm screen`."""
 
 import asyncio
 import socket

@@ -30,7 +30,7 @@ def store(cluster: Store) -> Store:
     return cluster
 
 
-def test_members(kv: Cli, cluster: Store) -> None:
+def test_members_lists_each_member_with_its_role_and_addresses(kv: Cli, cluster: Store) -> None:
     members = json.loads(kv("chainfire", "members", "-o", "json").stdout)["members"]
     assert {member["name"] for member in members} == {"n1", "n2", "n3"}
     assert {url for member in members for url in member["client_urls"]} == {
@@ -43,7 +43,7 @@ def test_members(kv: Cli, cluster: Store) -> None:
     assert {line.split()[2] for line in lines[1:]} == {"voter"}
 
 
-def test_status_of_every_endpoint(kv: Cli, cluster: Store) -> None:
+def test_status_shows_the_role_of_every_endpoint(kv: Cli, cluster: Store) -> None:
     result = kv("chainfire", "status", "-o", "json")
     assert result.exit_code == 0
     rows = json.loads(result.stdout)
@@ -59,7 +59,7 @@ def test_status_of_every_endpoint(kv: Cli, cluster: Store) -> None:
     assert table.count(" follower ") == 2
 
 
-def test_status_of_all_members_from_one_endpoint(kv: Cli, cluster: Store) -> None:
+def test_status_all_discovers_the_members_from_one_endpoint(kv: Cli, cluster: Store) -> None:
     result = kv("chainfire", "status", "--all", "-o", "json", "--endpoints", cluster.endpoints[0])
     assert {row["endpoint"] for row in json.loads(result.stdout)} == set(cluster.endpoints)
 
@@ -81,7 +81,7 @@ def test_status_with_only_dead_endpoints_exits_5(kv: Cli) -> None:
     assert kv("chainfire", "status", "--endpoints", DEAD).exit_code == ExitCode.UNAVAILABLE
 
 
-def test_move_leader_by_name_and_by_id(kv: Cli) -> None:
+def test_move_leader_accepts_a_name_or_an_id(kv: Cli) -> None:
     def leader() -> tuple[str, str]:
         rows = json.loads(kv("chainfire", "status", "-o", "json").stdout)
         [found] = [(row["name"], row["id"]) for row in rows if row["leader"]]
@@ -99,7 +99,7 @@ def test_move_leader_by_name_and_by_id(kv: Cli) -> None:
     assert leader()[0] == old_name
 
 
-def test_move_leader_to_nobody_exits_2_and_names_the_members(kv: Cli) -> None:
+def test_move_leader_to_an_unknown_member_exits_2_and_lists_the_members(kv: Cli) -> None:
     result = kv("chainfire", "move-leader", "n9")
     assert result.exit_code == ExitCode.USAGE
     assert "n1 (" in result.stderr

@@ -1,4 +1,4 @@
-"""What an operator reads about the cluster's version while it is being upgraded."""
+"""The description of the cluster version during an upgrade."""
 
 import msgspec
 import pytest
@@ -66,5 +66,5 @@ def view(version: int, *members: tuple[str, int | None]) -> ClusterView:
     ],
     ids=["all alike", "under way", "a leader of 0.1.0", "held", "newer than this program"],
 )
-def test_the_version_and_what_the_next_one_waits_for(seen: ClusterView, text: str) -> None:
+def test_the_cluster_version_is_described_with_what_blocks_its_upgrade(seen: ClusterView, text: str) -> None:
     assert describe_version(seen) == text

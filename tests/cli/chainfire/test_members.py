@@ -28,7 +28,7 @@ def run(plasma: Cli, host: MembershipServer, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def rows(table: str) -> dict[str, dict[str, str]]:
-    """The table by member name. Cells contain no two spaces in a row."""
+    """Return the table's rows by member name. No cell contains two consecutive spaces."""
     lines = table.splitlines()
     names = lines[0].split()
     found = {}
@@ -39,7 +39,7 @@ def rows(table: str) -> dict[str, dict[str, str]]:
     return found
 
 
-def test_the_table_shows_who_leads_and_who_follows(run: Cli) -> None:
+def test_the_member_table_shows_the_leader_and_the_followers(run: Cli) -> None:
     table = rows(run("chainfire", "members").stdout)
     assert {name: row["STATE"] for name, row in table.items()} == {"n1": "leader", "n2": "follows", "n3": "follows"}
     assert {row["ROLE"] for row in table.values()} == {"voter"}
@@ -98,7 +98,7 @@ def test_a_member_is_replaced(run: Cli, host: MembershipServer) -> None:
     assert set(rows(run("chainfire", "members").stdout)) == {"n1", "n2", "n3b"}
 
 
-def test_output_for_programs(run: Cli) -> None:
+def test_member_commands_print_json_and_yaml(run: Cli) -> None:
     added = yaml.safe_load(run("chainfire", "member", "add", "r", "127.0.0.1:3000", "--learner", "-o", "yaml").stdout)
     assert (added["name"], added["promote"], added["is_learner"]) == ("r", False, True)
     assert json.loads(run("chainfire", "member", "remove", "r", "-o", "json").stdout)["id"] == added["id"]
@@ -128,7 +128,7 @@ def test_refusals_are_readable(run: Cli, args: list[str], code: int, words: str)
     assert words in result.stderr
 
 
-def test_a_cluster_without_leader_shows_what_is_known(run: Cli, host: MembershipServer) -> None:
+def test_members_are_listed_in_an_unknown_state_without_a_leader(run: Cli, host: MembershipServer) -> None:
     host.leads = False
     result = run("chainfire", "members")
     assert result.exit_code == 0

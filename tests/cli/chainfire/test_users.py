@@ -26,7 +26,7 @@ def root(kv: Cli, tmp_path: Path) -> Iterator[list[str]]:
         kv("chainfire", "role", "delete", "root")
 
 
-def test_users_may_do_what_their_roles_say(kv: Cli, root: list[str]) -> None:
+def test_store_users_are_limited_to_the_permissions_of_their_roles(kv: Cli, root: list[str]) -> None:
     def run(*words: str, input: str | None = None) -> str:
         done = kv(*root, "chainfire", *words, input=input)
         assert done.exit_code == 0, done.stderr

@@ -1,4 +1,4 @@
-"""`plasma ha backup`: what is written comes back, epochs never do, and a damaged file changes nothing."""
+"""`plasma ha backup` restores the data, never lowers an epoch, and refuses a damaged file."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""`plasma ha …` against real servers, and against none: tables, JSON, exit codes."""
+"""The output and exit codes of `plasma ha`, with real servers and with unreachable ones."""
 
 import json
 import socket
@@ -25,7 +25,7 @@ def rig(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rig]:
 
 @pytest.fixture
 def pair(rig: Rig) -> Iterator[tuple[ElectionServer, ElectionServer]]:
-    """(leader, follower)"""
+    """Start two servers, and provide the leader and the follower."""
     before = len(rig.servers)
     yield rig.pair()
     rig.stop_servers(beyond=before)
@@ -51,7 +51,7 @@ def wait_for_exit_code(code: int, plasma: Cli, *args: str):
 
 
 @pytest.mark.extended
-def test_status_of_all_nodes(plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer]) -> None:
+def test_status_lists_all_nodes(plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer]) -> None:
     leader, follower = shared_pair
     result = wait_for_exit_code(0, plasma, "ha", "status", *servers(leader, follower))
     lines = result.stdout.splitlines()
@@ -69,7 +69,7 @@ def test_status_of_all_nodes(plasma: Cli, shared_pair: tuple[ElectionServer, Ele
     assert "127.0.0.1:1: connection refused" in partly.stderr
 
 
-def test_status_from_a_configuration_file(
+def test_status_finds_the_nodes_in_a_configuration_file(
     plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer], tmp_path: Path
 ) -> None:
     file = tmp_path / "plasma.toml"
@@ -78,7 +78,9 @@ def test_status_from_a_configuration_file(
     assert [row["server"] for row in json.loads(result.stdout)] == [shared_pair[0].url, shared_pair[1].url]
 
 
-def test_quorum_status(plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer]) -> None:
+def test_quorum_status_reports_the_health_of_the_quorum(
+    plasma: Cli, shared_pair: tuple[ElectionServer, ElectionServer]
+) -> None:
     result = wait_for_exit_code(0, plasma, "ha", "quorum", "status", "--server", "127.0.0.1:1", *servers(*shared_pair))
     assert result.stdout.startswith("quorum: healthy, writes: yes, synchronous replicas: 0 of 0 required")
     assert "a write was committed" in result.stdout
@@ -102,7 +104,9 @@ def test_a_failover_finds_the_leader(plasma: Cli, pair: tuple[ElectionServer, El
     assert json.loads(forced.stdout)["new_epoch"] == "1.3"
 
 
-def test_split_brain_detect_recover_release(plasma: Cli, pair: tuple[ElectionServer, ElectionServer]) -> None:
+def test_a_split_brain_is_detected_recovered_and_released(
+    plasma: Cli, pair: tuple[ElectionServer, ElectionServer]
+) -> None:
     every = servers(*pair)
     assert plasma("ha", "split-brain", "detect", *every).stdout == "no split brain\n"
     strategy = ("ha", "split-brain", "recover", "--strategy")
@@ -175,7 +179,7 @@ def test_invalid_arguments_are_refused(plasma: Cli, tmp_path: Path) -> None:
 
 
 def test_an_unanswered_request_has_an_unknown_outcome(plasma: Cli) -> None:
-    """A server that says that it leads, takes the order, and goes away."""
+    """The server claims to be the leader, reads the request, and closes the connection."""
     status = b'{"node_id": "n1", "role": "leader", "leader_id": "n1", "quorum_health": "healthy"}'
     head = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(status)
     with socket.create_server(("127.0.0.1", 0)) as listener:

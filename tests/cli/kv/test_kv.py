@@ -18,7 +18,7 @@ def as_json(kv: Cli, *args: str, **kwargs: Any) -> Any:
     return json.loads(result.stdout)
 
 
-def test_put_and_get(kv: Cli) -> None:
+def test_get_returns_the_value_that_put_stored(kv: Cli) -> None:
     put = kv("kv", "put", "pg/a", "hello")
     assert put.exit_code == 0
     assert put.stdout.startswith("OK (revision ")
@@ -29,7 +29,7 @@ def test_put_and_get(kv: Cli) -> None:
     assert kv("kv", "get", "pg/a", "--print-value-only").stdout_bytes == b"hello"
 
 
-def test_json_and_yaml_say_the_same(kv: Cli) -> None:
+def test_json_and_yaml_output_have_the_same_content(kv: Cli) -> None:
     kv("kv", "put", "jy/a", "1")
     found = as_json(kv, "kv", "get", "jy/", "--prefix")
     in_yaml = yaml.safe_load(kv("kv", "get", "jy/", "--prefix", "-o", "yaml").stdout)
@@ -67,8 +67,8 @@ def test_values_that_are_not_text_survive_a_round_trip(kv: Cli, tmp_path: Path) 
     assert r"\x00\x01" in kv("kv", "get", "raw/file").stdout
 
 
-def test_keys_that_are_not_text(kv: Cli) -> None:
-    """As a shell passes them: in the arguments Python holds other bytes as surrogates."""
+def test_binary_keys_can_be_written_read_and_deleted(kv: Cli) -> None:
+    """Python represents non-UTF-8 bytes in command-line arguments as surrogates."""
     key, shown = "bin/\udcff", r"bin/\xff"
     assert kv("kv", "put", key, "v\udcfe").exit_code == 0
     assert kv("kv", "get", key, "--print-value-only").stdout_bytes == b"v\xfe"
@@ -83,7 +83,7 @@ def test_keys_that_are_not_text(kv: Cli) -> None:
     assert f"no key '{shown}'" in kv("kv", "get", key).stderr
 
 
-def test_ranges(kv: Cli) -> None:
+def test_get_supports_ranges_prefixes_limits_and_sorting(kv: Cli) -> None:
     for name in "abc":
         kv("kv", "put", f"kr/{name}", name)
 
@@ -104,12 +104,12 @@ def test_ranges(kv: Cli) -> None:
     assert kv("kv", "get", "kr/", "--prefix", "--count-only", "--limit", "1").exit_code == 0
 
 
-def test_counting_nothing_is_an_answer(kv: Cli) -> None:
+def test_counting_an_empty_range_prints_0_and_succeeds(kv: Cli) -> None:
     result = kv("kv", "get", "zero/", "--prefix", "--count-only")
     assert (result.exit_code, result.stdout) == (0, "0\n")
 
 
-def test_an_old_revision_and_a_compacted_one(kv: Cli) -> None:
+def test_an_old_revision_is_readable_until_it_is_compacted(kv: Cli) -> None:
     first = as_json(kv, "kv", "put", "rev/a", "1")["header"]["revision"]
     second = as_json(kv, "kv", "put", "rev/a", "2", "--prev-kv")
     assert second["prev_kv"]["value"] == "1"
@@ -121,7 +121,7 @@ def test_an_old_revision_and_a_compacted_one(kv: Cli) -> None:
     assert "has been compacted" in result.stderr
 
 
-def test_delete(kv: Cli) -> None:
+def test_del_reports_the_deleted_keys(kv: Cli) -> None:
     for name in "ab":
         kv("kv", "put", f"del/{name}", name)
     assert kv("kv", "del", "del/none").stdout.startswith("deleted 0 keys")
@@ -141,7 +141,7 @@ get txn/lock
 """
 
 
-def test_txn(kv: Cli, tmp_path: Path) -> None:
+def test_txn_reports_its_branch_in_the_output_and_the_exit_code(kv: Cli, tmp_path: Path) -> None:
     text = TXN.lstrip()
     won = kv("kv", "txn", input=text)
     assert won.exit_code == 0, won.output
@@ -165,13 +165,13 @@ def test_txn(kv: Cli, tmp_path: Path) -> None:
     ("text", "message"),
     [(b"\nput a\n", "line 2: put takes 2 arguments"), (b"\xff", "has no operations"), (b"{", "JSON")],
 )
-def test_a_text_that_is_no_transaction_exits_2(kv: Cli, text: bytes, message: str) -> None:
+def test_invalid_transaction_text_exits_2(kv: Cli, text: bytes, message: str) -> None:
     result = kv("kv", "txn", input=text)
     assert (result.exit_code, result.stdout) == (ExitCode.USAGE, "")
     assert message in result.stderr
 
 
-def test_what_the_server_refuses_exits_3(kv: Cli) -> None:
+def test_a_request_that_the_server_refuses_exits_3(kv: Cli) -> None:
     result = kv("kv", "put", "a", "b", "--lease", "1f")
     assert (result.exit_code, result.stdout) == (ExitCode.NOT_EXECUTED, "")
     assert "requested lease not found" in result.stderr

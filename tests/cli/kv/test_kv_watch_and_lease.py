@@ -1,4 +1,4 @@
-"""`plasma kv watch` and `plasma kv lease` against real clusters; both go on until Ctrl-C."""
+"""`plasma kv watch` and `plasma kv lease` against real clusters."""
 
 import json
 import signal
@@ -27,7 +27,7 @@ def running(store: Store, *args: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 def ctrl_c(process: "subprocess.Popen[str]") -> None:
-    """It ends at once and quietly: a line feed keeps the prompt off the terminal's ^C."""
+    """Interrupt the command, which must exit quietly except for a newline after the terminal's ^C."""
     process.send_signal(signal.SIGINT)
     rest, errors = process.communicate(timeout=DEADLINE_S)
     assert (process.returncode, rest, errors) == (ExitCode.INTERRUPTED, "", "\n")
@@ -42,7 +42,7 @@ def put(kv: Cli, key: str, value: str, *args: str) -> int:
     return int(json.loads(kv("kv", "put", key, value, *args, "-o", "json").stdout)["header"]["revision"])
 
 
-def test_watch_prints_what_happens(kv: Cli, store: Store) -> None:
+def test_watch_prints_puts_and_deletes_with_their_previous_values(kv: Cli, store: Store) -> None:
     first = put(kv, "w1/a", "1")
     with running(store, "kv", "watch", "--prefix", "w1/", "--from-revision", str(first), "--prev-kv") as watch:
         assert lines(watch, 1) == [f"{first}  put     w1/a  1"]
@@ -66,14 +66,14 @@ def test_watch_prints_a_line_of_json_for_each_revision(kv: Cli, store: Store) ->
         ctrl_c(watch)
 
 
-def test_watch_ends_after_so_many_revisions(kv: Cli) -> None:
+def test_watch_ends_after_count_revisions(kv: Cli) -> None:
     first = put(kv, "w4", "1")
     put(kv, "w4", "2")
     result = kv("kv", "watch", "w4", "--from-revision", str(first), "--count", "1")
     assert (result.exit_code, result.stdout) == (ExitCode.OK, f"{first}  put     w4  1\n")
 
 
-def test_watch_names_the_oldest_revision_there_is(kv: Cli, store: Store) -> None:
+def test_watching_a_compacted_revision_reports_the_oldest_available_one(kv: Cli, store: Store) -> None:
     put(kv, "w3", "1")
     newest = put(kv, "w3", "2")
     kv("kv", "compact", str(newest))
@@ -82,7 +82,7 @@ def test_watch_names_the_oldest_revision_there_is(kv: Cli, store: Store) -> None
     assert f"the oldest available is {newest}" in result.stderr
 
 
-def test_a_key_under_a_lease(kv: Cli) -> None:
+def test_a_leased_key_is_listed_with_its_lease_and_deleted_with_it(kv: Cli) -> None:
     granted = kv("kv", "lease", "grant", "60s").stdout.strip()
     put(kv, "l1/key", "here", "--lease", granted)
     shown = yaml.safe_load(kv("kv", "lease", "show", granted, "-o", "yaml").stdout)
@@ -99,7 +99,7 @@ def test_a_key_under_a_lease(kv: Cli) -> None:
         assert "lease" in result.stderr
 
 
-def test_keep_alive_goes_on_until_ctrl_c(kv: Cli, store: Store) -> None:
+def test_keep_alive_renews_the_lease_until_ctrl_c(kv: Cli, store: Store) -> None:
     granted = kv("kv", "lease", "grant", "12s").stdout.strip()
     with running(store, "kv", "lease", "keep-alive", granted) as keeping:
         assert lines(keeping, 2) == [f"renewed {granted} for 12 s"] * 2

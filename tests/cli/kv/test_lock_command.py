@@ -46,7 +46,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
-def test_output_input_and_exit_code_are_the_commands(store: Store) -> None:
+def test_lock_passes_through_stdin_stdout_and_the_exit_code(store: Store) -> None:
     for script, status in (("cat; exit 7", 7), ("exit 0", 0), ("kill -KILL $$", 128 + signal.SIGKILL)):
         done = run_process("--endpoints", store.address, "lock", "direct", "--", "sh", "-c", script, input="said\n")
         assert (done.returncode, done.stderr) == (status, "")
@@ -68,7 +68,7 @@ def test_a_caller_is_not_told_that_it_waits_for_itself(kv: Cli, monkeypatch: pyt
     assert (result.exit_code, result.stderr) == (0, "")
 
 
-def test_options_behind_the_command_are_its_own(store: Store) -> None:
+def test_options_after_the_command_are_passed_to_it(store: Store) -> None:
     for args in (["own", "echo", "-n", "--ttl"], ["own", "--ttl", "60s", "--no-wait", "--", "echo", "-n", "--ttl"]):
         with locking(store.endpoints, *args) as done:
             assert done.communicate(timeout=DEADLINE_S) == ("--ttl", "")
@@ -117,7 +117,7 @@ def test_a_signalled_waiter_leaves_the_queue(store: Store, signum: int) -> None:
         assert client.get("patient/", prefix=True).count == 1
 
 
-def test_the_command_decides_about_signals(store: Store) -> None:
+def test_signals_are_forwarded_to_the_command(store: Store) -> None:
     script = 'trap "echo usr1" USR1; trap "echo term; exit 3" TERM; echo ready; while :; do sleep 0.05; done'
     with locking(store.endpoints, "signals", "--", "sh", "-c", script) as running:
         assert line(running) == "ready"
@@ -128,8 +128,8 @@ def test_the_command_decides_about_signals(store: Store) -> None:
         assert running.wait(DEADLINE_S) == 3
 
 
-def test_a_command_whose_lock_is_deleted_is_stopped_with_all_that_it_started(store: Store) -> None:
-    """Also what does not want to end."""
+def test_deleting_the_lock_stops_the_command_and_its_children(store: Store) -> None:
+    """This includes processes that ignore SIGTERM."""
     script = "trap '' TERM; (trap '' TERM; sleep 600) & echo $! $$; wait; sleep 600"
     with (
         store.client() as client,
@@ -143,8 +143,8 @@ def test_a_command_whose_lock_is_deleted_is_stopped_with_all_that_it_started(sto
         wait_until(lambda: not any(map(is_running, pids)), "all have ended")
 
 
-def test_a_command_ends_before_others_can_have_its_lock(tmp_path: Path) -> None:
-    """Its holder loses the only member that it knows, which freezes; the others give the lock away in time."""
+def test_a_disconnected_holder_stops_its_command_before_the_lock_expires(tmp_path: Path) -> None:
+    """The only member that the holder knows freezes, and the other members let the lock expire."""
     with ChainFire(tmp_path, members=3) as members:
         known, *others = members.endpoints
         frozen = members.nodes[0].process
@@ -179,7 +179,7 @@ def test_invalid_arguments_are_explained(plasma: Cli, tmp_path: Path) -> None:
 
 
 def test_ctrl_c_reaches_the_command_once(store: Store) -> None:
-    """At a terminal its signal goes to both of us."""
+    """A terminal sends SIGINT to both `plasma lock` and its command."""
     script = 'trap "echo interrupted" INT; echo ready; read line; echo "said $line"'
     argv = [*PLASMA, "--endpoints", store.address, "lock", "terminal"]
     pid, terminal = pty.fork()

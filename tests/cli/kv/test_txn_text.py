@@ -24,7 +24,7 @@ del lock --prev-kv
 """
 
 
-def test_the_three_blocks() -> None:
+def test_comparisons_success_and_failure_blocks_are_parsed() -> None:
     assert parse(EXAMPLE) == Txn(
         (mod_revision("lock") == 0, value("mode") != "maintenance", create_revision("lock") > 5),
         (put("lock", "held by me"), get("config/", prefix=True)),
@@ -44,7 +44,7 @@ def test_trailing_empty_lines_are_harmless() -> None:
     assert parse("\nput a b\n\n\n\n \n") == Txn((), (put("a", "b"),))
 
 
-def test_words() -> None:
+def test_quotes_escapes_and_plain_words_are_parsed() -> None:
     r"""Quotes, escapes and plain words."""
     txn = parse('\nput "a b" "tab\\t nul\\x00 quote\\" back\\\\"\nput \'c"d\' =\nput e \'\'\nput --prev-kv k "--v"\n')
     assert txn.success == (
@@ -87,14 +87,14 @@ def test_a_lease_is_hexadecimal() -> None:
         ("{", "JSON"),
     ],
 )
-def test_what_is_wrong_and_where(text: str, message: str) -> None:
+def test_a_syntax_error_is_reported_with_its_position(text: str, message: str) -> None:
     with pytest.raises(TxnTextError) as caught:
         parse(text)
     assert message in str(caught.value)
     assert caught.value.exit_code == 2
 
 
-def test_json() -> None:
+def test_a_transaction_is_parsed_from_json() -> None:
     text = """
     {"compare": [{"target": "mod", "key": "lock", "op": "=", "value": 0},
                  {"target": "value", "key": {"base64": "/w=="}, "op": "!=", "value": {"base64": "AA=="}},

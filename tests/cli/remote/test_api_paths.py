@@ -117,7 +117,7 @@ def test_a_network_edit_keeps_concurrent_changes_to_other_resources_and_refuses_
 @pytest.mark.parametrize(
     ("holder", "closed", "through_api"), [("ann", True, True), ("ann", False, False), ("n1", True, False)]
 )
-def test_a_person_whom_the_store_refuses_is_sent_to_the_api(
+def test_a_user_whom_the_store_refuses_falls_back_to_the_api(
     tmp_path: Path, holder: str, closed: bool, through_api: bool
 ) -> None:
     init_authority(tmp_path)

@@ -87,7 +87,7 @@ def etcd_driver(tmp_path: Path) -> list[str]:
 
 
 @pytest.mark.slow
-def test_etcd_under_the_supervisor(etcd_driver: list[str], plasma, tmp_path: Path) -> None:
+def test_supervised_etcd_survives_a_kill_and_stops_cleanly(etcd_driver: list[str], plasma, tmp_path: Path) -> None:
     with Up(tmp_path, argv=etcd_driver) as up:
         survives_a_kill_and_stops_cleanly(up, plasma)
 
@@ -148,7 +148,7 @@ def test_plasma_up_with_tls_makes_its_own_certificates(plasma, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_plasma_up_as_users_run_it(plasma, tmp_path: Path) -> None:
+def test_plasma_up_creates_resumes_and_locks_its_cluster(plasma, tmp_path: Path) -> None:
     with Up(tmp_path) as up:
         assert "creating the cluster" in wait_until(lambda: up.messages, "first word")
         survives_a_kill_and_stops_cleanly(up, plasma)

@@ -1,4 +1,4 @@
-"""What `plasma up` decides: addresses once and for all, restarts with patience."""
+"""The plan of `plasma up`: its ports, certificates and data directory."""
 
 import socket
 from datetime import UTC, datetime
@@ -22,7 +22,7 @@ from plasmacloud.operations.local_cluster.plan import (
 from plasmacloud.operations.local_cluster.vm_plan import load_machines
 
 
-def test_the_usual_ports_are_etcds() -> None:
+def test_the_default_ports_are_those_of_etcd() -> None:
     plan = new_plan(None)
     assert plan.endpoints == ("127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379")
     assert plan.initial_cluster == "n1=127.0.0.1:2380,n2=127.0.0.1:22380,n3=127.0.0.1:32380"
