@@ -1,4 +1,4 @@
-"""What fits into a given time: what tells most first, then more of everything."""
+"""A time budget selects the most important scenarios first, and then adds trials."""
 
 import pytest
 from lab_handmade import plan
@@ -18,7 +18,7 @@ def test_every_scenario_has_a_cost() -> None:
     assert COSTS.keys() == SCENARIOS.keys()
 
 
-def test_little_time_goes_to_what_tells_most() -> None:
+def test_a_small_budget_keeps_the_most_important_scenarios() -> None:
     kept, remarks = fit(PLANS, 15, {"shop": 0.5})
     assert trials(kept) == {"leader-kill": 1, "power-loss": 1}
     assert remarks == ["skipped to fit the 15 s budget: shop/follower-kill, shop/restart-storm"]
@@ -26,7 +26,7 @@ def test_little_time_goes_to_what_tells_most() -> None:
 
 
 @pytest.mark.parametrize("budget_s", [90, 120, 600, 6000])
-def test_more_time_means_more_trials_of_everything_and_no_more_than_planned(budget_s: float) -> None:
+def test_a_larger_budget_adds_trials_evenly_up_to_the_planned_number(budget_s: float) -> None:
     kept, remarks = fit(PLANS, budget_s, {})
     found = trials(kept)
     assert list(found) == [each.scenario for each in PLANS]
@@ -42,11 +42,11 @@ def test_a_service_that_starts_slowly_gets_fewer_trials() -> None:
     assert slow < fast / 2
 
 
-def test_a_storm_says_nothing_about_nodes_that_never_get_ready_in_it() -> None:
+def test_a_restart_storm_is_ruled_out_for_nodes_that_start_too_slowly() -> None:
     assert too_slow("restart-storm", 1.0) is None
     assert too_slow("restart-storm", 12.0) == "the scenario kills nodes within 4 s, but they take 12 s to become ready"
     assert too_slow("leader-kill", 12.0) is None
 
 
-def test_nothing_fits_into_no_time() -> None:
+def test_a_tiny_budget_selects_no_scenario() -> None:
     assert fit(PLANS, 1, {})[0] == []

@@ -1,4 +1,4 @@
-"""What a run shows where nothing can be drawn over."""
+"""The progress output of a run without a terminal."""
 
 import io
 
@@ -22,7 +22,7 @@ class Rig:
         self.workload = Load()
 
 
-def test_a_long_scenario_gives_a_sign_of_life_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_scenario_prints_progress_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     moments, a_plan = [0.0], plan(trials=20)
     monkeypatch.setattr(live_display.time, "monotonic", lambda: moments[-1])
     written = io.StringIO()

@@ -1,4 +1,4 @@
-"""What is asked for becomes plans, or a clear error."""
+"""A run request becomes plans or a clear error."""
 
 from pathlib import Path
 
@@ -52,7 +52,7 @@ def causes(coverage):
     return {omission.name: omission.cause for omission in coverage.omitted}
 
 
-def test_all_scenarios_by_default_with_twenty_trials_of_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_plan_has_all_scenarios_and_twenty_failover_trials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: None)
     for name in ("syncs_problem", "small_disks_problem", "clocks_problem"):
         monkeypatch.setattr(possible, name, lambda: None)
@@ -95,7 +95,7 @@ def test_all_scenarios_by_default_with_twenty_trials_of_a_failover(monkeypatch: 
 def test_an_upgrade_needs_a_target_with_a_release_and_the_release(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Where the project's history is not there, a program is named."""
+    """Without the Git history, the old release must be given as a program."""
 
     def planned(**changes: object):
         plans, coverage = make_plans(request(**changes))
@@ -149,7 +149,7 @@ def test_a_storm_says_when_no_network_can_be_cut(monkeypatch: pytest.MonkeyPatch
         make_plans(request(scenarios=("partition",)))
 
 
-def test_what_the_machine_cannot_do_is_left_out_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scenarios_that_the_machine_cannot_run_are_omitted_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(possible, "syncs_problem", lambda: "system calls cannot be supervised")
     plans, coverage = make_plans(request(targets=("canary",)))
     assert causes(coverage)["canary/fsync-error"] == "system calls cannot be supervised"
@@ -255,7 +255,7 @@ def test_every_preset_names_scenarios_that_exist_and_is_a_flag() -> None:
     assert set(PRESET_NAMES) == PRESETS.keys()
 
 
-def test_a_target_may_have_other_thresholds_and_the_user_has_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_thresholds_override_those_of_the_target(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd.Etcd, "missing", lambda self: None)
     monkeypatch.setattr(etcd.Etcd, "version", lambda self: "1")
     name = "rto_max_election_timeouts"
@@ -266,7 +266,7 @@ def test_a_target_may_have_other_thresholds_and_the_user_has_the_last_word(monke
     assert limits == [2, 2.5, 9]
 
 
-def test_as_many_clients_as_the_rate_needs_through_an_outage() -> None:
+def test_the_client_count_follows_from_the_rate_and_the_timeout() -> None:
     plans, _ = make_plans(request(scenarios=("leader-kill", "pause"), clients=None, rate_per_s=2000, op_timeout_ms=100))
     assert {plan.clients for plan in plans} == {200}
     plans, _ = make_plans(request(clients=None, rate_per_s=10, op_timeout_ms=30))
@@ -290,7 +290,7 @@ def test_a_threshold_can_be_changed_for_one_scenario() -> None:
         ({"thresholds": {"leader-kill.rto": 1}}, "unknown threshold 'leader-kill.rto'"),
     ],
 )
-def test_what_cannot_be_run_is_refused_with_a_hint(changes: dict[str, object], message: str) -> None:
+def test_an_impossible_plan_is_refused_with_a_hint(changes: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         make_plans(request(**changes))
     assert caught.value.hint
@@ -329,7 +329,7 @@ def test_a_node_is_started_by_the_interpreter_itself_with_its_own_addresses(name
     assert any(word.startswith("n1=") and "n3=" in word for word in argv)
 
 
-def test_the_canarys_file_is_behind_its_memory(tmp_path: Path) -> None:
+def test_the_canary_loses_writes_that_it_has_not_saved_yet(tmp_path: Path) -> None:
     store = Store(tmp_path / "items")
     store.put("a", "1")
     store.write_file()

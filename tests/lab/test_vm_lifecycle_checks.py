@@ -29,7 +29,7 @@ ROLLBACK = [Restore("vm", 1, least=40, most=50, used_disks=2)]
         ((100, 100), [Restore("clone", 0, 40, 50, 2)], "did not boot"),
     ],
 )
-def test_what_the_next_boot_must_find(ticks, restores, finding):
+def test_a_boot_must_find_the_acknowledged_or_restored_ticks(ticks, restores, finding):
     check = check_boots([FIRST, BootSeen(1, "vm", tuple(zip((8, 2), ticks, strict=True)))], restores)
     assert check.verdict is (Verdict.FAIL if finding else Verdict.PASS)
     assert finding in "".join(check.findings)
@@ -43,14 +43,14 @@ def disk(ticks, last):
     return bytes(data)
 
 
-def test_flaws_of_an_exported_disk():
+def test_missing_ticks_on_an_exported_disk_are_reported():
     assert disk_flaws(disk([5, 6, 7], 7), 7, first_tick=5) == ()
     assert disk_flaws(disk([5, 7], 7), 7, first_tick=5) == ("tick 6 is missing",)
     assert "was acknowledged and is lost" in disk_flaws(disk([5, 6, 7], 7), 8, first_tick=5)[0]
     assert "its last sector has tick 0" in disk_flaws(disk([5, 6, 7], 0), 7, first_tick=5)[0]
 
 
-def test_the_guest_is_what_its_source_says(tmp_path):
+def test_the_uefi_ticker_binary_matches_its_source(tmp_path):
     if not shutil.which("as") or "elf_x86_64" not in subprocess.getoutput("ld -V"):
         pytest.skip("there is no assembler for x86-64 (binutils)")
     subprocess.run(["as", "--64", "-o", tmp_path / "o", Path(uefi_ticker.__file__).with_suffix(".s")], check=True)

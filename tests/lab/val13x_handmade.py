@@ -88,7 +88,7 @@ def at(trial: int, ms: float) -> int:
 
 
 def leaders(trial: int) -> tuple[str, str]:
-    """Who leads before, and who after the fault."""
+    """Return the leaders before and after the fault."""
     return (NODE1, NODE2) if trial % 2 else (NODE2, NODE1)
 
 
@@ -293,7 +293,7 @@ def good_case() -> Case:
 
 
 def write_own_files(directory: Path, gathered: Evidence) -> None:
-    """As a run leaves them."""
+    """Write the suite's evidence files."""
     for fact in gathered.facts:
         append_observation(directory, fact)
     (directory / names.EPOCHS).write_bytes(encode_lines(gathered.epochs or []))

@@ -1,4 +1,4 @@
-"""A good record passes; each way of being bad gets its own verdict."""
+"""A good record passes, and each kind of defect gets the expected verdict."""
 
 from collections.abc import Callable
 
@@ -49,7 +49,7 @@ def test_a_good_record_passes_every_check() -> None:
     assert combine(check.verdict for check in checks.values()) is Verdict.PASS
 
 
-def test_distributions_of_a_good_record() -> None:
+def test_timing_distributions_are_computed_from_a_good_record() -> None:
     values = find_scenario("leader-kill").distributions(Case(good_record()))
     assert values["rto_ms"] == [OUTAGE_MS, OUTAGE_MS]
     assert values["detect_ms"] == [50, 50]
@@ -75,7 +75,7 @@ def test_a_lost_write_fails_and_is_listed() -> None:
     assert f"lost {lost.key} on n3" in check.findings[0]
 
 
-def test_nothing_read_back_proves_nothing() -> None:
+def test_a_run_without_a_read_back_is_inconclusive() -> None:
     checks = judged(msgspec.structs.replace(good_record(), readings=[]))
     assert {checks[name].verdict for name in ("rpo", "integrity", "replicas-equal")} == {Verdict.INCONCLUSIVE}
 
@@ -107,7 +107,9 @@ def test_a_node_that_could_not_be_read_is_inconclusive() -> None:
         (lambda r: msgspec.structs.replace(r, statuses=[]), "one-leader-per-term", Verdict.INCONCLUSIVE),
     ],
 )
-def test_one_thing_wrong(spoil: Callable[[Record], Record], check: str, verdict: Verdict) -> None:
+def test_each_defect_in_a_record_changes_the_verdict_of_its_check(
+    spoil: Callable[[Record], Record], check: str, verdict: Verdict
+) -> None:
     assert judged(spoil(good_record()))[check].verdict is verdict
 
 
@@ -169,12 +171,14 @@ def at(record: Record, ended_ms: int, *answers: tuple[str, int, int]) -> Record:
         ([("n2", 15, 0), ("n3", 15, 0)], Timing.AFTER),  # nobody ever
     ],
 )
-def test_handing_over_comes_before_the_end_of_the_process(answers: list[tuple[str, int, int]], timing: Timing) -> None:
+def test_a_leadership_handover_is_timed_against_the_process_exit(
+    answers: list[tuple[str, int, int]], timing: Timing
+) -> None:
     case = Case(at(good_record(trials=1), 10, *answers))
     assert timing_of(case, case.trials[0]) is timing
 
 
-def test_one_late_hand_over_fails_and_none_seen_proves_nothing() -> None:
+def test_a_late_handover_fails_and_an_unobserved_one_is_inconclusive() -> None:
     record = good_record(trials=1)
     in_time = [("n2", 5, 2)]
     late = [("n2", 15, 0), ("n3", 15, 0)]
@@ -195,7 +199,9 @@ def test_one_late_hand_over_fails_and_none_seen_proves_nothing() -> None:
         ({"node": "n1"}, Verdict.INCONCLUSIVE),  # n1 leads
     ],
 )
-def test_what_a_follower_may_answer(facts: dict[str, object], verdict: Verdict) -> None:
+def test_follower_responses_are_checked_against_the_allowed_outcomes(
+    facts: dict[str, object], verdict: Verdict
+) -> None:
     record = good_record(trials=1)
     revision = {} if facts.get("outcome", Outcome.OK) is Outcome.OK else {"revision": 0}
     history = [
@@ -204,20 +210,20 @@ def test_what_a_follower_may_answer(facts: dict[str, object], verdict: Verdict) 
     assert check_followers_answer(Case(msgspec.structs.replace(record, history=history))).verdict is verdict
 
 
-def test_a_clean_exit_is_told_from_a_killed_process() -> None:
+def test_the_clean_exit_check_fails_for_a_killed_process() -> None:
     assert check_clean_exit(Case(change(good_record(), ProcessEnded, status=0))).verdict is Verdict.PASS
     assert check_clean_exit(Case(good_record())).verdict is Verdict.FAIL
     assert check_clean_exit(Case(without(good_record(), ProcessEnded))).verdict is Verdict.FAIL
 
 
-def test_trials_are_assembled_and_incomplete_ones_are_known() -> None:
+def test_trials_are_assembled_from_events_and_marked_if_incomplete() -> None:
     trials = assemble(good_record().events)
     assert [(t.number, t.complete) for t in trials] == [(1, True), (2, True)]
     (first, _) = assemble(without(good_record(), WindowClosed).events)
     assert not first.complete
 
 
-def test_every_scenario_judges_an_empty_record_without_passing_it() -> None:
+def test_no_scenario_passes_an_empty_record() -> None:
     for scenario in SCENARIOS.values():
         record = good_record()
         plan = msgspec.structs.replace(record.plan, scenario=scenario.name, thresholds=dict(scenario.thresholds))
@@ -229,7 +235,7 @@ def test_every_scenario_judges_an_empty_record_without_passing_it() -> None:
 
 @pytest.mark.parametrize("after_ms", [500, 1001, 1012, 1060, 1300, 2012, 2300])
 def test_a_run_that_the_user_ended_is_never_a_failure(after_ms: int) -> None:
-    """Whenever it was: between trials, just after a kill, or before anything was done."""
+    """The interrupt comes between trials, just after a kill, or before the first trial."""
     record, end_ns = good_record(), after_ms * MS
     cut = msgspec.structs.replace(
         record,

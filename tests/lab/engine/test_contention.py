@@ -1,4 +1,4 @@
-"""Contended keys: from what was recorded to a verdict, and back from the files."""
+"""The linearizability check of contended keys, and its evidence files."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def later(record: Record, kind: Kind, **facts: object) -> RegisterOp:
     return RegisterOp(2, 9, 1, "n3", "lab-register/0", kind, begin_ns, begin_ns + MS, **given)
 
 
-def test_a_good_record_passes_and_says_what_it_stands_on() -> None:
+def test_a_linearizable_record_passes_and_reports_its_counts() -> None:
     check = check_linearizable(Case(good_record()))
     assert check.verdict is Verdict.PASS
     assert check.measured == "0 of 1 contended keys not linearizable; 40 responses, 0 unknown outcomes"
@@ -49,7 +49,9 @@ def test_a_good_record_passes_and_says_what_it_stands_on() -> None:
         (Kind.WRITE, {"value": "x", "outcome": Outcome.INFO}, Verdict.PASS),
     ],
 )
-def test_one_more_answer(kind: Kind, facts: dict[str, object], verdict: Verdict) -> None:
+def test_an_added_response_fails_only_if_it_breaks_linearizability(
+    kind: Kind, facts: dict[str, object], verdict: Verdict
+) -> None:
     record = good_record()
     check = check_linearizable(Case(with_registers(record, [*record.registers, later(record, kind, **facts)])))
     assert check.verdict is verdict
@@ -68,7 +70,7 @@ def test_an_unknown_write_may_show_up_later_but_a_refused_one_may_not() -> None:
     assert "read -> (x, 400)" in check.findings[-1]
 
 
-def test_too_few_answers_prove_nothing() -> None:
+def test_too_few_responses_are_inconclusive() -> None:
     record = good_record()
     check = check_linearizable(Case(with_registers(record, record.registers[:10])))
     assert (check.verdict, check.findings) == (
@@ -78,14 +80,14 @@ def test_too_few_answers_prove_nothing() -> None:
     assert check_linearizable(Case(with_registers(record, []))).verdict is Verdict.INCONCLUSIVE
 
 
-def test_a_search_that_was_given_up_proves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_search_that_reaches_its_step_limit_is_inconclusive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plasmacloud.lab.engine.checks.REGISTER_STEPS", 3)
     check = check_linearizable(Case(good_record()))
     assert check.verdict is Verdict.INCONCLUSIVE
     assert check.findings == ("lab-register/0: not decided within more than 3 steps",)
 
 
-def test_what_is_recorded_is_what_is_judged(tmp_path: Path) -> None:
+def test_register_operations_round_trip_through_the_evidence(tmp_path: Path) -> None:
     record = good_record()
     write_record(tmp_path / "x", record)
     assert load_record(tmp_path / "x").registers == record.registers
@@ -94,7 +96,7 @@ def test_what_is_recorded_is_what_is_judged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(SCENARIOS) - {"quorum-recover"}))
-def test_every_scenario_that_gives_nothing_up_checks_it(name: str) -> None:
+def test_every_lossless_scenario_checks_linearizability(name: str) -> None:
     record = good_record()
     record = msgspec.structs.replace(
         record,

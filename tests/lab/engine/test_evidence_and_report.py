@@ -23,7 +23,7 @@ ONE = "etcd/leader-kill"
 
 
 def seal(root: Path, records: dict[str, Record], planned: list[str] | None = None) -> Report:
-    """An evidence directory as a run leaves it."""
+    """Write a complete evidence directory and return its report."""
     info = describe_run(["plasma", "lab", "run"], 7, root, planned or list(records), "0")
     (root / RUN).write_bytes(msgspec.json.encode(info))
     for name, record in records.items():
@@ -35,7 +35,7 @@ def seal(root: Path, records: dict[str, Record], planned: list[str] | None = Non
     return report
 
 
-def test_a_record_survives_the_way_to_disk_and_back(tmp_path: Path) -> None:
+def test_a_record_round_trips_through_its_files(tmp_path: Path) -> None:
     write_record(tmp_path / "one", good_record())
     assert load_record(tmp_path / "one") == good_record()
 
@@ -89,7 +89,7 @@ def test_evidence_changed_together_with_its_manifest_contradicts_the_report(tmp_
     assert again.contradiction is not None
 
 
-def test_a_prettified_report_is_found_out(tmp_path: Path) -> None:
+def test_a_falsified_report_is_detected(tmp_path: Path) -> None:
     record = good_record()
     record.readings[0].nodes["n3"].pop()
     seal(tmp_path, {ONE: record})
@@ -102,8 +102,8 @@ def test_a_prettified_report_is_found_out(tmp_path: Path) -> None:
     assert again.contradiction == "the report says PASS, the evidence FAIL"
 
 
-def test_an_old_report_is_held_to_its_facts_and_not_to_its_words(tmp_path: Path) -> None:
-    """As an earlier version left it: other words, a check less, a field less, another page."""
+def test_an_old_report_is_verified_by_its_figures_and_not_its_wording(tmp_path: Path) -> None:
+    """The report of an earlier version has other wording, fewer checks and fields, and another page."""
     seal(tmp_path, {ONE: good_record()})
     document = msgspec.json.decode((tmp_path / "report.json").read_bytes())
     [result] = document["results"]
@@ -121,8 +121,8 @@ def test_an_old_report_is_held_to_its_facts_and_not_to_its_words(tmp_path: Path)
     assert recheck(tmp_path).contradiction == "etcd/leader-kill distributions rto_ms differs"
 
 
-def test_what_a_server_prints_cannot_break_a_report(tmp_path: Path) -> None:
-    """Colours, a bell, and what looks like markup, in the words of a check."""
+def test_control_characters_and_markup_in_server_output_do_not_break_reports(tmp_path: Path) -> None:
+    """A check's text contains colour codes, a bell character and markup."""
     record = good_record()
     record.events.append(Stopped(at_ns=1, cause="target", reason="initdb: \x1b[1mno [bold]disk\x07"))
     seal(tmp_path, {ONE: record})
@@ -194,7 +194,7 @@ def test_the_text_shows_verdict_percentiles_loss_and_comparison(tmp_path: Path) 
     assert "\x1b" not in text
 
 
-def test_the_text_names_what_went_wrong(tmp_path: Path) -> None:
+def test_the_text_report_lists_lost_writes(tmp_path: Path) -> None:
     record = good_record()
     lost = record.readings[0].nodes["n3"].pop()
     text = report_text(seal(tmp_path, {ONE: record}))
@@ -209,7 +209,7 @@ def test_the_verdict_box_says_when_no_write_was_read_back(is_read_back: bool, tm
     assert (f"{ONE} could not count lost writes" in text) is not is_read_back
 
 
-def test_a_reference_that_fails_is_shown_and_does_not_decide(tmp_path: Path) -> None:
+def test_a_failing_reference_target_is_shown_but_does_not_affect_the_verdict(tmp_path: Path) -> None:
     bad = good_record()
     bad.readings[0].nodes["n3"].pop()
     bad = msgspec.structs.replace(bad, plan=msgspec.structs.replace(bad.plan, reference=True))
@@ -222,7 +222,7 @@ def test_a_reference_that_fails_is_shown_and_does_not_decide(tmp_path: Path) -> 
     assert ET.parse(tmp_path / "junit.xml").getroot().get("failures") == "0"
 
 
-def test_references_alone_give_no_pass(tmp_path: Path) -> None:
+def test_a_run_with_only_reference_targets_is_void(tmp_path: Path) -> None:
     record = good_record()
     record = msgspec.structs.replace(record, plan=msgspec.structs.replace(record.plan, reference=True))
     assert seal(tmp_path, {ONE: record}).verdict is Verdict.VOID

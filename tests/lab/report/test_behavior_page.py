@@ -1,4 +1,4 @@
-"""The page about what survives what says what a run has shown, and nothing else."""
+"""The failure behavior page contains only the results of the run."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ def page(*results: Result) -> str:
     )
 
 
-def test_times_are_those_of_the_run() -> None:
+def test_the_page_shows_the_measured_times_and_identifies_the_run() -> None:
     text = page(result("leader-kill"))
     assert "| `leader-kill` | it goes on | outage (RTO) 20 ms, at most 1.5 s (3) | 0 of 10 |" in text
     assert "the run of 2026-01-02 on 0123456789" in text
@@ -42,12 +42,12 @@ def test_a_failure_is_marked_and_untested_components_get_no_section() -> None:
     assert [line for line in text.splitlines() if line.startswith("## ")] == ["## Virtual machines"]
 
 
-def test_other_systems_have_no_place_here() -> None:
+def test_reference_targets_are_omitted() -> None:
     other = result("leader-kill", target="etcd", must_hold="as a reference", reference=True)
     assert "as a reference" not in page(result("leader-kill"), other)
 
 
-def test_the_facts_are_enough_for_the_same_page(tmp_path: Path) -> None:
+def test_the_reduced_report_renders_the_same_page(tmp_path: Path) -> None:
     report = RunReport(run=RunIdentity("2026-01-02", "abc"), results=[result("leader-kill"), result("pause")])
     kept = tmp_path / "facts.json"
     kept.write_bytes(encode_facts(report))

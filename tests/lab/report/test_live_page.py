@@ -1,4 +1,4 @@
-"""The page of a run that is under way: only what is over is judged."""
+"""The page of a run in progress, which evaluates only finished trials."""
 
 import threading
 import urllib.error
@@ -18,7 +18,7 @@ from plasmacloud.verify.files import UnreadableEvidence
 from support.wait import DEADLINE_S
 
 
-def test_what_is_not_over_is_not_judged(tmp_path: Path) -> None:
+def test_an_unfinished_trial_is_not_evaluated(tmp_path: Path) -> None:
     record = good_record(3)
     planned = msgspec.structs.replace(record.plan, trials=9)
     found = up_to_last_trial(msgspec.structs.replace(record, plan=planned))
@@ -28,7 +28,7 @@ def test_what_is_not_over_is_not_judged(tmp_path: Path) -> None:
     assert up_to_last_trial(msgspec.structs.replace(record, readings=[])) is None
 
 
-def test_a_browser_sees_the_run_grow(tmp_path: Path) -> None:
+def test_the_live_page_shows_the_progress_of_the_run(tmp_path: Path) -> None:
     server = make_server(tmp_path, 0)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = f"http://127.0.0.1:{server.server_port}/"

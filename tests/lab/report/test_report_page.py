@@ -1,4 +1,4 @@
-"""The page as a whole: self-contained, the same for the same evidence, safe with hostile text, right in a browser."""
+"""The report page is self-contained and deterministic, escapes its input, and works in a browser."""
 
 import re
 import struct
@@ -49,7 +49,7 @@ RUN_INFO = RunInfo(
 
 
 def evidence(root: Path, records: dict[str, Record], **changes: object) -> Report:
-    """An evidence directory as a run leaves it."""
+    """Write a complete evidence directory and return its report."""
     info = msgspec.structs.replace(RUN_INFO, **{"scenarios": list(records), **changes})
     root.mkdir(exist_ok=True)
     (root / RUN).write_bytes(msgspec.json.encode(info))
@@ -105,7 +105,7 @@ class Outline(HTMLParser):
 # -- the file ----------------------------------------------------------------------------------------------------------
 
 
-def test_every_run_leaves_a_page_that_names_no_other_address(tmp_path: Path) -> None:
+def test_the_report_page_is_self_contained(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: good_record(target="chainfire")})
     page = (tmp_path / REPORT_HTML).read_text()
     outline = Outline(page)
@@ -120,7 +120,7 @@ def test_every_run_leaves_a_page_that_names_no_other_address(tmp_path: Path) -> 
     assert f"  {REPORT_HTML}\n" in (tmp_path / MANIFEST).read_text()
 
 
-def test_the_page_says_what_the_report_says(tmp_path: Path) -> None:
+def test_the_page_shows_the_results_of_the_report(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: good_record(target="chainfire"), OTHER: good_record()})
     text = text_of((tmp_path / REPORT_HTML).read_text())
     assert "2 of 2 scenarios passed; 4 faults injected; 120 acknowledged writes, 0 lost." in text
@@ -143,7 +143,7 @@ def test_the_same_evidence_gives_the_same_bytes(tmp_path: Path) -> None:
 
 
 def test_another_process_makes_the_same_page(tmp_path: Path) -> None:
-    """Whatever the seed of its hashes, its time zone and its language."""
+    """The page does not depend on the hash seed, the time zone or the locale."""
     evidence(tmp_path / "e", {ONE: good_record(target="chainfire")})
     code = (
         "import sys; from pathlib import Path; from plasmacloud.lab.report.report import build_report, report_page\n"
@@ -161,7 +161,7 @@ def test_another_process_makes_the_same_page(tmp_path: Path) -> None:
         assert made == (tmp_path / "e" / REPORT_HTML).read_text()
 
 
-def test_a_prettified_page_is_found_out(tmp_path: Path) -> None:
+def test_a_falsified_page_is_detected(tmp_path: Path) -> None:
     record = good_record(target="chainfire")
     record.readings[0].nodes["n3"].pop()
     evidence(tmp_path, {ONE: record})
@@ -174,7 +174,7 @@ def test_a_prettified_page_is_found_out(tmp_path: Path) -> None:
     assert again.contradiction == "report.html says PASS, the evidence FAIL"
 
 
-def test_evidence_from_before_there_was_a_page_is_still_intact(tmp_path: Path) -> None:
+def test_old_evidence_without_an_html_page_is_intact(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: good_record(target="chainfire")})
     (tmp_path / REPORT_HTML).unlink()
     write_manifest(tmp_path)
@@ -206,7 +206,7 @@ def test_a_run_in_which_nothing_was_begun_has_a_page(tmp_path: Path) -> None:
     assert "No scenario was started" in (tmp_path / REPORT_HTML).read_text()
 
 
-def test_hostile_evidence_stays_text(tmp_path: Path) -> None:
+def test_markup_in_the_evidence_is_escaped(tmp_path: Path) -> None:
     record = good_record(target="chainfire")
     record.events.append(Note(at_ns=1015 * MS, trial=1, text=HOSTILE))
     record.history.append(Op(1, 0, 999, "n2", f"lab/{HOSTILE}", "v", 1015 * MS, 1016 * MS, Outcome.INFO, error=HOSTILE))
@@ -249,7 +249,7 @@ def test_the_page_stays_small_when_the_run_is_long(tmp_path: Path) -> None:
 
 
 def slower(by_ms: int) -> Record:
-    """Ten trials whose outages are longer by so much."""
+    """Return a record of ten trials with longer outages."""
     record = good_record(trials=10, target="chainfire")
     moved = [
         msgspec.structs.replace(op, invoke_ns=op.invoke_ns + by_ms * MS, return_ns=op.return_ns + by_ms * MS)
@@ -282,7 +282,7 @@ def test_a_run_is_compared_with_an_earlier_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("trials_before", "longer_ms", "status"), [(10, 25, 1), (10, 5, 0), (3, 25, 0)])
-def test_a_slower_failover_fails_when_asked_to_and_proven(tmp_path: Path, trials_before, longer_ms, status) -> None:
+def test_fail_if_slower_fails_only_on_a_significant_slowdown(tmp_path: Path, trials_before, longer_ms, status) -> None:
     evidence(tmp_path / "old", {ONE: good_record(trials=trials_before, target="chainfire")})
     evidence(tmp_path / "new", {ONE: slower(longer_ms)})
     again = ["report", str(tmp_path / "new"), "--baseline", str(tmp_path / "old")]
@@ -292,7 +292,7 @@ def test_a_slower_failover_fails_when_asked_to_and_proven(tmp_path: Path, trials
     assert "needs --baseline" in CliRunner().invoke(lab, [*again[:2], "--fail-if-slower"]).output
 
 
-def test_too_few_values_are_said_to_be_too_few(tmp_path: Path) -> None:
+def test_a_comparison_with_too_few_samples_says_so(tmp_path: Path) -> None:
     evidence(tmp_path / "old", {ONE: good_record(target="chainfire")})
     report = evidence(tmp_path / "new", {ONE: good_record(target="chainfire")})
     text = text_of(report_page(tmp_path / "new", report, read_baseline(tmp_path / "old")))
@@ -301,14 +301,14 @@ def test_too_few_values_are_said_to_be_too_few(tmp_path: Path) -> None:
     assert "Both runs used the same commit, machine and system." in text
 
 
-def test_altered_evidence_is_no_baseline(tmp_path: Path) -> None:
+def test_altered_evidence_is_refused_as_a_baseline(tmp_path: Path) -> None:
     evidence(tmp_path, {ONE: good_record(target="chainfire")})
     (tmp_path / "report.json").write_text("{}")
     with pytest.raises(UnreadableEvidence, match=r"cannot use .* as a baseline"):
         read_baseline(tmp_path)
 
 
-def test_the_command_writes_the_page_and_the_figure_elsewhere_only(tmp_path: Path) -> None:
+def test_the_report_command_writes_only_outside_the_evidence_directory(tmp_path: Path) -> None:
     one, two = tmp_path / "one", tmp_path / "two"
     evidence(one, {ONE: good_record(target="chainfire"), OTHER: good_record()})
     report = evidence(two, {ONE: good_record(target="chainfire"), OTHER: good_record()})
@@ -370,7 +370,7 @@ def size_of(png: bytes) -> tuple[int, int]:
 
 @needs_chromium
 @pytest.mark.slow
-def test_the_browser_finds_nothing_to_complain_about_and_asks_for_nothing_else(tab, shown: Path) -> None:
+def test_the_page_loads_without_errors_or_further_requests(tab, shown: Path) -> None:
     urls, errors = observe(tab)
     tab.goto(shown.as_uri())
     assert urls == [shown.as_uri()]
@@ -400,8 +400,8 @@ def test_nothing_is_wider_than_the_window(tab, shown: Path, tmp_path: Path, widt
 @needs_chromium
 @pytest.mark.slow
 @pytest.mark.parametrize("width", [1200, 420])
-def test_charts_can_be_read(tab, shown: Path, width: int) -> None:
-    """No text lies on another or is smaller than ten pixels, and on a telephone nothing has to be pushed aside."""
+def test_chart_labels_are_not_overlapping_tiny_or_clipped(tab, shown: Path, width: int) -> None:
+    """Labels do not overlap and have at least ten pixels, and a phone needs no horizontal scrolling."""
     tab.set_viewport_size({"width": width, "height": 900})
     tab.goto(shown.as_uri())
     overlaps = tab.evaluate(
@@ -446,7 +446,7 @@ def test_a_link_opens_the_trial_and_the_moment_with_and_without_javascript(brows
 
 @needs_chromium
 @pytest.mark.slow
-def test_pointing_at_a_dot_says_what_it_is(tab, shown: Path) -> None:
+def test_hovering_over_a_dot_describes_its_operation(tab, shown: Path) -> None:
     tab.goto(f"{shown.as_uri()}#s-chainfire-leader-kill")
     box = tab.evaluate(
         """(() => {

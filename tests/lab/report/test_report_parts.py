@@ -51,7 +51,7 @@ def test_markup_put_together_with_plain_text_is_escaped_again() -> None:
     assert el("p", el("b", "x") + "y") == "<p>&lt;b&gt;x&lt;/b&gt;y</p>"
 
 
-def test_attributes_are_named_as_in_html_and_left_out_when_there_is_nothing_to_say() -> None:
+def test_attributes_get_html_names_and_none_values_are_omitted() -> None:
     assert el("a", class_="x", aria_label="y", data_z=1.25, title=None, hidden=True) == (
         '<a class="x" aria-label="y" data-z="1.2" hidden></a>'
     )
@@ -114,7 +114,7 @@ def test_linear_ticks_are_few_round_and_inside(low: float, span: float, about: i
         (900_000, "15 min"),
     ],
 )
-def test_durations_read_well(ms: float, text: str) -> None:
+def test_durations_are_formatted_in_a_suitable_unit(ms: float, text: str) -> None:
     assert duration(ms) == text
 
 
@@ -136,14 +136,14 @@ def test_few_dots_are_all_drawn() -> None:
     assert thinned.ok_drawn == thinned.ok_total == len({(round(d.x * 2), round(d.y * 2)) for d in dots})
 
 
-def test_dots_on_one_another_are_drawn_once() -> None:
+def test_overlapping_dots_are_drawn_once() -> None:
     assert thin([Dot(1.0, 1.0, "ok"), Dot(1.1, 1.1, "ok"), Dot(1.0, 1.0, "fail")], 10).dots == [
         Dot(1.0, 1.0, "ok"),
         Dot(1.0, 1.0, "fail"),
     ]
 
 
-def test_everything_that_failed_or_is_unknown_survives_and_so_do_the_extremes() -> None:
+def test_thinning_keeps_failures_unknown_outcomes_and_extremes() -> None:
     others = [Dot(float(x), 75.0, "fail" if x % 2 else "info") for x in range(0, 900, 3)]
     slowest, fastest = Dot(450.0, -50.0, "ok"), Dot(450.0, 500.0, "ok")
     thinned = thin([*cloud(20_000), *others, slowest, fastest], 1000)
@@ -152,7 +152,7 @@ def test_everything_that_failed_or_is_unknown_survives_and_so_do_the_extremes() 
     assert thinned.others_drawn == thinned.others_total == len(others)
 
 
-def test_even_failures_are_bounded_and_it_is_said() -> None:
+def test_thinning_limits_failures_too_and_reports_their_total() -> None:
     many = [Dot(dot.x, dot.y, "fail") for dot in cloud(30_000)]
     thinned = thin(many, 1000, others_limit=2000)
     assert thinned.others_drawn <= 2000 < thinned.others_total
@@ -183,11 +183,11 @@ def test_times_of_several_loggers_are_understood(line: str, seconds: float) -> N
 
 
 @pytest.mark.parametrize("line", ["no time", "2026-13-45T99:99:99Z", "x" * 200 + " 1970-01-01T00:00:01Z"])
-def test_a_line_without_a_time_has_none(line: str) -> None:
+def test_a_log_line_without_a_timestamp_yields_none(line: str) -> None:
     assert time_in(line) is None
 
 
-def test_a_line_without_a_time_belongs_to_the_one_before_it() -> None:
+def test_a_log_line_without_a_timestamp_inherits_the_previous_one() -> None:
     lines = timed_lines(
         ["before any time", "1970-01-01T00:00:01Z a", "  traceback", "", "y" * 999], WallClock(0, 5 * 10**9)
     )
@@ -229,7 +229,7 @@ def test_a_fault_that_nothing_followed_is_shaded_to_the_end() -> None:
     assert found[0].end_ns == 99 * MS
 
 
-def test_the_life_of_a_process_has_frozen_parts_and_ends() -> None:
+def test_process_spans_show_freezes_and_exits() -> None:
     spans = process_spans(
         view([moment(0, "node-started", node="n1"), moment(50, "node-thawed", node="n1", frozen_ms=20.0),
               moment(80, "process-ended", node="n1"), moment(90, "node-restarted", node="n1"),
@@ -242,7 +242,7 @@ def test_the_life_of_a_process_has_frozen_parts_and_ends() -> None:
     ]
 
 
-def test_a_cut_is_shown_beside_the_life_of_the_process() -> None:
+def test_a_partition_span_overlaps_the_running_span() -> None:
     spans = process_spans(
         view([moment(0, "node-started", node="n1"), moment(50, "cut-ended", node="n1", fault="deaf", lasted_ms=20.0),
               moment(90, "note", text="x")])
@@ -250,7 +250,7 @@ def test_a_cut_is_shown_beside_the_life_of_the_process() -> None:
     assert [(s.begin_ns // MS, s.end_ns // MS, s.state) for s in spans["n1"]] == [(0, 90, "running"), (30, 50, CUT)]
 
 
-def test_the_leader_is_whom_the_highest_term_names() -> None:
+def test_leader_spans_follow_the_highest_term() -> None:
     found = leader_spans(
         [
             Sample(0, "n1", 1, 1, 5),
@@ -278,12 +278,12 @@ def test_a_trial_shows_its_outage_and_some_time_around_it() -> None:
     assert found.begin_ns < 10 * MS < 65 * MS < found.end_ns
 
 
-def test_an_event_of_an_unknown_kind_is_told_by_its_facts() -> None:
+def test_an_unknown_event_is_described_by_its_fields() -> None:
     assert describe(moment(1, "moon-rose", phase="full")) == "moon-rose phase=full"
     assert describe(moment(1, "process-ended", node="n1")) == "process-ended node=n1"
 
 
-def test_interruptions_count_only_while_somebody_tried() -> None:
+def test_downtime_counts_only_while_clients_send_requests() -> None:
     attempts = [Attempt(at * MS, (at + 1) * MS, "ok") for at in (0, 10, 20)]
     attempts += [Attempt(at * MS, (at + 5) * MS, "fail") for at in range(30, 130, 10)]
     attempts += [Attempt(at * MS, (at + 1) * MS, "ok") for at in (130, 1130, 1140)]  # nobody tried for a second
@@ -292,7 +292,7 @@ def test_interruptions_count_only_while_somebody_tried() -> None:
     assert load == pytest.approx(1141 - 999)
 
 
-def test_files_are_shown_by_their_shape_and_what_is_broken_is_left_out(tmp_path: Path) -> None:
+def test_evidence_files_are_recognized_by_content_and_broken_ones_are_skipped(tmp_path: Path) -> None:
     write_record(tmp_path / "etcd/leader-kill", good_record())
     directory = tmp_path / "etcd/leader-kill"
     (directory / "more.jsonl").write_text('{"invoke_ns":5,"return_ns":6,"outcome":"ok"}\n{"other":1}\nnot json\n')
@@ -328,7 +328,7 @@ def test_very_many_values_are_drawn_as_quantiles_with_both_ends() -> None:
     assert (shown[0], shown[-1]) == (0.0, 9999.0)
 
 
-def test_the_figure_for_other_documents_is_whole_and_names_no_other_address() -> None:
+def test_the_standalone_figure_is_a_self_contained_svg() -> None:
     text = standalone([Strip("a < b", [1.0, 2.0])], title="Outage", subtitle="20 faults & more")
     root = ET.fromstring(text)
     assert root.tag == "{http://www.w3.org/2000/svg}svg"
@@ -349,7 +349,7 @@ def test_the_rank_sum_test_agrees_with_a_published_table() -> None:
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1, max_size=30), st.lists(st.floats(0, 1e6), min_size=1, max_size=30))
-def test_the_chance_is_a_probability_and_the_same_both_ways(one: list[float], two: list[float]) -> None:
+def test_the_p_value_is_between_0_and_1_and_symmetric(one: list[float], two: list[float]) -> None:
     chance = rank_sum_chance(one, two)
     assert 0 <= chance <= 1
     assert math.isclose(chance, rank_sum_chance(two, one))
@@ -361,13 +361,13 @@ def test_equal_samples_show_no_difference() -> None:
     assert compare_samples("s", "rto_ms", [3.0] * 20, [3.0] * 20).chance == 1.0
 
 
-def test_a_clear_difference_is_called_by_its_name() -> None:
+def test_a_clear_difference_is_reported_as_slower_or_faster() -> None:
     slow, fast = [200.0 + value for value in range(20)], [100.0 + value for value in range(20)]
     assert compare_samples("s", "rto_ms", fast, slow).change is Change.SLOWER
     assert compare_samples("s", "rto_ms", slow, fast).change is Change.FASTER
 
 
-def test_a_significant_difference_too_small_to_matter_is_not_named() -> None:
+def test_a_significant_but_tiny_difference_is_reported_as_alike() -> None:
     one, two = [100 + value / 1000 for value in range(300)], [101 + value / 1000 for value in range(300)]
     found = compare_samples("s", "write_ms", one, two)
     assert found.chance is not None
@@ -375,7 +375,7 @@ def test_a_significant_difference_too_small_to_matter_is_not_named() -> None:
     assert found.change is Change.ALIKE
 
 
-def test_few_values_say_nothing() -> None:
+def test_small_or_missing_samples_are_not_compared() -> None:
     assert compare_samples("s", "rto_ms", [1.0] * 7, [100.0] * 20).change is Change.TOO_FEW
     assert compare_samples("s", "rto_ms", [], [100.0]).change is Change.NEW
     assert compare_samples("s", "rto_ms", [1.0], []).change is Change.GONE

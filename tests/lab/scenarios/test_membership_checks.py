@@ -1,4 +1,4 @@
-"""The judges of cluster-join, quorum-recover and membership-churn, and how targets let members come and go."""
+"""The checks of cluster-join, quorum-recover and membership-churn, and the targets' membership commands."""
 
 import json
 from pathlib import Path
@@ -81,7 +81,7 @@ def test_the_time_to_three_voters_is_read_from_the_member_list() -> None:
     assert cluster_join.check_voters_in_time(case).verdict is Verdict.PASS
 
 
-def test_voters_that_never_come_fail() -> None:
+def test_a_cluster_that_never_reaches_three_voters_fails() -> None:
     assert cluster_join.check_voters_in_time(join_record(listed(0, member(1)))).verdict is Verdict.FAIL
 
 
@@ -101,7 +101,7 @@ GHOST = member(5, learner=True, started=False)
 THREE = (member(1), member(2), member(3))
 
 
-def test_a_node_that_joins_beside_a_dead_learner() -> None:
+def test_joining_despite_a_dead_learner_passes() -> None:
     check = cluster_join.check_dead_weight(dead_weight(listed(12, *THREE, GHOST), listed(30, *THREE, member(4), GHOST)))
     assert (check.verdict, check.measured) == (Verdict.PASS, "2 of 2 joined beside a dead learner")
 
@@ -112,11 +112,11 @@ def test_a_node_that_had_to_wait_for_the_dead_learner_to_go_fails() -> None:
     assert "n4 did not become a voter" in check.findings[0]
 
 
-def test_without_a_dead_learner_nothing_is_proven() -> None:
+def test_the_dead_learner_check_is_inconclusive_without_one() -> None:
     assert cluster_join.check_dead_weight(join_record()).verdict is Verdict.INCONCLUSIVE
 
 
-def test_dead_members_are_those_that_came_and_never_voted() -> None:
+def test_members_that_joined_but_never_became_voters_count_as_dead() -> None:
     case = join_record(listed(0, *THREE), listed(11, *THREE, GHOST), listed(12, *THREE, GHOST, member(4)))
     assert cluster_join.dead_members(case, case.trials[0]) == {5}
 
@@ -127,7 +127,7 @@ def stranger_case(*events: AnyEvent, members: tuple[MembersSample, ...] = ()) ->
     return Case(msgspec.structs.replace(record, plan=msgspec.structs.replace(record.plan, thresholds=thresholds)))
 
 
-def test_a_learner_left_alone_has_to_be_cleared_away_in_time() -> None:
+def test_an_abandoned_learner_must_be_removed_in_time() -> None:
     alone = fault("left-alone", "n5")
     in_time = (listed(0, *THREE), listed(12, *THREE, GHOST), listed(90, *THREE))
     assert cluster_join.check_cleanup(stranger_case(*alone, members=in_time)).verdict is Verdict.PASS
@@ -138,7 +138,7 @@ def test_a_learner_left_alone_has_to_be_cleared_away_in_time() -> None:
     assert cluster_join.check_cleanup(stranger_case()).verdict is Verdict.INCONCLUSIVE
 
 
-def test_targets_without_a_policy_are_shown_no_strangers() -> None:
+def test_only_targets_with_a_membership_policy_count_as_managing_members() -> None:
     assert not cluster_join.manages_members(join_record())
     assert cluster_join.manages_members(stranger_case())
 
@@ -146,7 +146,7 @@ def test_targets_without_a_policy_are_shown_no_strangers() -> None:
 @pytest.mark.parametrize(
     ("status", "verdict"), [(6, Verdict.INCONCLUSIVE), (0, Verdict.FAIL), (-9, Verdict.FAIL), (None, Verdict.FAIL)]
 )
-def test_strangers_have_to_stop_by_themselves_with_a_status(status: int | None, verdict: Verdict) -> None:
+def test_a_rejected_node_must_exit_with_an_error_status(status: int | None, verdict: Verdict) -> None:
     events = fault("wrong-directory", "n5")
     if status is not None:
         events.append(ProcessEnded(at_ns=(AT + 20) * MS, trial=1, node="n5", pid=5, status=status))
@@ -156,7 +156,7 @@ def test_strangers_have_to_stop_by_themselves_with_a_status(status: int | None, 
 
 
 def recovery_case(revision: int, lost: list[int]) -> Case:
-    """The survivor came back with ``revision``; the writes acknowledged at the revisions ``lost`` are nowhere."""
+    """The survivor recovered at ``revision``, and the writes acknowledged at the revisions ``lost`` are missing."""
     recovered = Recovered(
         at_ns=(AT + 100) * MS, trial=1, node="n2", command="recover", revision=revision, began_ns=(AT + 60) * MS
     )
@@ -167,7 +167,7 @@ def recovery_case(revision: int, lost: list[int]) -> Case:
     return Case(msgspec.structs.replace(record, readings=readings))
 
 
-def test_what_only_destroyed_nodes_had_is_counted_and_forgiven() -> None:
+def test_writes_held_only_by_destroyed_nodes_are_counted_but_excused() -> None:
     case = recovery_case(107, [108, 109])
     check = quorum_recover.check_what_could_be_missing(case)
     assert check.verdict is Verdict.PASS
@@ -177,11 +177,11 @@ def test_what_only_destroyed_nodes_had_is_counted_and_forgiven() -> None:
     assert check_rpo(case).verdict is Verdict.FAIL
 
 
-def test_what_the_survivor_had_must_be_there() -> None:
+def test_losing_a_write_that_the_survivor_had_fails() -> None:
     assert check_rpo(quorum_recover.without_forfeited(recovery_case(108, [108, 109]))).verdict is Verdict.FAIL
 
 
-def test_what_was_written_after_the_recovery_must_be_there() -> None:
+def test_losing_a_write_made_after_the_recovery_fails() -> None:
     assert check_rpo(quorum_recover.without_forfeited(recovery_case(107, [115]))).verdict is Verdict.FAIL
 
 
@@ -200,7 +200,7 @@ def test_the_recovery_is_timed_from_its_first_step() -> None:
     assert quorum_recover.check_recovery(Case(record)).verdict is Verdict.INCONCLUSIVE
 
 
-def test_a_trial_in_which_nobody_left_is_no_churn() -> None:
+def test_churn_is_inconclusive_if_no_member_left() -> None:
     left = MembershipChanged(at_ns=(AT + 30) * MS, trial=1, change="removed", node="n1", member=1, took_ms=1)
     good = record_of("membership-churn", *fault("join", "n4"), left)
     assert churn.check_churn(Case(good)).verdict is Verdict.PASS
@@ -225,7 +225,7 @@ def specs(tmp_path: Path) -> list[NodeSpec]:
     ]
 
 
-def test_chainfire_bootstraps_joins_and_follows_its_own_advice(tmp_path: Path) -> None:
+def test_chainfire_commands_are_built_for_bootstrap_join_and_recovery(tmp_path: Path) -> None:
     one, two, _ = specs(tmp_path)
     target = find_target("chainfire")
     assert "--bootstrap" in target.bootstrap_argv(one)
@@ -241,7 +241,9 @@ def test_chainfire_bootstraps_joins_and_follows_its_own_advice(tmp_path: Path) -
             target.recovered_argv(one, nonsense)
 
 
-def test_etcd_joins_what_exists_and_forces_a_new_cluster_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_etcd_joins_as_existing_and_forces_a_new_cluster_only_once(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(etcd.Etcd, "_program", lambda self: Path("/bin/etcd"))
     one, two, _ = specs(tmp_path)
     target = find_target("etcd")
@@ -254,7 +256,7 @@ def test_etcd_joins_what_exists_and_forces_a_new_cluster_once(monkeypatch: pytes
     assert target.recovery_command(one) is None
 
 
-def test_a_target_without_membership_says_so(tmp_path: Path) -> None:
+def test_a_target_without_membership_changes_refuses_join_and_recovery(tmp_path: Path) -> None:
     one, two, _ = specs(tmp_path)
     with pytest.raises(ConfigError, match="canary does not support membership changes"):
         find_target("canary").join_argv(two, {}, [one])

@@ -1,4 +1,4 @@
-"""The judges of quorum-loss, pause, restart-storm and rolling-restart: one good record, and each way of being bad."""
+"""The checks of quorum-loss, pause, restart-storm and rolling-restart, on good and defective records."""
 
 import os
 import random
@@ -46,7 +46,7 @@ def replaced(record: Record, kind: type, **facts: object) -> list[AnyEvent]:
     return [msgspec.structs.replace(e, **facts) if isinstance(e, kind) else e for e in record.events]
 
 
-def alone(*reads: ReadOp, **changes: object) -> Case:
+def without_quorum(*reads: ReadOp, **changes: object) -> Case:
     """n1 and n2 are dead from 12 ms to 900 ms; n3 has noticed at 612 ms."""
     record = record_of("quorum-loss", reads=list(reads))
     events = replaced(record, FaultInjected, nodes=("n1", "n2"))
@@ -66,8 +66,8 @@ def alone(*reads: ReadOp, **changes: object) -> Case:
     return Case(msgspec.structs.replace(record, events=events, history=[*history, lonely]))
 
 
-def test_refusing_without_a_quorum_is_right() -> None:
-    case = alone(read(650, 651))
+def test_refusing_requests_without_a_quorum_passes() -> None:
+    case = without_quorum(read(650, 651))
     assert quorum_loss.check_nothing_acknowledged(case).verdict is Verdict.PASS
     check = quorum_loss.check_clean_failure(case)
     assert (check.verdict, check.measured) == (Verdict.PASS, "2 of 2 refused by survivors")
@@ -75,34 +75,36 @@ def test_refusing_without_a_quorum_is_right() -> None:
 
 
 def test_a_write_or_a_read_acknowledged_without_a_quorum_fails() -> None:
-    check = quorum_loss.check_nothing_acknowledged(alone(read(650, 651), outcome=Outcome.OK, revision=1, error=""))
+    check = quorum_loss.check_nothing_acknowledged(
+        without_quorum(read(650, 651), outcome=Outcome.OK, revision=1, error="")
+    )
     assert check.verdict is Verdict.FAIL
-    check = quorum_loss.check_nothing_acknowledged(alone(read(650, 651, ok=True)))
+    check = quorum_loss.check_nothing_acknowledged(without_quorum(read(650, 651, ok=True)))
     assert check.verdict is Verdict.FAIL
     assert "read of" in check.findings[0]
 
 
 def test_a_write_that_returns_after_the_restart_may_be_acknowledged() -> None:
     late = {"outcome": Outcome.OK, "revision": 900, "error": "", "return_ns": (AT + 950) * MS}
-    assert quorum_loss.check_nothing_acknowledged(alone(read(650, 651), **late)).verdict is Verdict.PASS
+    assert quorum_loss.check_nothing_acknowledged(without_quorum(read(650, 651), **late)).verdict is Verdict.PASS
 
 
-def test_without_any_attempt_nothing_is_proven() -> None:
-    assert quorum_loss.check_nothing_acknowledged(alone()).verdict is Verdict.INCONCLUSIVE
-    case = alone(read(20, 21), node="n1")
+def test_a_quorum_loss_without_requests_is_inconclusive() -> None:
+    assert quorum_loss.check_nothing_acknowledged(without_quorum()).verdict is Verdict.INCONCLUSIVE
+    case = without_quorum(read(20, 21), node="n1")
     assert quorum_loss.check_clean_failure(case).verdict is Verdict.INCONCLUSIVE  # n3 had had no time to notice
 
 
 def test_a_silent_survivor_and_a_client_left_hanging_fail() -> None:
-    assert quorum_loss.check_clean_failure(alone(read(650, 800, answered=False))).verdict is Verdict.FAIL
-    check = quorum_loss.check_clean_failure(alone(read(20, 1500, node="n1")))
+    assert quorum_loss.check_clean_failure(without_quorum(read(650, 800, answered=False))).verdict is Verdict.FAIL
+    check = quorum_loss.check_clean_failure(without_quorum(read(20, 1500, node="n1")))
     assert check.verdict is Verdict.FAIL
     assert "ended after 1480 ms" in check.findings[0]
 
 
-def test_a_survivor_that_lets_clients_wait_for_their_deadline_fails_unless_the_lab_was_late_itself() -> None:
+def test_requests_that_time_out_at_a_survivor_fail_unless_the_lab_stalled() -> None:
     unknown = {"outcome": Outcome.INFO, "error": "DEADLINE_EXCEEDED: the deadline passed"}
-    case = alone(read(650, 651), **unknown)
+    case = without_quorum(read(650, 651), **unknown)
     assert quorum_loss.check_clean_failure(case).verdict is Verdict.FAIL
     events = [*case.record.events, LoopStall(at_ns=1, late_ms=200)]
     slow = Case(msgspec.structs.replace(case.record, events=events))
@@ -111,7 +113,7 @@ def test_a_survivor_that_lets_clients_wait_for_their_deadline_fails_unless_the_l
     assert "stalled for up to 200 ms" in check.findings[0]
 
 
-def woken(*reads: ReadOp, leader_then: int = 2, **facts: object) -> Case:
+def thawed_leader(*reads: ReadOp, leader_then: int = 2, **facts: object) -> Case:
     """n1 leads, is frozen at 10 ms, replaced at 130 ms, woken at 400 ms; at 410 ms it names ``leader_then``."""
     record = record_of("pause", reads=list(reads))
     thawed = NodeThawed(
@@ -136,8 +138,8 @@ def verdicts(*checks: Check) -> list[Verdict]:
     return [check.verdict for check in checks]
 
 
-def test_an_old_leader_that_refuses_and_follows() -> None:
-    case = woken(read(390, 402, node="n1"))
+def test_an_old_leader_that_refuses_reads_and_steps_down_passes() -> None:
+    case = thawed_leader(read(390, 402, node="n1"))
     assert (
         verdicts(
             pause.check_old_leader_was_asked(case), pause.check_stepped_down(case), pause.check_frozen_long_enough(case)
@@ -148,7 +150,7 @@ def test_an_old_leader_that_refuses_and_follows() -> None:
 
 
 def test_an_old_leader_that_answers_from_memory_is_caught() -> None:
-    check = check_stale_reads(woken(read(390, 402, node="n1", ok=True, revision=109)))
+    check = check_stale_reads(thawed_leader(read(390, 402, node="n1", ok=True, revision=109)))
     assert check.verdict is Verdict.FAIL
     assert "shows revision 109" in check.findings[0]
 
@@ -162,23 +164,23 @@ def test_an_old_leader_that_answers_from_memory_is_caught() -> None:
         read(390, 402, node="n1", answered=False),
     ],
 )
-def test_reads_that_do_not_put_the_old_leader_to_the_test(waiting: ReadOp) -> None:
-    assert pause.check_old_leader_was_asked(woken(waiting)).verdict is Verdict.INCONCLUSIVE
+def test_a_pause_without_a_suitable_read_at_the_old_leader_is_inconclusive(waiting: ReadOp) -> None:
+    assert pause.check_old_leader_was_asked(thawed_leader(waiting)).verdict is Verdict.INCONCLUSIVE
 
 
 def test_an_old_leader_that_never_steps_down_fails() -> None:
-    assert pause.check_stepped_down(woken(leader_then=1)).verdict is Verdict.FAIL
+    assert pause.check_stepped_down(thawed_leader(leader_then=1)).verdict is Verdict.FAIL
 
 
 @pytest.mark.parametrize("facts", [{"states_before": "TST"}, {"states_after": "TT"}, {"frozen_ms": 299}])
-def test_a_freeze_without_proof_proves_nothing(facts: dict[str, object]) -> None:
-    assert pause.check_frozen_long_enough(woken(**facts)).verdict is Verdict.INCONCLUSIVE
+def test_an_unconfirmed_freeze_is_inconclusive(facts: dict[str, object]) -> None:
+    assert pause.check_frozen_long_enough(thawed_leader(**facts)).verdict is Verdict.INCONCLUSIVE
 
 
 def test_the_outage_is_measured_in_election_timeouts() -> None:
-    assert pause.check_replaced_in_time(woken()).verdict is Verdict.PASS
+    assert pause.check_replaced_in_time(thawed_leader()).verdict is Verdict.PASS
     strict = msgspec.structs.replace(plan("pause", trials=1), thresholds={"rto_max_election_timeouts": 0.3})
-    case = Case(msgspec.structs.replace(woken().record, plan=strict))
+    case = Case(msgspec.structs.replace(thawed_leader().record, plan=strict))
     assert pause.check_replaced_in_time(case).verdict is Verdict.FAIL
 
 
@@ -228,7 +230,7 @@ def test_every_kill_of_a_storm_is_counted_and_proven() -> None:
     assert restart_storm.check_convergence(case).verdict is Verdict.PASS
 
 
-def test_a_storm_that_spared_a_node_or_did_not_bring_it_back_proves_nothing() -> None:
+def test_a_storm_that_missed_a_node_or_did_not_restart_it_is_inconclusive() -> None:
     case = storm_case(("n1", "n2"), ("n1", "n2"))
     assert (
         restart_storm.check_everyone_was_hit(
@@ -249,7 +251,7 @@ def test_an_unproven_fault_among_proven_ones_is_noticed() -> None:
     assert check.measured == "2 of 3 proven"
 
 
-def test_a_write_that_failed_for_good_fails_the_rolling_restart() -> None:
+def test_a_write_that_fails_all_retries_fails_the_rolling_restart() -> None:
     record = record_of("rolling-restart")
     assert rolling_restart.check_no_failed_write(Case(record)).verdict is Verdict.PASS
     for outcome in (Outcome.FAIL, Outcome.INFO):

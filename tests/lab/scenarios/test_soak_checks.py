@@ -24,7 +24,7 @@ def test_memory_that_grows_without_writes_is_a_leak() -> None:
     assert "n1 grew by 200 MiB" in found.findings[0]
 
 
-def test_caches_that_fill_are_none_and_few_rounds_say_nothing() -> None:
+def test_a_memory_plateau_passes_and_too_few_rounds_are_inconclusive() -> None:
     assert check_memory(soaked(*[100] * 10, *[150] * 20)).verdict is Verdict.PASS
     assert check_memory(soaked(100, 101)).verdict is Verdict.INCONCLUSIVE
     assert check_memory(soaked()).verdict is Verdict.INCONCLUSIVE
@@ -33,7 +33,7 @@ def test_caches_that_fill_are_none_and_few_rounds_say_nothing() -> None:
 @pytest.mark.parametrize(
     ("late_ms", "verdict"), [(1000, Verdict.PASS), (2400, Verdict.PASS), (2600, Verdict.FAIL), (100, Verdict.PASS)]
 )
-def test_late_recoveries_are_held_against_early_ones(late_ms: float, verdict: Verdict) -> None:
+def test_late_recovery_times_are_compared_with_early_ones(late_ms: float, verdict: Verdict) -> None:
     times = [(number, 1000.0 if number <= 10 else late_ms) for number in range(1, 31)]
     assert check_recovery(soaked(), times).verdict is verdict
     assert check_recovery(soaked(), times[:5]).verdict is Verdict.INCONCLUSIVE

@@ -1,4 +1,4 @@
-"""Schedules of storms: drawn within limits, read with the line of every mistake, and made shorter."""
+"""Storm schedules are generated within limits, parsed with line numbers in errors, and shrunk."""
 
 import asyncio
 from collections import defaultdict
@@ -59,18 +59,18 @@ def test_a_storm_never_hits_more_nodes_than_the_cluster_survives(seed: int, node
     assert max(map(len, hit.values())) <= survivable(nodes)
 
 
-def test_fewer_than_half_of_the_nodes_survive_and_one_where_there_are_only_two() -> None:
+def test_a_storm_may_hit_a_minority_of_nodes_or_one_of_two() -> None:
     assert [survivable(nodes) for nodes in (2, 3, 4, 5, 7)] == [1, 1, 1, 2, 3]
 
 
-def test_a_long_storm_does_everything_to_everybody() -> None:
+def test_a_long_storm_uses_every_fault_kind_and_every_node() -> None:
     faults = draw(1, nodes=5, rounds=100, kinds=tuple(Kind), election_timeout_s=0.3)
     assert {fault.fault for fault in faults} == set(Kind)
     assert {fault.node for fault in faults} == set(roles(5))
     assert any(two.at_s < one.end_s for one in faults for two in faults if one.round == two.round and one != two)
 
 
-def test_the_schedule_is_a_function_of_the_plan_and_survives_its_file() -> None:
+def test_the_schedule_is_deterministic_and_round_trips_through_its_file() -> None:
     settings = plan("storm", "chainfire", 4)
     schedule = schedule_of(settings)
     assert schedule == schedule_of(settings)
@@ -80,7 +80,7 @@ def test_the_schedule_is_a_function_of_the_plan_and_survives_its_file() -> None:
     assert schedule_of(msgspec.structs.replace(settings, seed=8)).faults != schedule.faults
 
 
-def test_only_what_a_target_can_take_is_drawn() -> None:
+def test_only_faults_that_the_target_supports_are_scheduled() -> None:
     settings = plan("storm")
     service = msgspec.structs.replace(settings, options={TARGET_FILE: "...", UNCUT: "needs {host}"})
     assert possible_kinds(settings) == tuple(Kind)
@@ -121,19 +121,19 @@ def test_only_what_a_target_can_take_is_drawn() -> None:
         ),
     ],
 )
-def test_a_mistake_in_a_schedule_has_its_line(text: str, what: str) -> None:
+def test_a_schedule_error_is_reported_with_its_line(text: str, what: str) -> None:
     with pytest.raises(ConfigError, match=f"^mine: {what}"):
         decode(text, "mine")
 
 
-def test_a_node_can_be_killed_while_it_is_cut_off_and_rounds_are_counted_anew() -> None:
+def test_a_schedule_may_combine_a_kill_with_a_partition_and_rounds_are_renumbered() -> None:
     text = HEADER + "\n".join((line(round=7), line(round=7, fault=Kind.MUTE), line(round=3)))
     found = decode(text, "mine")
     assert [[fault.fault for fault in faults] for faults in found.rounds] == [[Kind.KILL], [Kind.KILL, Kind.MUTE]]
     assert [fault.round for fault in found.faults] == [1, 2, 2]
 
 
-def test_a_schedule_of_ones_own_becomes_a_plan(tmp_path: Path) -> None:
+def test_a_custom_schedule_file_becomes_a_plan(tmp_path: Path) -> None:
     file = tmp_path / "mine.jsonl"
     file.write_text(HEADER + line() + "\n" + line(round=2))
     found = replay_plan(file)
@@ -143,7 +143,7 @@ def test_a_schedule_of_ones_own_becomes_a_plan(tmp_path: Path) -> None:
         replay_plan(tmp_path)
 
 
-def test_evidence_is_run_again_as_it_was_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replay_from_evidence_uses_the_original_plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(targets_base, "namespaces_problem", lambda: None)
     settings = plan("storm", "canary", 3)
     for target in ("canary", "canary-stale"):
@@ -161,13 +161,13 @@ def test_evidence_is_run_again_as_it_was_planned(tmp_path: Path, monkeypatch: py
         replay_plan(tmp_path / "canary/storm")
 
 
-def test_roles_are_those_at_the_beginning_of_a_round() -> None:
+def test_nodes_are_assigned_to_roles_by_the_current_leader() -> None:
     nodes = ("n1", "n2", "n3")
     assert name_nodes("n2", nodes) == {"leader": "n2", "follower-1": "n1", "follower-2": "n3"}
     assert name_nodes("", nodes)["leader"] == "n1"
 
 
-def test_the_shapes_of_a_cut() -> None:
+def test_each_partition_fault_cuts_the_expected_links() -> None:
     nodes = ("n1", "n2", "n3")
     assert set(links_of(Kind.DEAF, "n1", "n2", nodes)) == {DirectedLink("n2", "n1"), DirectedLink("n3", "n1")}
     assert set(links_of(Kind.MUTE, "n1", "n2", nodes)) == {DirectedLink("n1", "n2"), DirectedLink("n1", "n3")}
@@ -185,7 +185,7 @@ class Cuts(ProxyNetwork):
         return {way: Stopped(1, 1) for way in self.ways}
 
 
-def test_what_two_faults_have_cut_is_open_when_both_are_over() -> None:
+def test_a_link_cut_by_two_faults_heals_when_both_have_ended() -> None:
     nodes = ("n1", "n2", "n3", "n4", "n5")
     network = Cuts(dict.fromkeys(nodes, ()))
     recorded: list[str] = []
@@ -227,7 +227,7 @@ class FailsWith:
 
 
 @pytest.mark.parametrize("every", [1, 3])
-def test_only_the_faults_that_matter_are_left(every: int) -> None:
+def test_shrinking_keeps_only_the_faults_that_cause_the_failure(every: int) -> None:
     schedule = schedule_of(plan("storm", "chainfire", 12))
     cluster = FailsWith([schedule.faults[4], schedule.faults[-2]], every)
     found = shrink(schedule, cluster, 3, cluster.told.append)
@@ -239,7 +239,7 @@ def test_only_the_faults_that_matter_are_left(every: int) -> None:
     assert str(found) == f"2 faults in 2 rounds: failed in {3 // every} of 3 runs"
 
 
-def test_what_never_fails_is_not_made_shorter() -> None:
+def test_a_schedule_that_never_fails_is_not_shrunk() -> None:
     schedule = schedule_of(plan("storm", "chainfire", 2))
     cluster = FailsWith([PlannedFault(1, 999, Kind.KILL, "leader", 1)])
     assert shrink(schedule, cluster, 4, cluster.told.append) is None

@@ -16,7 +16,7 @@ SCHEDULE = """\
 """
 
 
-def test_the_canary_fails_by_the_death_of_its_leader_alone(tmp_path: Path) -> None:
+def test_the_failing_schedule_of_the_canary_shrinks_to_one_leader_kill(tmp_path: Path) -> None:
     file, out = tmp_path / "mine.jsonl", tmp_path / "shrunk"
     file.write_text(SCHEDULE)
     with LabRun(out, "shrink", file, "--attempts", 1, "--out", out) as run:

@@ -1,4 +1,4 @@
-"""The judge of rolling-upgrade: what is done with whom, and each way in which a version can rise wrongly."""
+"""The plan of rolling-upgrade, and its checks of the cluster version and of leases."""
 
 from collections import Counter
 
@@ -15,7 +15,7 @@ from plasmacloud.verify.events import AnyEvent, FaultInjected, LeaseTried, NodeS
 
 @pytest.mark.parametrize("trials", [3, 4, 5, 7, 9])
 @pytest.mark.parametrize("nodes", [("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")])
-def test_the_last_node_is_upgraded_when_all_others_are(trials: int, nodes: tuple[str, ...]) -> None:
+def test_no_rollback_is_planned_once_all_nodes_are_upgraded(trials: int, nodes: tuple[str, ...]) -> None:
     upgraded: set[str] = set()
     steps = upgrade_steps(list(nodes), trials)
     assert len(steps) == trials
@@ -55,7 +55,7 @@ def case(events: list[AnyEvent]) -> Case:
     return Case(Record(plan("rolling-upgrade", "chainfire"), events, [], [], [], registers=[]))
 
 
-def test_a_version_that_rises_behind_the_last_upgrade_passes() -> None:
+def test_a_version_raised_after_the_last_upgrade_passes() -> None:
     check = check_version(case(RISEN))
     assert (check.verdict, check.measured) == (Verdict.PASS, "1 to 2, 18 ms after the last start")
 
@@ -85,13 +85,15 @@ def test_a_version_that_rises_behind_the_last_upgrade_passes() -> None:
         "empty",
     ],
 )
-def test_a_version_that_rises_otherwise_does_not(events: list[AnyEvent], verdict: Verdict, words: str) -> None:
+def test_a_version_raised_at_the_wrong_time_or_never_does_not_pass(
+    events: list[AnyEvent], verdict: Verdict, words: str
+) -> None:
     check = check_version(case(events))
     assert check.verdict is verdict
     assert words in "; ".join(check.findings)
 
 
-def test_leases_are_tried_everywhere() -> None:
+def test_the_lease_check_needs_a_success_on_every_node() -> None:
     tried: list[AnyEvent] = [LeaseTried(at_ns=MS, trial=1, node=node, took_ms=1000) for node in NODES]
     assert check_leases(case(tried)).verdict is Verdict.PASS
     assert check_leases(case(tried[:2])).verdict is Verdict.INCONCLUSIVE

@@ -1,4 +1,4 @@
-"""The judges of watch-recovery and lease-expiry: one good record, and each way of being bad or of proving nothing."""
+"""The checks of watch-recovery and lease-expiry, on good, defective and inconclusive records."""
 
 import msgspec
 import pytest
@@ -49,7 +49,7 @@ def watched(*left_out: int, gap_ms: int = 0) -> Record:
 
 
 def resumed(record: Record) -> Record:
-    """One watcher goes on elsewhere; a third one came too late, and read the state."""
+    """Add a watcher that resumes on another node, and one that was too late and reread the state."""
     last = record.transactions[-1]
     state = tuple(WatchEvent(key, last.value, last.revision) for key in keys_of(0, COUNT))
     at_ns = (AT + 600) * MS
@@ -66,25 +66,25 @@ def verdicts(record: Record) -> dict[str, Check]:
     return {check.name: check for check in find_scenario(record.plan.scenario).judge(Case(record))}
 
 
-def test_watchers_that_hear_everything_pass() -> None:
+def test_watchers_that_receive_every_event_pass() -> None:
     found = verdicts(resumed(watched()))
     assert combine(check.verdict for check in found.values()) is Verdict.PASS, found
     assert find_scenario("watch-recovery").distributions(Case(resumed(watched())))["event_ms"]
 
 
-def test_one_event_that_one_watcher_never_hears_fails() -> None:
+def test_one_missed_event_fails() -> None:
     check = verdicts(resumed(watched(7)))["every-event-once"]
     assert check.verdict is Verdict.FAIL
     assert "watcher 0 at n2, revision 5007: missed" in check.findings[0]
 
 
-def test_being_without_news_for_too_long_fails() -> None:
+def test_a_long_gap_between_watch_events_fails() -> None:
     check = verdicts(resumed(watched(gap_ms=6000)))["without-news"]
     assert check.verdict is Verdict.FAIL
     assert check.findings == ("trial 1: 6001 ms",)
 
 
-def test_nothing_to_recover_from_proves_nothing_and_too_little_traffic_is_void() -> None:
+def test_a_run_without_a_resumed_watch_is_inconclusive_and_one_with_little_traffic_is_void() -> None:
     assert verdicts(watched())["resumed"].verdict is Verdict.INCONCLUSIVE
     few = watched()
     few = msgspec.structs.replace(few, transactions=few.transactions[:5])
@@ -129,7 +129,7 @@ def test_leases_that_end_in_time_pass() -> None:
     ],
     ids=["early", "one by one", "late", "few"],
 )
-def test_leases_that_do_not(record: Record, name: str, verdict: Verdict) -> None:
+def test_leases_that_do_not_expire_correctly_do_not_pass(record: Record, name: str, verdict: Verdict) -> None:
     assert verdicts(record)[name].verdict is verdict
 
 
@@ -148,18 +148,18 @@ def asked(*scenarios: str, target: str) -> RunRequest:
     )
 
 
-def test_a_target_without_watches_cannot_run_them() -> None:
+def test_watch_recovery_is_refused_for_a_target_without_watches() -> None:
     with pytest.raises(ConfigError, match="cannot run on canary: the target has no watches"):
         make_plans(asked("watch-recovery", target="canary"))
 
 
-def test_each_fault_of_the_course_befalls_a_leader_and_a_follower() -> None:
+def test_each_fault_in_the_sequence_hits_a_leader_and_a_follower() -> None:
     faults = {name for name, _ in watch_recovery.FAULT_SEQUENCE}
     assert set(watch_recovery.FAULT_SEQUENCE) == {(name, leader) for name in faults for leader in (True, False)}
     assert max(lease_expiry.TTLS_S) < lease_expiry.FROZEN_S
 
 
-def test_writers_stay_out_of_the_way_of_watchers() -> None:
+def test_watch_recovery_uses_a_lower_write_rate() -> None:
     request = asked("watch-recovery", "leader-kill", target="chainfire")
     plans, _ = make_plans(request)
     assert [(plan.rate_per_s, plan.clients) for plan in plans] == [(200, 50), (800, 200)]

@@ -1,4 +1,4 @@
-"""The judge of identities: a store that is lost for a while, all well, and each way of being wrong."""
+"""The checks of the IAM suite, on good and defective records of a store outage."""
 
 import json
 from pathlib import Path
@@ -46,7 +46,7 @@ def request(at_ms: int, entry: Entry = Entry.LET_IN, caller: str = "machine-1", 
 
 
 def record() -> Record:
-    """Changes are taken until the store is lost, refused meanwhile, and taken again when it is back."""
+    """Return a record in which changes are refused during the store outage and accepted before and after it."""
     away = range(1100, MENDED_MS, 100)
     history = [change(at, Outcome.FAIL if at in away else Outcome.OK) for at in range(0, END_MS, 100)]
     held = [KeyRecord(op.key, op.value, 1, 1, 1) for op in history if op.outcome is Outcome.OK]
@@ -66,7 +66,7 @@ def record() -> Record:
 
 
 def evidence() -> Evidence:
-    """One who may ask, and one who is disabled when the store is back."""
+    """Return the evidence of one authorized user, and of one who is disabled after the outage."""
     leaver = [request(at, caller=LEAVER) for at in range(0, 6000, 50)]
     leaver += [request(at, Entry.REFUSED, LEAVER, "401") for at in range(6100, 6500, 50)]
     return Evidence(
@@ -96,21 +96,21 @@ def failed(verdicts: dict[str, Verdict]) -> set[str]:
     return {name for name, verdict in verdicts.items() if verdict is Verdict.FAIL}
 
 
-def test_a_store_that_was_lost_and_came_back(tmp_path: Path) -> None:
+def test_a_clean_recovery_from_a_store_outage_fails_no_check(tmp_path: Path) -> None:
     verdicts = judged(tmp_path, record(), evidence())
     # Nothing but the store was away here, so nobody can say how long changes pause where they are possible.
     assert {name for name, verdict in verdicts.items() if verdict is Verdict.INCONCLUSIVE} == {"rto"}
     assert not failed(verdicts)
 
 
-def test_one_refusal_of_a_good_token_is_too_many(tmp_path: Path) -> None:
+def test_a_single_refusal_of_a_valid_token_fails(tmp_path: Path) -> None:
     right = evidence()
     for entry in (Entry.REFUSED, Entry.SILENT):
         wrong = [*right.requests, request(3333, entry, problem="503 identities-stale")]
         assert failed(judged(tmp_path, record(), msgspec.structs.replace(right, requests=wrong))) == {"let-in"}
 
 
-def test_who_is_disabled_may_not_come_back(tmp_path: Path) -> None:
+def test_accepting_a_disabled_user_fails(tmp_path: Path) -> None:
     right = evidence()
     wrong = [*right.requests, request(8000, caller=LEAVER), request(8050, Entry.REFUSED, LEAVER)]
     one = State(1, "store-leader-killed", "the store's leader", FAULT_MS * MS, MENDED_MS * MS)
@@ -118,23 +118,23 @@ def test_who_is_disabled_may_not_come_back(tmp_path: Path) -> None:
     assert "revoked" in failed(judged(tmp_path, record(), connected))
 
 
-def test_a_change_that_nobody_can_take_is_refused_and_not_lost_in_silence(tmp_path: Path) -> None:
+def test_a_change_that_is_not_clearly_refused_during_an_outage_fails(tmp_path: Path) -> None:
     right = record()
     for wrong in (change(3333, Outcome.INFO), change(1200, Outcome.FAIL, took_ms=3700), change(3334)):
         history = [op for op in right.history if op.key != wrong.key]
         changed = msgspec.structs.replace(right, history=[*history, wrong])
         assert "refused-clearly" in failed(
-            judged(tmp_path, msgspec.structs.replace(changed, plan=patient(changed, 3000)), evidence())
+            judged(tmp_path, msgspec.structs.replace(changed, plan=with_limit(changed, 3000)), evidence())
         )
 
 
-def patient(record: Record, refused_max_ms: float) -> object:
+def with_limit(record: Record, refused_max_ms: float) -> object:
     """The plan with another limit."""
     thresholds = {**record.plan.thresholds, "refused_max_ms": refused_max_ms}
     return msgspec.structs.replace(record.plan, thresholds=thresholds)
 
 
-def test_whoever_types_his_password_while_servers_run_is_logged_in(tmp_path: Path) -> None:
+def test_logins_must_succeed_while_an_identity_server_runs(tmp_path: Path) -> None:
     one = State(1, "server-killed", "one identity server", FAULT_MS * MS, MENDED_MS * MS)
     right = msgspec.structs.replace(evidence(), states=[one])
     for problem, expected in (("", Verdict.PASS), ("no answer within 5 s", Verdict.FAIL)):
@@ -142,20 +142,20 @@ def test_whoever_types_his_password_while_servers_run_is_logged_in(tmp_path: Pat
         assert judged(tmp_path, record(), msgspec.structs.replace(right, logins=tried))["log-ins"] is expected
 
 
-def test_an_acknowledged_change_that_is_gone(tmp_path: Path) -> None:
+def test_a_lost_acknowledged_change_fails(tmp_path: Path) -> None:
     right = record()
     (reading,) = right.readings
     gone = msgspec.structs.replace(reading, nodes={**reading.nodes, "iam2": reading.nodes["iam2"][1:]})
     assert failed(judged(tmp_path, msgspec.structs.replace(right, readings=[gone]), evidence())) == {"rpo"}
 
 
-def test_whoever_does_not_come_back_by_himself(tmp_path: Path) -> None:
+def test_logins_that_do_not_resume_after_the_fault_fail(tmp_path: Path) -> None:
     right = evidence()
     silent = msgspec.structs.replace(right, logins=right.logins[:1])
     assert failed(judged(tmp_path, record(), silent)) == {"back"}
 
 
-def test_what_worked_in_each_state(tmp_path: Path) -> None:
+def test_the_report_counts_successful_requests_in_each_degraded_state(tmp_path: Path) -> None:
     judged(tmp_path, record(), evidence())
     (state,) = IamFailover().degraded(Case(record()), tmp_path)
     assert (state.away, state.requests, state.let_in, state.changes, state.changed) == ("the store", 118, 118, 39, 0)
@@ -166,6 +166,6 @@ def test_what_worked_in_each_state(tmp_path: Path) -> None:
     assert msgspec.convert(report, list[DegradedState]) == [state]
 
 
-def test_the_lab_knows_both() -> None:
+def test_both_iam_suites_are_registered() -> None:
     for suite in (IamFailover(), IamAskingService()):
         assert SUITES[suite.name].must_hold == suite.must_hold

@@ -1,4 +1,4 @@
-"""The judge of PostgreSQL under Patroni: a switchover and a crash that are right, and each way of being wrong."""
+"""The checks of the Patroni suite, on good and defective records of a switchover and a crash."""
 
 import json
 from collections.abc import Sequence
@@ -52,7 +52,7 @@ def rows(trial: int, node: str, timeline: int, first_ms: int, count: int = 10) -
 
 
 def trial(number: int, fault: str, node: str, at_ms: int, until_ms: int) -> list[AnyEvent]:
-    """It begins 50 ms before its fault."""
+    """Return the events of a trial that begins 50 ms before its fault."""
     return [
         TrialBegan(at_ns=(at_ms - 50) * MS, trial=number, leader=node, leader_member=1, term=number),
         FaultInjected(at_ns=at_ms * MS, trial=number, fault=fault, nodes=(node,)),
@@ -83,7 +83,7 @@ def judge(made: Record) -> dict[str, Check]:
     return {check.name: check for check in PatroniSuite().judge(Case(made), Path())}
 
 
-def test_a_switchover_and_a_crash_that_lose_nothing() -> None:
+def test_a_switchover_and_a_crash_without_data_loss_pass() -> None:
     found = judge(record())
     assert combine(check.verdict for check in found.values()) is Verdict.PASS, found
     times = PatroniSuite().distributions(Case(record()), Path())
@@ -91,7 +91,7 @@ def test_a_switchover_and_a_crash_that_lose_nothing() -> None:
     assert times["rto_ms"] == [pytest.approx(20_001, abs=1)]
 
 
-def test_what_had_not_left_a_crashed_primary_is_said_and_nothing_else_may_be_lost() -> None:
+def test_only_unreplicated_writes_of_a_crashed_primary_may_be_lost() -> None:
     last_before_the_crash, before_the_switchover = "lab/0002/000/004009", "lab/0001/000/001009"
     excused = judge(record(lost=[last_before_the_crash]))["rpo"]
     assert excused.verdict is Verdict.PASS
@@ -111,7 +111,7 @@ def test_two_primaries_at_once_fail() -> None:
     assert "timeline 2: p2 and p3 accepted writes" in same_timeline.findings
 
 
-def test_being_too_slow_fails() -> None:
+def test_a_failover_beyond_the_rto_limit_fails() -> None:
     slow = record()
     slow = msgspec.structs.replace(
         slow, plan=msgspec.structs.replace(slow.plan, thresholds={**slow.plan.thresholds, "rto_max_ms": 19_000})
@@ -119,14 +119,14 @@ def test_being_too_slow_fails() -> None:
     assert judge(slow)["rto"].verdict is Verdict.FAIL
 
 
-def test_the_configuration_is_that_of_any_etcd() -> None:
+def test_patroni_gets_an_ordinary_etcd3_configuration() -> None:
     made = NodePlan("p1", 5432, 8008, Path("/data/p1"), "secret")
     written = configuration(made, Binaries(Path("/pg/bin"), "18.1", 18, "wheel"), ["127.0.0.1:2379"])
     assert written["etcd3"] == {"hosts": ["127.0.0.1:2379"]}
     assert json.loads(json.dumps(written)) == written
 
 
-def test_without_patroni_one_line_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_patroni_is_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(programs.sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
     assert programs.find_patroni() is None
@@ -138,6 +138,6 @@ def test_without_patroni_one_line_says_how_to_get_it(monkeypatch: pytest.MonkeyP
     assert PatroniSuite().missing() == "no process namespaces"
 
 
-def test_both_stores_are_run_by_the_name_of_the_target() -> None:
+def test_the_patroni_target_has_a_suite_for_chainfire_and_for_etcd() -> None:
     assert [each.name for each in SUITES.values() if each.target == "patroni"] == ["patroni", "patroni-etcd"]
     assert (PatroniSuite.store, PatroniEtcdSuite.store) == ("chainfire", "etcd")

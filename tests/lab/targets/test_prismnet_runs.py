@@ -1,4 +1,4 @@
-"""The lab on PrismNet: real runs, and that its judge finds what is wrong."""
+"""The PrismNet suite: real runs, and its checks on defective evidence."""
 
 import pytest
 

@@ -104,7 +104,7 @@ def test_a_copy_may_be_from_any_moment_of_its_request_even_across_a_restart():
     assert mismatch(log[:7], spans) == "has 7 records and lacks 3 acknowledged writes"
 
 
-def test_facts_tell_a_missing_effect_from_an_inheritance_and_report_each_once():
+def test_missing_effects_and_leftovers_are_distinguished_and_reported_once():
     facts = Facts()
     facts.apply({"vm/web": "running", "vm/web/group/ssh": True, "vm/web2": "running"})
     facts.apply(facts.removal("vm/web"))

@@ -51,7 +51,7 @@ def test_a_round_enables_few_kinds_and_a_long_storm_all():
     assert all(len({step.do for step in steps} & FAULTS.keys()) <= 3 for steps in schedule.rounds)
 
 
-def test_only_restricts_the_kinds():
+def test_the_only_option_restricts_the_kinds_of_operations():
     assert {step.do for step in drawn(4, 3, ["clone", "kill-pool"]).faults} == {"clone", "kill-pool", AUDIT}
 
 

@@ -22,7 +22,7 @@ def test_every_case_uses_a_fault_of_the_storm():
     assert PartialFailures.default_trials == len(CASES)
 
 
-def test_only_chooses_cases_in_order_and_suggests_a_name():
+def test_the_only_option_selects_cases_in_order_and_suggests_a_name():
     assert chosen_cases(["link-down,power-cut", "link-down"]) == ["link-down", "power-cut"]
     with pytest.raises(ConfigError, match="no case 'broken-qmu'") as refusal:
         chosen_cases(["broken-qmu"])

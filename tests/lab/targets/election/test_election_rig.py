@@ -84,8 +84,8 @@ def history(recorder: Recorder) -> list[Op]:
     ]
 
 
-def test_writers_find_the_leader_follow_it_and_record_what_is_known(tmp_path: Path) -> None:
-    """Two servers; first A leads, then A hangs and B leads. What hangs stays unknown, what is refused is no write."""
+def test_writers_follow_the_leader_and_record_unanswered_writes_as_unknown(tmp_path: Path) -> None:
+    """A leads first, and then hangs while B leads. Unanswered writes are unknown, and refused ones have failed."""
     leader = "a"
     release = asyncio.Event()
     unanswered = set()

@@ -1,4 +1,4 @@
-"""Each of the ten checks and of those beside them: passes on good evidence, and on nothing else."""
+"""Each check of val13 passes on good evidence only."""
 
 from pathlib import Path
 
@@ -34,7 +34,7 @@ def verdicts(checks: list[Check]) -> dict[str, Verdict]:
     return {check.name.split()[0]: check.verdict for check in checks}
 
 
-def test_good_evidence_passes_all_ten() -> None:
+def test_good_evidence_passes_all_ten_checks() -> None:
     found = ten_checks(good_case(), good_files())
     assert [check.name for check in found] == [names.check_title(identifier) for identifier in names.CHECKS]
     assert {check.verdict for check in found} == {PASS}
@@ -85,7 +85,7 @@ def test_good_evidence_passes_all_ten() -> None:
         (names.FINAL_STATUS, status_text(NODE2, NODE1), "10", f"reports {NODE1} as the leader"),
     ],
 )
-def test_what_is_wrong_fails_its_check_and_no_other(file: str, text: str, check: str, words: str) -> None:
+def test_each_defect_fails_only_its_own_check(file: str, text: str, check: str, words: str) -> None:
     found = ten_checks(good_case(), good_files() | {file: text})
     bad = {each.name.split()[0]: each for each in found if each.verdict is not PASS}
     assert {name: each.verdict for name, each in bad.items()} == {f"VAL13-{check}": FAIL}
@@ -93,7 +93,7 @@ def test_what_is_wrong_fails_its_check_and_no_other(file: str, text: str, check:
 
 
 @pytest.mark.parametrize("file", sorted(set(good_files()) - {names.TABLE_CREATE, names.WRITE_READY}))
-def test_without_its_file_a_check_has_proven_nothing(file: str) -> None:
+def test_a_check_without_its_evidence_file_is_inconclusive(file: str) -> None:
     files = good_files()
     del files[file]
     found = verdicts(ten_checks(good_case(), files))
@@ -122,7 +122,7 @@ def test_all_failover_times_are_collected_by_signal() -> None:
     }
 
 
-def test_the_clients_outage_is_measured_for_ends_of_a_leader_only() -> None:
+def test_the_client_outage_is_measured_only_in_trials_that_stop_a_leader() -> None:
     check = check_client_rto(good_case())
     assert check.verdict is PASS
     assert "over 5 trials" in check.measured
@@ -167,7 +167,7 @@ def write(directory: Path, record: Record, files: dict[str, str], epochs: int = 
     (directory / names.EPOCHS).write_bytes(encode_lines(rows))
 
 
-def test_a_directory_is_judged_by_the_suites_own_rule_and_reported_in_its_own_form(tmp_path: Path) -> None:
+def test_val13_evidence_gets_the_verdict_and_report_format_of_its_suite(tmp_path: Path) -> None:
     write(tmp_path / "val13", good_record(), good_files())
     judgement = judge_directory(tmp_path / "val13")
     assert (judgement.target, judgement.scenario, judgement.verdict) == ("election", "val13", PASS)
@@ -195,7 +195,7 @@ def test_a_partial_verdict_says_what_did_not_pass(tmp_path: Path) -> None:
     assert "not PASS: VAL13-10 (FAIL)" in report_text(make_report(judgement))
 
 
-def test_a_lost_write_is_a_fail_whatever_the_ten_say(tmp_path: Path) -> None:
+def test_a_lost_write_fails_even_if_all_ten_checks_pass(tmp_path: Path) -> None:
     record = good_record()
     record.readings[0].nodes["postgres"].pop()
     assert check_rpo(Case(record)).verdict is FAIL

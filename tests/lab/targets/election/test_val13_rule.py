@@ -13,7 +13,7 @@ PASS, FAIL, UNPROVEN, PARTIAL = Verdict.PASS, Verdict.FAIL, Verdict.INCONCLUSIVE
 
 
 def judged(**changed: Verdict) -> dict[str, Verdict]:
-    """All ten pass but these, given as ``n03=FAIL``."""
+    """Return ten verdicts, all of which pass except those given as ``n03=FAIL``."""
     return {f"VAL13-{number:02d}": changed.get(f"n{number:02d}", PASS) for number in range(1, 11)}
 
 
@@ -40,12 +40,14 @@ def judged(**changed: Verdict) -> dict[str, Verdict]:
         ({}, UNPROVEN, False),
     ],
 )
-def test_the_rule(found: dict[str, Verdict], verdict: Verdict, gate: bool) -> None:
+def test_the_check_results_determine_the_verdict_and_gate_c(
+    found: dict[str, Verdict], verdict: Verdict, gate: bool
+) -> None:
     assert rule(found).verdict is verdict
     assert gate_c(found) is gate
 
 
-def test_only_all_ten_are_a_pass_and_whatever_is_not_is_named() -> None:
+def test_a_pass_needs_all_ten_checks_and_the_reason_lists_the_failed_ones() -> None:
     for count in (1, 2, 3):
         for failing in itertools.combinations(CHECKS, count):
             found = {identifier: FAIL if identifier in failing else PASS for identifier in CHECKS}
@@ -62,11 +64,11 @@ def test_partial_lies_between_pass_and_inconclusive() -> None:
     assert combine([PARTIAL, FAIL]) is FAIL
 
 
-def test_gate_c_reads_what_it_is_said_to_read() -> None:
+def test_gate_c_consists_of_checks_3_9_and_4() -> None:
     assert GATE_C == ("VAL13-03", "VAL13-09", "VAL13-04")
 
 
-def test_the_lines_of_the_evidence_files() -> None:
+def test_timing_and_summary_lines_are_written_and_parsed() -> None:
     assert names.timing_line(107, "TERM") == "failover_ms=107  signal=TERM\n"
     assert names.read_timing("failover_ms=99999  signal=KILL\n") == (99999, "KILL")
     assert names.read_timing("failover_ms=  signal=TERM") is None
@@ -75,7 +77,7 @@ def test_the_lines_of_the_evidence_files() -> None:
     assert names.read_summary("cycle1_ms=1  cycle2_ms=20\n") is None
 
 
-def test_the_names_are_those_of_the_catalogue() -> None:
+def test_check_node_and_file_names_match_the_catalogue() -> None:
     assert list(CHECKS.items()) == [
         ("VAL13-01", "ha_baseline_two_node"),
         ("VAL13-02", "pre_failover_data_written"),

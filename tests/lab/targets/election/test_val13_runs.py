@@ -94,7 +94,7 @@ def test_counts_are_local_to_the_session_logs(evidence: Path) -> None:
     assert all(counts.values())
 
 
-def test_the_evidence_says_what_happened(evidence: Path) -> None:
+def test_the_evidence_records_quorum_states_and_confirmed_faults(evidence: Path) -> None:
     own = evidence / "val13"
     assert json.loads((own / "val13-06-quorum-lost.json").read_text())["quorum_health"] == "lost"
     assert json.loads((own / "val13-07-quorum-healthy.json").read_text())["quorum_health"] == "healthy"

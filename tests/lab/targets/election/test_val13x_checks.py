@@ -1,4 +1,4 @@
-"""Each check of val13x: passes on good evidence, and on nothing else."""
+"""Each check of val13x passes on good evidence only."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -207,7 +207,7 @@ def of(kind: type, fault: str = "", **wanted: object) -> Pick:
         ),
     ],
 )
-def test_a_fact_that_is_wrong_or_missing(
+def test_a_wrong_or_missing_observation_does_not_pass_its_check(
     name: str, pick: Pick, changes: dict[str, object], verdict: Verdict, words: str
 ) -> None:
     gathered = good_gathered()
@@ -233,7 +233,7 @@ def test_the_audit_must_have_every_step() -> None:
     assert any("no 'split-brain promote-leader' entry with outcome requested" in each for each in check.findings)
 
 
-def test_a_fault_without_proof_is_not_judged() -> None:
+def test_an_unconfirmed_fault_is_inconclusive() -> None:
     record = good_record()
     number = trial_of(names.CUT)
     events = [
@@ -245,7 +245,7 @@ def test_a_fault_without_proof_is_not_judged() -> None:
     assert any("no proof of its fault" in each for each in check.findings)
 
 
-def test_service_that_does_not_come_back() -> None:
+def test_a_service_that_does_not_resume_fails() -> None:
     record = good_record()
     number = trial_of(names.KILL)
     events = [
@@ -255,7 +255,7 @@ def test_service_that_does_not_come_back() -> None:
     assert found(changed(record, events=events), good_gathered(), names.KILLS).verdict is FAIL
 
 
-def test_service_that_ends_again() -> None:
+def test_a_service_that_resumes_but_does_not_catch_up_fails() -> None:
     record = good_record()
     number = trial_of(names.KILL_PRIMARY)
     events = [
@@ -275,7 +275,7 @@ def test_a_lost_write_fails_the_scenario_that_lost_it() -> None:
     assert found(case, good_gathered(), names.STANDBY_LOST).verdict is PASS
 
 
-def test_a_takeover_that_takes_too_long() -> None:
+def test_a_slow_takeover_fails() -> None:
     record = good_record()
     for fault, name in ((names.FREEZE, names.SIGSTOP), (names.CUT, names.PARTITION)):
         number = trial_of(fault)
@@ -290,7 +290,7 @@ def test_a_takeover_that_takes_too_long() -> None:
         assert any("came only after 2102 ms" in each for each in check.findings), check.findings
 
 
-def test_a_thawed_leader_that_still_says_it_leads() -> None:
+def test_a_thawed_leader_that_still_claims_leadership_fails() -> None:
     record = good_record()
     number = trial_of(names.FREEZE)
     old, _ = leaders(number)
@@ -318,7 +318,7 @@ def test_a_leader_that_is_cut_off_must_step_down_first() -> None:
     assert any("stepped down after 1301 ms, another led after 1151 ms" in each for each in check.findings)
 
 
-def test_a_write_acknowledged_without_the_standby() -> None:
+def test_a_write_acknowledged_without_the_standby_fails() -> None:
     record = good_record()
     number = trial_of(names.KILL_STANDBY)
     history = [
@@ -332,7 +332,7 @@ def test_a_write_acknowledged_without_the_standby() -> None:
     assert any("while the standby was down" in each for each in check.findings)
 
 
-def test_epochs_never_go_back() -> None:
+def test_an_epoch_or_timeline_that_does_not_advance_is_detected() -> None:
     assert backwards([(1, 1), (1, 2), (2, 3)]) == []
     assert backwards([(1, 2), (2, 2)]) == ["epoch 1.2 is followed by 2.2"]
     assert backwards([(2, 2), (1, 3)]) == ["epoch 2.2 is followed by 1.3"]
@@ -347,7 +347,7 @@ def test_epochs_never_go_back() -> None:
         (2, EpochRow(2, 3, names.NODE1, "", "", ""), "epoch 3.2 is followed by 1.3"),
     ],
 )
-def test_the_epoch_rule(number: int, row: EpochRow, words: str) -> None:
+def test_an_invalid_sequence_of_epochs_fails(number: int, row: EpochRow, words: str) -> None:
     gathered = good_gathered()
     assert check_epochs(gathered).verdict is PASS
     assert gathered.epochs is not None
@@ -375,7 +375,7 @@ def test_writes_belong_to_the_holder_of_their_epoch() -> None:
     assert len(check.findings) == 2
 
 
-def test_two_leaders_at_the_same_time() -> None:
+def test_two_simultaneous_leaders_fail() -> None:
     record = good_record()
     assert check_never_two_leaders(Case(record)).verdict is PASS
     old, new = leaders(2)
@@ -414,12 +414,12 @@ def test_the_lab_sends_the_fence_that_is_documented() -> None:
     assert wanted == FENCE
 
 
-def test_facts_survive_their_file(tmp_path: Path) -> None:
+def test_observations_round_trip_through_their_file(tmp_path: Path) -> None:
     write_own_files(tmp_path, good_gathered())
     assert load_evidence(tmp_path).facts == good_facts()
 
 
-def test_only_a_clean_sheet_passes() -> None:
+def test_the_suite_passes_only_if_every_check_passes() -> None:
     suite = Val13x()
     assert suite.verdict([Check("a", PASS, "", ""), Check("b", UNPROVEN, "", "")]) is UNPROVEN
     assert suite.verdict([Check("a", FAIL, "", ""), Check("b", UNPROVEN, "", "")]) is FAIL

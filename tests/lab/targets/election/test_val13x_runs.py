@@ -77,7 +77,7 @@ def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path
 
 
 def test_an_interrupt_leaves_no_process_and_no_namespace(tmp_path: Path) -> None:
-    """As a user who is not root, whoever runs the tests, and in the middle of a partition."""
+    """The lab runs as an unprivileged user and is interrupted during a partition."""
     out = tmp_path / "evidence"
     with start_lab(out, "val13x", "--only", names.PARTITION, "--trials", 50, program=unprivileged_plasma()) as run:
         run.wait_for_event("fault-injected")

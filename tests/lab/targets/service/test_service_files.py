@@ -67,7 +67,7 @@ def test_a_directory_that_client_commands_may_write_to_is_not_rolled_back() -> N
     assert found == [[Path("/data")], []]
 
 
-def test_a_short_file_is_enough() -> None:
+def test_a_minimal_target_file_is_valid() -> None:
     assert mistakes(GOOD) == []
 
 
@@ -103,7 +103,7 @@ def test_a_short_file_is_enough() -> None:
         ('[read]\nhttp = "GET /items/{key}"', "", "section [read] is missing: the lab cannot read anything"),
     ],
 )
-def test_a_mistake_has_its_line_and_says_what_would_be_right(right: str, wrong: str, said: str) -> None:
+def test_an_error_is_reported_with_its_line_and_a_correction(right: str, wrong: str, said: str) -> None:
     found = mistakes(GOOD.replace(right, wrong, 1))
     assert any(each.startswith(said) for each in found), found
 
@@ -116,7 +116,7 @@ def test_all_mistakes_are_reported_together(tmp_path: Path) -> None:
     assert [line.split(":")[1] for line in ran.output.splitlines()] == ["1", "6", " 'name' is missing"]
 
 
-def test_a_script_beside_the_file_is_not_found_from_a_nodes_folder(tmp_path: Path) -> None:
+def test_a_relative_script_path_is_refused_with_a_hint(tmp_path: Path) -> None:
     (tmp_path / "server.py").touch()
     (found,) = mistakes(GOOD.replace("-m http.server", "server.py"), tmp_path)
     assert "write {here}/server.py" in found
@@ -136,7 +136,7 @@ def test_init_writes_a_valid_file(way: str, tmp_path: Path) -> None:
 
 
 def test_every_commented_line_of_the_template_can_be_used() -> None:
-    """Whoever takes a # away has a file that is right, too."""
+    """The template stays valid when its settings are uncommented."""
     said = Answers("shop", "cat {port}", 3, "http")
     lines = render(said, "target.toml", "client.py").splitlines()
     settings = [re.sub(r"^# (?=\[|\w+ = )", "", line) for line in lines]
@@ -144,7 +144,7 @@ def test_every_commented_line_of_the_template_can_be_used() -> None:
     assert mistakes("\n".join(settings)) == []
 
 
-def test_a_run_takes_what_the_file_makes_possible_and_says_what_the_rest_needs(tmp_path: Path) -> None:
+def test_a_run_plans_the_supported_scenarios_and_explains_the_omitted_ones(tmp_path: Path) -> None:
     file = tmp_path / "replicated.toml"
     file.write_text((EXAMPLES / "replicated.toml").read_text())
     request = RunRequest((), (str(file),), FULL, None, 1, 3, None, None, None, {"leader-kill.rto_max_ms": 700.0})
@@ -195,12 +195,12 @@ def test_networks_are_cut_only_where_each_node_has_an_address_of_its_own() -> No
         assert said is None if need is None else said is not None and said.startswith(need), changed
 
 
-def test_each_node_is_told_where_it_finds_the_others_and_the_lab_finds_all_on_loopback() -> None:
+def test_nodes_get_their_own_peer_addresses_and_the_lab_uses_loopback() -> None:
     target = make_target((EXAMPLES / "replicated.toml").read_text(), EXAMPLES, "mine")
     ports = {"n1": 7001, "n2": 7002, "n3": 7003}
 
     def seen_from(name: str) -> list[NodeSpec]:
-        """As behind proxies: every node finds the others at ports that only it has for them."""
+        """Give each node its own ports for its peers, as the proxy network does."""
         more = 0 if name == "n1" else 10 * int(name[1])
         return [
             NodeSpec(
@@ -217,8 +217,8 @@ def test_each_node_is_told_where_it_finds_the_others_and_the_lab_finds_all_on_lo
     assert (values["host"], values["peers"]) == ("127.0.0.1", "n2=127.0.0.1:7002,n3=127.0.0.1:7003")
 
 
-def test_names_tell_targets_apart(tmp_path: Path) -> None:
-    """Their evidence is in folders of these names."""
+def test_duplicate_and_built_in_target_names_are_refused(tmp_path: Path) -> None:
+    """A target's name is also the name of its evidence folder."""
     for name in ("one", "two"):
         (tmp_path / f"{name}.toml").write_text(GOOD)
     files = (str(tmp_path / "one.toml"), str(tmp_path / "two.toml"))
@@ -256,8 +256,8 @@ def test_a_node_gets_its_own_ports_and_those_of_others(tmp_path: Path) -> None:
     assert target.argv(nodes[0], nodes)[1:] == ["1002", "n2=1002", "n1=1001,n2=1002", "{json:", "1}"]
 
 
-def known(write: Write, reply: Reply) -> AttemptOutcome | None:
-    """What is known of a write after that answer; None: acknowledged."""
+def write_outcome(write: Write, reply: Reply) -> AttemptOutcome | None:
+    """Return the outcome of a write with this reply, or None if it was acknowledged."""
     try:
         check_written(write, reply)
     except AttemptFailed as error:
@@ -267,14 +267,14 @@ def known(write: Write, reply: Reply) -> AttemptOutcome | None:
 
 def test_only_definite_refusals_count_as_not_executed() -> None:
     write = Write(http="PUT /", refused=(409,))
-    assert known(write, Reply(201, "")) is None
-    assert known(write, Reply(409, "")) is AttemptOutcome.NOT_EXECUTED
-    assert known(write, Reply(500, "")) is AttemptOutcome.UNKNOWN
-    assert known(Write(http="PUT /", ok=(202,)), Reply(200, "")) is AttemptOutcome.UNKNOWN
-    assert known(Write(redis="WAIT", match="[1-9]"), Reply(0, "0")) is AttemptOutcome.UNKNOWN
+    assert write_outcome(write, Reply(201, "")) is None
+    assert write_outcome(write, Reply(409, "")) is AttemptOutcome.NOT_EXECUTED
+    assert write_outcome(write, Reply(500, "")) is AttemptOutcome.UNKNOWN
+    assert write_outcome(Write(http="PUT /", ok=(202,)), Reply(200, "")) is AttemptOutcome.UNKNOWN
+    assert write_outcome(Write(redis="WAIT", match="[1-9]"), Reply(0, "0")) is AttemptOutcome.UNKNOWN
 
 
-def test_a_value_is_the_answer_or_a_part_of_it() -> None:
+def test_a_value_is_the_response_body_or_its_matched_group() -> None:
     assert value_in(Read(http="GET /"), Reply(200, "a\n")) == "a"
     assert value_in(Read(http="GET /", match='"v": "(.*?)"'), Reply(200, '{"v": "a"}')) == "a"
     assert value_in(Read(http="GET /"), Reply(404, "none")) is None
@@ -372,7 +372,7 @@ def test_init_asks_on_a_terminal(tmp_path: Path) -> None:
 
 
 def test_a_process_tree_includes_descendants_and_the_rest_of_the_session() -> None:
-    """By PID: parent and session."""
+    """The process table maps each PID to its parent and its session."""
     everybody = {10: (1, 10), 11: (10, 10), 12: (11, 12), 13: (1, 10), 20: (1, 20), 21: (20, 20)}
     assert family(10, everybody) == [10, 11, 12, 13]
     del everybody[10], everybody[11]

@@ -19,13 +19,13 @@ SQL = render(Answers("shop", "cat {port}", 3, "sql"), "target.toml", "client.py"
         ("# [leader]", '[leader]\nsql = "SELECT NOT pg_is_in_recovery()"', "set the leader's reply"),
     ],
 )
-def test_mistakes_are_named_with_their_line(right, wrong, said) -> None:
+def test_sql_target_errors_are_reported_with_their_line(right, wrong, said) -> None:
     with pytest.raises(BadTargetFile) as raised:
         make_target(SQL.replace(right, wrong), Path(), "target.toml")
     assert any(said in each.what and each.line for each in raised.value.mistakes)
 
 
-def test_the_answers_become_requests() -> None:
+def test_the_answers_to_init_become_readiness_and_leader_probes() -> None:
     said = Answers("shop", "cat {port}", 3, "sql", ready='pg_isready -p "{port}"', leader="GET :{peer_port}/primary")
     target = make_target(render(said, "target.toml", "client.py"), Path(), "target.toml")
     assert (target.definition.ready.command, target.definition.leader.http) == (said.ready, said.leader)

@@ -79,7 +79,7 @@ def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) 
 
 
 @pytest.mark.extended
-def test_the_replicated_service_without_a_majority_and_with_a_frozen_leader(tmp_path: Path) -> None:
+def test_the_replicated_service_survives_quorum_loss_and_a_frozen_leader(tmp_path: Path) -> None:
     """The service must be safe and recover. How promptly it refuses requests depends on the machine."""
     out = tmp_path / "evidence"
     run = run_lab(
@@ -193,7 +193,7 @@ timeout = "5s"
     [("python = 'client.py:Client'", f"[load]\nrate = {RATE}"), ("", BY_COMMAND)],
     ids=["class", "command"],
 )
-def test_a_class_or_a_command_writes_and_reads(setting: str, sections: str, tmp_path: Path) -> None:
+def test_a_client_class_or_command_can_write_and_read(setting: str, sections: str, tmp_path: Path) -> None:
     (tmp_path / "client.py").write_text(CLIENT)
     (tmp_path / "command.py").write_text(COMMAND)
     file, out = describe(tmp_path, "notes.main()", setting), tmp_path / "evidence"

@@ -106,7 +106,7 @@ def test_a_guest_that_runs_but_never_commits_again_fails(tmp_path):
     assert "RECOVERY WAS TOO SLOW OR FAILED" in first_line(result)
 
 
-def test_a_cut_that_missed_the_primary_replica_proves_nothing(tmp_path):
+def test_a_cut_that_missed_the_primary_replica_is_inconclusive(tmp_path):
     story = power_cut()
     story.primary = "h2"
     assert judge(story, tmp_path, SOUND).verdict is Verdict.INCONCLUSIVE

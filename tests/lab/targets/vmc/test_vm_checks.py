@@ -73,7 +73,7 @@ def test_an_acknowledged_tick_that_is_not_on_the_disk_is_lost(tmp_path: Path) ->
     assert "1 ACKNOWLEDGED WRITES LOST" in headlines([result])[0][0]
 
 
-def test_a_console_without_ticks_proves_nothing(tmp_path: Path) -> None:
+def test_a_console_without_ticks_is_inconclusive(tmp_path: Path) -> None:
     story = Story()
     story.console = ""
     assert check(story.judge(tmp_path / "x"), "rpo").verdict is Verdict.INCONCLUSIVE
@@ -157,7 +157,7 @@ def test_a_vm_on_another_host_that_was_restarted_fails(tmp_path: Path) -> None:
     assert check(story.judge(tmp_path / "x"), "others-undisturbed").verdict is Verdict.FAIL
 
 
-def test_without_proof_of_the_fault_nothing_is_proven(tmp_path: Path) -> None:
+def test_an_unconfirmed_fault_is_inconclusive(tmp_path: Path) -> None:
     story = Story()
     story.landed = False
     assert story.judge(tmp_path / "x").verdict is Verdict.INCONCLUSIVE
@@ -184,7 +184,7 @@ def test_a_stale_instance_that_survives_fails(took_ms: float | None, tmp_path: P
 
 
 @pytest.mark.parametrize(("frozen_ms", "states"), [(2_000, "TTT"), (5_000, "TRT")], ids=["too short", "one ran"])
-def test_a_host_that_was_not_really_frozen_proves_nothing(frozen_ms: int, states: str, tmp_path: Path) -> None:
+def test_a_host_that_was_not_really_frozen_is_inconclusive(frozen_ms: int, states: str, tmp_path: Path) -> None:
     story = frozen()
     story.frozen_ms, story.frozen_states = frozen_ms, states
     assert check(story.judge(tmp_path / "x"), "frozen").verdict is Verdict.INCONCLUSIVE
