@@ -1,4 +1,4 @@
-"""Disks that fail: what of a file is lost, and programs whose syncs are answered by the supervisor."""
+"""Simulated disk failures: the data that a file loses, and programs whose syncs are intercepted."""
 
 import asyncio
 import errno
@@ -38,7 +38,7 @@ def test_changes_are_found_by_sector_and_beyond_the_end() -> None:
     assert [*changed(synced, synced, SECTOR_BYTES)] == []
 
 
-def test_half_of_a_torn_write_arrives() -> None:
+def test_a_torn_write_keeps_half_of_its_sectors() -> None:
     synced, written = b"a" * 4 * SECTOR_BYTES, b"b" * 5 * SECTOR_BYTES + b"c"
     old, arrived, lost = torn(synced, written)
     assert (arrived, lost) == (3, 3)
@@ -59,8 +59,8 @@ def test_a_failed_sync_loses_whole_pages() -> None:
 Course = Callable[[SupervisedSyncs, ManagedProcess, Callable[[str], Awaitable[list[str]]]], Awaitable[None]]
 
 
-def carried_out(folder: Path, steps: Course, program: str = WRITER) -> bytes:
-    """What is in the file of a program that syncs after each page, once the steps is over."""
+def content_after(folder: Path, steps: Course, program: str = WRITER) -> bytes:
+    """Run the steps against a program that syncs after each page, and return the content of its file."""
     if problem := syncs_problem():
         pytest.skip(problem)
 
@@ -70,7 +70,7 @@ def carried_out(folder: Path, steps: Course, program: str = WRITER) -> bytes:
         writer = ManagedProcess("writer", words, log_path=folder / "log", pass_fds=[syncs.nodes.fileno()])
 
         async def says(text: str) -> list[str]:
-            """Wait until the program says it; returns all lines."""
+            """Wait until the program prints this text, and return all lines."""
             await wait_until_async(lambda: text in writer.log_path.read_text() or not writer.running, text)
             output = writer.log_path.read_text()
             assert text in output
@@ -96,7 +96,7 @@ async def wait_for_syncs(syncs: SupervisedSyncs, reached: Callable[[Syncs], bool
     return await wait_until_async(counters)
 
 
-def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Path) -> None:
+def test_a_failed_sync_is_reported_once_and_loses_its_data(tmp_path: Path) -> None:
     numbers: list[int] = []
 
     async def steps(
@@ -109,14 +109,14 @@ def test_a_failed_sync_is_reported_once_and_what_it_was_for_is_lost(tmp_path: Pa
         writer.kill()
         assert (await syncs.request("n1", SyncAction.POWER_OFF)).lost == 1
 
-    content = carried_out(tmp_path, steps)
+    content = content_after(tmp_path, steps)
     (failed,) = numbers
     pages = [content[at : at + 4] for at in range(0, len(content), PAGE_BYTES)]
     assert pages[failed - 1 : failed + 2] == [b"%04d" % (failed - 1), bytes(4), b"%04d" % (failed + 1)]
 
 
 def test_a_page_that_is_written_again_with_the_same_bytes_is_not_lost(tmp_path):
-    """SQLite does so: the next transaction takes the place of the failed one in its log, and has much of it."""
+    """SQLite does this when the next transaction overwrites a failed one in its log with similar content."""
     if subprocess.check_output(["stat", "-f", "-c", "%T", tmp_path], text=True).strip() == "tmpfs":
         pytest.skip("pages of tmpfs are always dirty")
     again = 'as error:\n        os.pwrite(file, b"%04d" % number * 1024, 4096 * number)'
@@ -127,7 +127,7 @@ def test_a_page_that_is_written_again_with_the_same_bytes_is_not_lost(tmp_path):
         writer.kill()
         assert (await syncs.request("n1", SyncAction.POWER_OFF)).lost == 0
 
-    assert b"\0" not in carried_out(tmp_path, steps, WRITER.replace("as error:", again))
+    assert b"\0" not in content_after(tmp_path, steps, WRITER.replace("as error:", again))
 
 
 def test_half_of_the_last_write_is_there_after_a_power_loss(tmp_path: Path) -> None:
@@ -140,12 +140,12 @@ def test_half_of_the_last_write_is_there_after_a_power_loss(tmp_path: Path) -> N
         found = await syncs.request("n1", SyncAction.POWER_OFF)
         assert (found.file, found.arrived, found.lost) == ("file", 4, 4)
 
-    content = carried_out(tmp_path, steps)
+    content = content_after(tmp_path, steps)
     last = (tmp_path / "log").read_text().split("\n")[-2].split()[0]
     assert content[-PAGE_BYTES:] == (b"%04d" % (int(last) + 1)) * 512 + bytes(2048)
 
 
-def test_slow_syncs(tmp_path: Path) -> None:
+def test_slow_syncs_are_delayed_but_succeed(tmp_path: Path) -> None:
     async def steps(
         syncs: SupervisedSyncs, writer: ManagedProcess, says: Callable[[str], Awaitable[list[str]]]
     ) -> None:
@@ -155,10 +155,10 @@ def test_slow_syncs(tmp_path: Path) -> None:
         assert before == 0
         await wait_for_syncs(syncs, lambda found: found.seen >= 3 and not found.delayed)
 
-    carried_out(tmp_path, steps)
+    content_after(tmp_path, steps)
 
 
-def test_a_small_disk_is_full_and_has_space_again(tmp_path: Path) -> None:
+def test_a_filled_disk_refuses_writes_until_it_is_freed(tmp_path: Path) -> None:
     if problem := small_disks_problem():
         pytest.skip(problem)
     folder = tmp_path / "data"

@@ -184,7 +184,7 @@ def test_a_program_gets_signals_and_its_status_comes_back(tmp_path: Path) -> Non
     asyncio.run(life())
 
 
-def test_a_service_on_the_host_s_own_address_is_reached_from_outside(tmp_path: Path) -> None:
+def test_a_service_bound_to_the_host_address_is_reachable_from_outside(tmp_path: Path) -> None:
     async def life() -> None:
         async with machines(tmp_path) as (made, port):
             program(made, "b", tmp_path, sys.executable, "-c", ECHO.replace("0.0.0.0", made.address("b")))
@@ -269,5 +269,5 @@ def test_a_port_that_is_taken_leaves_nothing_behind(tmp_path: Path) -> None:
     assert not made.running("a")
 
 
-def test_a_process_that_is_gone_has_no_states() -> None:
+def test_a_missing_process_has_no_thread_states() -> None:
     assert thread_states(2**22 + 1) == ""

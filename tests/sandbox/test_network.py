@@ -1,4 +1,4 @@
-"""Networks that can be cut: what a cut stops, in which direction, what proves it, and that nothing stays behind."""
+"""Network partitions: their direction, their confirmation by dropped packets, and cleanup."""
 
 import asyncio
 import os
@@ -96,7 +96,7 @@ def test_partitions_expand_to_directed_links() -> None:
     }
 
 
-def test_the_mechanism_is_chosen_by_trying(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proxies_are_used_if_requested_or_if_namespaces_are_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     assert choose(PROXIES) == (PROXIES, "proxies were requested")
     with pytest.raises(ConfigError, match="unknown network mechanism 'magic'"):
         choose("magic")
@@ -108,7 +108,7 @@ def test_the_mechanism_is_chosen_by_trying(monkeypatch: pytest.MonkeyPatch) -> N
     assert choose(None) == (NAMESPACES, "")
 
 
-def test_a_proof_needs_a_dropped_packet_on_every_link() -> None:
+def test_a_partition_is_confirmed_only_by_a_dropped_packet_on_every_link() -> None:
     class Counting(ProxyNetwork):
         silent = 0
 
@@ -130,7 +130,7 @@ def made(mechanism: str, directory: Path) -> tuple[Network, int]:
 
 
 async def answers(log: Path, more: int) -> None:
-    """Wait for so many more answers in the caller's log."""
+    """Wait for this number of further responses in the caller's log."""
     wanted = count(log) + more
     await wait_until_async(lambda: count(log) >= wanted, f"{more} more answers")
 
@@ -140,7 +140,7 @@ def count(log: Path) -> int:
 
 
 async def stopped_on(network: Network, *ways: DirectedLink) -> None:
-    """Wait until something was stopped on one of these."""
+    """Wait until traffic was dropped on one of these links."""
 
     async def dropped() -> bool:
         counters = await network.stopped()
@@ -150,7 +150,7 @@ async def stopped_on(network: Network, *ways: DirectedLink) -> None:
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-def test_cut_both_ways_heal_and_cut_one_way(mechanism: str, tmp_path: Path) -> None:
+def test_links_can_be_cut_in_one_or_both_directions_and_healed(mechanism: str, tmp_path: Path) -> None:
     network, port = made(mechanism, tmp_path)
     programs: list[ManagedProcess] = []
 

@@ -25,7 +25,7 @@ def needs_clocks() -> None:
         pytest.skip(problem)
 
 
-def test_the_functions_of_this_kernel_have_room_for_others() -> None:
+def test_the_vdso_clock_functions_of_this_kernel_can_be_patched() -> None:
     needs_clocks()
     image = wall_clock.library(os.getpid()).image
     known = functions(image)
@@ -34,14 +34,14 @@ def test_the_functions_of_this_kernel_have_room_for_others() -> None:
     assert len(patches(image, -HOUR_S)) == 3
 
 
-def test_a_clock_jumps_and_jumps_back_and_others_do_not() -> None:
+def test_a_clock_jump_is_reversible_and_affects_no_other_process() -> None:
     needs_clocks()
     with subprocess.Popen([sys.executable, "-c", CLOCKS], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None
         assert process.stdout is not None
 
         def ahead_s() -> tuple[int, int]:
-            """Of our clock, in hours: the wall clock, asked for twice; and the monotonic one."""
+            """Return the offsets from our clocks in hours: two readings of the wall clock, and the monotonic clock."""
             assert process.stdin is not None
             assert process.stdout is not None
             process.stdin.write(b"\n")
