@@ -69,7 +69,7 @@ def test_an_interrupted_build_leaves_nothing(guests, monkeypatch):
     assert [path.name for path in guests.iterdir()] == ["lock"]
 
 
-def test_a_machine_without_apt_gets_the_reason_and_a_way_out(guests, monkeypatch):
+def test_a_machine_without_apt_gets_an_error_with_a_hint(guests, monkeypatch):
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(ConfigError, match="cannot be built: this machine is not a Debian system") as raised:
         linux.ensure_image()

@@ -38,7 +38,7 @@ def sector(counter: int, boot: int, *, foreign: int = 0) -> bytes:
 
 
 def disk(ticks: list[tuple[int, int]], state: bytes) -> bytes:
-    """With the given (counter, boot) in the ring, written in this order."""
+    """Return a disk whose ring has these (counter, boot) pairs, written in this order."""
     image = bytearray(ticker.DISK_BYTES)
     image[512:1024] = state
     for counter, boot in ticks:
@@ -80,7 +80,7 @@ def test_a_guest_that_resumes_after_a_power_cut_leaves_no_flaw():
         pytest.param([(1, 1)], b"\1" * 512, "sector 1 is damaged", id="damaged"),
     ],
 )
-def test_a_flaw_is_named(ticks, state, flaw):
+def test_each_kind_of_log_corruption_is_reported(ticks, state, flaw):
     assert any(flaw in found for found in find_flaws(read_log(disk(ticks, state))))
 
 
