@@ -12,14 +12,14 @@ SIGNED_IN = "plasma-access=AAA; other=1"
 
 
 def token(method: str, **headers: str) -> str | None:
-    """With which the request goes on."""
+    """Return the Authorization header with which the request is passed on."""
     named = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
     scope: dict[str, Any] = {"type": "http", "method": method, "headers": named}
     found = dict(with_identity(scope)["headers"]).get(b"authorization")
     return found.decode() if found is not None else None
 
 
-def test_reading_needs_the_cookie_only_so_that_links_from_elsewhere_work() -> None:
+def test_a_get_request_is_authorized_by_the_cookie_alone() -> None:
     assert token("GET", cookie=SIGNED_IN) == "Bearer AAA"
     assert token("GET", cookie="other=1") is None
     assert token("GET", cookie="plasma-access=") is None

@@ -180,13 +180,13 @@ def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud,
 
 
 def curl(url: str, *options: str) -> str:
-    """What it prints."""
+    """Run curl and return its output."""
     argv = ["curl", "--silent", "--show-error", "--max-time", "20", *options, url]
     return subprocess.run(argv, capture_output=True, text=True, check=True).stdout
 
 
 def status(url: str, *options: str) -> int:
-    """Of the answer."""
+    """Return the HTTP status of the response."""
     return int(curl(url, "--output", "/dev/null", "--write-out", "%{http_code}", *options))
 
 

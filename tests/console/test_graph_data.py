@@ -49,7 +49,7 @@ def test_a_server_that_was_down_does_not_look_like_growth() -> None:
     assert growth([(0, 200, 500), (HOUR, 400, 1000)]) is None
 
 
-def test_nobody_is_asked_to_back_up_the_history_of_the_graphs() -> None:
+def test_the_usage_tenant_is_not_a_backup_source() -> None:
     assert list(sources_of(Story(1).snapshot().inventory, {}, ["default", USAGE_TENANT])) == ["metrics/default"]
 
 

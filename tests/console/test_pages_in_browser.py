@@ -71,7 +71,9 @@ def dying() -> Story:
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
 @pytest.mark.parametrize("width", [1440, 390])
 @pytest.mark.parametrize("make", [calm, dying])
-def test_every_page_can_be_read(tab, tmp_path: Path, make: type[Story], width: int, dark: bool) -> None:
+def test_every_page_fits_the_window_and_has_enough_contrast_and_one_heading(
+    tab, tmp_path: Path, make: type[Story], width: int, dark: bool
+) -> None:
     story = make()
     incidents = [f"/incidents/{incident.id}" for incident in story.look().incidents]
     for path in (
@@ -97,7 +99,7 @@ def test_every_page_can_be_read(tab, tmp_path: Path, make: type[Story], width: i
         assert tab.evaluate("document.querySelectorAll('h1:not(#silence h1)').length") == 1, path
 
 
-def test_a_button_types_its_command_and_a_slash_goes_to_the_bar(tab, tmp_path: Path) -> None:
+def test_a_button_fills_the_command_bar_and_the_slash_key_focuses_it(tab, tmp_path: Path) -> None:
     tab.goto(page_file(tmp_path, calm(), "/vms/db1").as_uri())
     tab.keyboard.press("/")
     assert tab.evaluate("document.activeElement.id") == "command"
