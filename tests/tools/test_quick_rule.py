@@ -21,5 +21,5 @@ FAULTS = Path("/somewhere/tests/storage/test_wal_faults.py")
         ("tests/storage/fault_disk.py", False),
     ],
 )
-def test_a_module_of_tests_is_about_what_it_is_named_after(changed: str, expected: bool) -> None:
+def test_a_test_module_is_selected_by_changes_to_the_source_it_is_named_after(changed: str, expected: bool) -> None:
     assert is_about(FAULTS, [PurePath(changed)]) is expected
