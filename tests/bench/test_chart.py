@@ -19,7 +19,7 @@ def row(operation: str, in_flight: int, generator: str = "h2load", *, scale: flo
     return Row(operation, in_flight, generator, {"etcd": etcd, "chainfire": [sample(16_000 * scale, 55)]})
 
 
-def test_one_row_of_each_operation_is_shown_the_one_with_the_most_in_flight() -> None:
+def test_each_operation_is_charted_at_its_highest_concurrency() -> None:
     rows = [row("put", 1), row("put", 256), row("put", 64), row("put", 512, "channel"), row("range", 16)]
     assert [(r.operation, r.in_flight) for r in chosen(rows)] == [("put", 256), ("range", 16)]
 
