@@ -212,7 +212,7 @@ def tls_member(machine, folder, target):
 
 
 def up_folder(machine, folder, target, port):
-    """What `plasma up --tls` leaves. Its nodes' certificates it renews by itself."""
+    """Create the folder of `plasma up --tls`, which renews its node certificates itself."""
     data = folder / "plasma-data"
     up = machine.start("up", [*PLASMA, "up", "--data-dir", str(data), "--port-base", str(port), "--tls", "-o", "json"])
     wait_for("the cluster is ready", lambda: "The cluster is ready" in up.log.read_text(), up)

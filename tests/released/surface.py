@@ -202,7 +202,7 @@ def commands():
 
 
 def grpc_services(address):
-    """As any generic client learns them: by reflection; and which of the methods are served."""
+    """List the gRPC services by reflection, and find out which methods are implemented."""
     import grpc
     from google.protobuf import descriptor_pb2
 
@@ -283,7 +283,7 @@ def grpc_services(address):
 
 
 def shape(value):
-    """Of JSON: names and types; a list by all of its elements."""
+    """Return the field names and types of a JSON value. A list has the merged shape of its elements."""
     if isinstance(value, dict):
         return {name: shape(inner) for name, inner in value.items()}
     if isinstance(value, list):
@@ -299,7 +299,7 @@ def metrics(text):
 
 
 def open_api(document):
-    """What each call takes and answers, with references followed."""
+    """Return the request and response schemas of each operation, with references resolved."""
 
     def schema(node, depth=0):
         if "$ref" in node:
@@ -471,7 +471,7 @@ NEVER_SENT = [("GET /readyz", "answers", "400", field) for field in ("extra", "s
 
 
 def compare(old, new, path=()):
-    """What somebody who relies on ``old`` misses in ``new``."""
+    """List the parts of ``old`` that are missing in ``new``."""
     where = " › ".join(path)
     if path[-1:] == ("[]",) and old == {}:
         return  # a list that was empty promises nothing of its elements
@@ -507,7 +507,7 @@ def count(found):
 
 
 def in_folder(kind, work):
-    """What ``work`` finds with a machine of its own."""
+    """Run ``work`` on its own machine and return its result."""
     with tempfile.TemporaryDirectory(prefix="released-surface-") as folder:
         machine = kind(Path(folder), Path.cwd())
         try:
@@ -529,7 +529,7 @@ def everything(known):
 
 
 def steady(one, other):
-    """What two runs have both found: the rest depends on the moment."""
+    """Keep only the parts that two runs have in common, because the rest depends on timing."""
     if not (isinstance(one, dict) and isinstance(other, dict)):
         return one if one == other else "null"
     return {name: steady(value, other[name]) for name, value in one.items() if name in other}

@@ -76,7 +76,7 @@ def private_environment(monkeypatch):
 
 
 @pytest.mark.parametrize("archive", ARCHIVES)
-def test_stored_data_opens_whole(archive):
+def test_data_stored_by_each_release_opens_completely(archive):
     release, name = archive.split("/")
     require_programs(name)
     expected = json.loads((DATA / archive / "expected.json").read_text())

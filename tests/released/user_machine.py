@@ -54,7 +54,7 @@ class Machine:
         return self.start(name, [*PLASMA, "chainfire", "serve", "--name", name, *map(str, flags)])
 
     def plasma(self, *words, codes=(0,), env=None):
-        """What a command prints. Its exit status must be one of ``codes``."""
+        """Run a command and return its output. Its exit status must be one of ``codes``."""
         done = run_process(*words, env=env, cwd=self.checkout)
         if done.returncode not in codes:
             said = " / ".join((done.stderr.strip() or done.stdout.strip()).splitlines()[-4:])

@@ -114,7 +114,7 @@ class Cloud(Machine):
         return result.returncode, result.stdout, result.stderr
 
     def run(self, *words, codes=(0,), env=None):
-        """What it prints. Its exit status must be one of ``codes``."""
+        """Run a command and return its output. Its exit status must be one of ``codes``."""
         code, said, errors = self.attempt(*words, env=env)
         if code not in codes:
             told = " / ".join((errors.strip() or said.strip()).splitlines()[-4:])
@@ -165,7 +165,7 @@ class Cloud(Machine):
             self.started.remove(process)
 
     def shut_down(self):
-        """In good order: one after the other, the store last."""
+        """Stop the servers cleanly, one at a time and the store last."""
         while self.started:
             self.stop(self.started[-1])
 

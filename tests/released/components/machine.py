@@ -20,7 +20,7 @@ OWN_LINES = '\n[backup]\nevery = "24h"\nkeep = 3\n'
 
 
 def take_turns():
-    """Whoever holds this port has the address."""
+    """Bind a port as a lock on the shared address."""
     turn = socket.socket()
     wait_for("another run ends", lambda: turn.bind((ADDRESS, 14399)) or True, seconds=240)
     return turn

@@ -26,7 +26,7 @@ def check_rows(postgres, tables):
 
 
 def open_tables(machine, expected):
-    """A database that servers of the old version have used: a server of this one goes on there."""
+    """Check that a current server continues on a database that an earlier release has used."""
     postgres = Postgres(machine)
     postgres.sql((machine.folder / "tables.sql").read_text())
     election, number = expected["election"], expected["epoch"]
