@@ -181,7 +181,7 @@ def test_a_refused_join_leaves_no_files_or_records(store: ChainFire, tmp_path: P
 
 
 def test_an_unreachable_machine_cannot_join() -> None:
-    """It says where it waits; the gate looks."""
+    """The join server checks that it can connect to the address that the machine announces."""
     closed, open_port = free_ports(2)
     asked = JoinRequest(
         protocol=PROTOCOL,

@@ -1,4 +1,4 @@
-"""Who may come into a cluster: each refusal says what to do, and the same machine may always ask again."""
+"""Admission of joining machines: each refusal has a hint, and a join request can be repeated."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What is written for a machine: its file, its unit, its page of numbers."""
+"""A machine's configuration file, systemd unit and metrics page."""
 
 import shutil
 import subprocess

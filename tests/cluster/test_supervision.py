@@ -1,4 +1,4 @@
-"""When roles start, start again and stop, told as a story with times."""
+"""The order and timing in which roles start, restart and stop."""
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cluster.supervisor.policy import REFUSED_S, START_WAIT_S, Kill, RoleState, Start, Stop, Supervision

@@ -1,4 +1,4 @@
-"""The supervisor with real processes, which are told by signals what it is told."""
+"""The supervisor with real processes, controlled by signals."""
 
 import asyncio
 import gc
