@@ -1,4 +1,4 @@
-"""What lies in a folder, what goes, and when the next backup is due."""
+"""The listing, retention and schedule of the backups in a folder."""
 
 import msgspec
 import pytest
@@ -27,7 +27,7 @@ def put(folder: Folder, at_s: int) -> Backup:
     return made
 
 
-def test_backups_are_there_when_they_are_finished(tmp_path) -> None:
+def test_only_finished_backups_are_listed(tmp_path) -> None:
     folder = Folder(tmp_path / "made" / "by-us")
     with folder.taking():
         first, second = put(folder, 100), put(folder, 100)
@@ -42,13 +42,13 @@ def test_backups_are_there_when_they_are_finished(tmp_path) -> None:
     assert folder.backups() == [second]
 
 
-def test_one_at_a_time(tmp_path) -> None:
+def test_a_concurrent_backup_to_the_same_folder_is_refused(tmp_path) -> None:
     folder = Folder(tmp_path)
     with folder.taking(), pytest.raises(Busy), folder.taking():
         pass
 
 
-def test_what_cannot_be_read_is_named(tmp_path) -> None:
+def test_an_unreadable_backup_record_is_reported(tmp_path) -> None:
     folder = Folder(tmp_path)
     with folder.taking():
         made = put(folder, 100)
@@ -61,14 +61,14 @@ def test_what_cannot_be_read_is_named(tmp_path) -> None:
         folder.backups()
 
 
-def test_the_newest_stay_and_the_last_that_was_proven() -> None:
+def test_retention_keeps_the_newest_backups_and_the_last_verified_one() -> None:
     kept = [backup(9, BAD), backup(8, None)]
     assert find_expired([backup(1), backup(5), *kept], keep=2) == [backup(1)]
     assert find_expired([backup(1), backup(5), backup(9)], keep=1) == [backup(5), backup(1)]
     assert find_expired(kept, keep=5) == []
 
 
-def test_when_the_next_one_is_due() -> None:
+def test_the_next_backup_is_due_one_interval_after_the_last() -> None:
     assert due_in_s([], 60.0, 1000.0) == 0
     assert due_in_s([backup(100), backup(990)], 60.0, 1000.0) == 50
     assert due_in_s([backup(900)], 60.0, 1000.0) == 0

@@ -26,7 +26,7 @@ def chunks(folder: Path) -> list[Path]:
     return sorted(folder.glob("chunks/*/*"))
 
 
-def test_one_percent_of_changes_costs_at_most_two(tmp_path: Path) -> None:
+def test_changing_one_percent_of_a_disk_stores_at_most_two_percent(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     first, old = disk.back_up(), bytes(disk.data)
     disk.write(0.01)
@@ -181,7 +181,7 @@ def kept(backups: list[Backup], rules: Retention, today: float = 1000) -> list[s
     return [each.name for each in backups if each not in expired]
 
 
-def test_daily_weekly_and_monthly_rules() -> None:
+def test_retention_keeps_daily_weekly_and_monthly_backups() -> None:
     twice_a_day = [on_day(half / 2) for half in range(180)]  # day 0 is Thursday 1 January, day 89 Tuesday 31 March
     rules = Retention(last=2, daily=2, weekly=3, monthly=3)
     assert kept(twice_a_day, rules) == ["30.5", "58.5", "80.5", "87.5", "88.5", "89.0", "89.5"]

@@ -1,4 +1,4 @@
-"""Encrypted files come back as they were, or not at all."""
+"""Encrypted files are decrypted unchanged or refused."""
 
 import io
 
@@ -27,14 +27,14 @@ def opened(data: bytes, key: bytes = KEY) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
-def test_any_size_comes_back(size: int) -> None:
+def test_data_of_any_size_round_trips_through_encryption(size: int) -> None:
     data = bytes(range(256)) * (size // 256 + 1)
     assert opened(sealed(data[:size])) == data[:size]
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_whatever_is_altered_is_noticed(data: st.DataObject) -> None:
+def test_a_flipped_bit_or_truncation_is_detected(data: st.DataObject) -> None:
     whole = sealed(b"secret " * 30_000)
     at = data.draw(st.integers(0, len(whole) - 1))
     bit = 1 << data.draw(st.integers(0, 7))
@@ -44,7 +44,7 @@ def test_whatever_is_altered_is_noticed(data: st.DataObject) -> None:
         opened(whole[:at])
 
 
-def test_chunks_keep_their_places_and_their_file() -> None:
+def test_reordered_and_foreign_chunks_are_detected() -> None:
     one, other = sealed(b"1" * 3 * CHUNK_BYTES), sealed(b"2" * 3 * CHUNK_BYTES)
     first, second, last = (one[HEAD + at * WHOLE : HEAD + (at + 1) * WHOLE] for at in range(3))
     for wrong in (second + first + last, first + last, first + second, first + second + last + last):
@@ -54,14 +54,14 @@ def test_chunks_keep_their_places_and_their_file() -> None:
         opened(one[:HEAD] + other[HEAD:])
 
 
-def test_another_key_opens_nothing() -> None:
+def test_a_wrong_key_or_unencrypted_data_is_refused() -> None:
     with pytest.raises(SealBroken, match="another key"):
         opened(sealed(b"secret"), OTHER)
     with pytest.raises(SealBroken, match="not encrypted"):
         opened(b"PLASMSNP and so on")
 
 
-def test_key_files(tmp_path) -> None:
+def test_a_key_file_is_private_validated_and_never_overwritten(tmp_path) -> None:
     path = tmp_path / "key"
     make_key(path)
     assert path.stat().st_mode & 0o777 == 0o600

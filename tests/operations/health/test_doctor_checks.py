@@ -1,4 +1,4 @@
-"""What will hurt tomorrow is said, with its cure; and nothing is said where nothing is wrong."""
+"""The doctor reports each upcoming problem with a remedy, and nothing on a healthy cluster."""
 
 import msgspec
 import pytest
@@ -36,14 +36,14 @@ def changed(record: msgspec.Struct, **facts: object) -> object:
     return msgspec.structs.replace(record, **facts)
 
 
-def said(**facts: object) -> list[str]:
+def findings_for(**facts: object) -> list[str]:
     found = run_checks(msgspec.structs.replace(WELL, **facts))
     assert all(each.command for each in found)
     return [f"{each.subject} {each.says}" for each in found]
 
 
-def test_who_is_well_hears_nothing() -> None:
-    assert said() == []
+def test_a_healthy_cluster_has_no_findings() -> None:
+    assert findings_for() == []
 
 
 @pytest.mark.parametrize(
@@ -69,16 +69,16 @@ def test_who_is_well_hears_nothing() -> None:
         ),
     ],
 )
-def test_what_will_hurt(facts: dict[str, object], words: str) -> None:
-    (found,) = said(**facts)
+def test_each_upcoming_problem_gives_one_finding(facts: dict[str, object], words: str) -> None:
+    (found,) = findings_for(**facts)
     assert words in found
 
 
 def test_a_schedule_says_how_old_a_backup_may_be() -> None:
     hourly = changed(BACKUP, every_s=3600.0, proven_ns=at(-1.2))
     by_hand = changed(BACKUP, every_s=0.0, proven_ns=at(-6))
-    assert said(backups=(hourly,))
-    assert said(backups=(by_hand,)) == []
+    assert findings_for(backups=(hourly,))
+    assert findings_for(backups=(by_hand,)) == []
 
 
 def test_a_host_that_has_fallen_back_to_emulation_is_reported() -> None:

@@ -1,4 +1,4 @@
-"""The sentence, in every situation that the console knows, and what it advises."""
+"""The cluster's verdict and advice in each situation."""
 
 import pytest
 from stories import GIB, Story, store
@@ -25,7 +25,7 @@ def crowded() -> Story:
     return story
 
 
-def test_any_one_host_may_die() -> None:
+def test_a_healthy_cluster_reports_that_any_one_host_may_die() -> None:
     story = calm()
     now = story.look()
     assert story.sentence == "✓ Any one host may die"
@@ -39,7 +39,7 @@ def test_any_one_host_may_die() -> None:
     assert now.advice == ()
 
 
-def test_one_that_is_too_large_for_the_others_must_not_lose_its_host_and_the_cure_cures() -> None:
+def test_the_suggested_migration_protects_a_vm_that_fits_nowhere_else() -> None:
     story = crowded()
     assert story.sentence == "! h1 must not die: db1 would not fit on another host"
     (advice,) = story.look().advice
@@ -49,7 +49,7 @@ def test_one_that_is_too_large_for_the_others_must_not_lose_its_host_and_the_cur
     assert story.sentence == "✓ Any one host may die"
 
 
-def test_a_drained_host_may_be_all_that_is_missing() -> None:
+def test_undraining_is_suggested_if_it_restores_failover_capacity() -> None:
     story = Story(2)
     story.run(a=4)
     story.cluster.drain("h2")
@@ -62,8 +62,8 @@ def test_a_drained_host_may_be_all_that_is_missing() -> None:
     assert story.look().advice[0].command == "plasma host undrain 'rack 2; reboot'"
 
 
-def test_from_silence_to_the_last_vm() -> None:
-    """The clock begins with the host's last word, and the steps follow each other."""
+def test_an_incident_is_tracked_from_the_last_heartbeat_until_all_vms_run() -> None:
+    """The incident's clock starts at the host's last heartbeat, and its steps complete in order."""
     story = calm()
     cluster = story.cluster
     cluster.lose("h1")
@@ -94,8 +94,8 @@ def test_from_silence_to_the_last_vm() -> None:
     assert incident.id == "h1-1000000"
 
 
-def test_afterwards_no_other_host_may_die() -> None:
-    """Since the store needs both of the members that are left."""
+def test_after_one_host_loss_the_store_quorum_allows_no_other() -> None:
+    """The store needs both of its remaining members."""
     story = calm()
     story.cluster.lose("h3")
     story.cluster.settle(after_s=1)
@@ -111,7 +111,7 @@ def test_a_vm_that_fits_no_host_is_reported_but_is_no_outage() -> None:
     assert [advice.down for advice in story.look().advice if advice.subject == "giant"] == [False]
 
 
-def test_a_vm_without_room_is_down() -> None:
+def test_a_vm_without_failover_capacity_is_reported_as_down() -> None:
     story = crowded()
     story.cluster.lose("h1")
     story.cluster.settle(after_s=1)
@@ -138,19 +138,19 @@ def test_a_vm_without_room_is_down() -> None:
         (store(leader=""), "✕ The store has no leader: no VM can move until the election finishes"),
     ],
 )
-def test_without_votes_to_spare(health: StoreHealth, sentence: str) -> None:
+def test_the_verdict_reports_a_store_without_spare_votes(health: StoreHealth, sentence: str) -> None:
     story = calm(health)
     assert story.sentence == sentence
     assert not (sentence.startswith("! No ") and any(line.may_die for line in story.look().hosts))
 
 
-def test_an_etcd_does_not_tell() -> None:
+def test_unknown_store_health_does_not_affect_the_verdict() -> None:
     story = calm()
     story.health = None
     assert story.sentence == "✓ Any one host may die"
 
 
-def test_the_only_copy_of_a_disk() -> None:
+def test_a_server_with_the_only_copy_of_a_disk_must_not_die() -> None:
     story = calm()
     story.serve_disks("s1", "s2", in_sync=False)
     assert story.sentence == "! s1 must not die: it has the only copy of the disks of db1, erp, git and 1 more"
@@ -188,7 +188,7 @@ def test_an_installed_cluster_is_told_to_join_machines() -> None:
     assert commands()["store-member-missing"] == commands()["missing-replica"] == "plasma cluster token"
 
 
-def test_several_that_must_not_die_are_named_together() -> None:
+def test_several_hosts_that_must_not_die_are_named_together() -> None:
     story = Story()
     story.run(a=20, b=20, c=6, d=6)
     assert story.sentence == "! h1 and h2 must not die: a and b would not fit on another host"
@@ -196,7 +196,7 @@ def test_several_that_must_not_die_are_named_together() -> None:
     assert story.sentence == "! No host may die: a, b and d would not fit on another host"
 
 
-def test_nothing_there_yet_and_nothing_alive() -> None:
+def test_empty_and_entirely_dead_clusters_get_a_verdict_and_advice() -> None:
     assert Story(0).sentence == "! No host is alive: no VM can run"
     assert Story(0).look().advice[0].command.startswith("plasma host run ")
     assert Story(3).sentence == "✓ Any one host may die"
@@ -209,7 +209,7 @@ def test_nothing_there_yet_and_nothing_alive() -> None:
     assert story.sentence == "✕ No host is alive: 0 of 1 VMs up"
 
 
-def test_who_crashes_for_good_and_who_is_paused() -> None:
+def test_a_crash_looping_vm_counts_as_down_and_a_paused_one_as_up() -> None:
     story = calm()
     story.cluster.order("git", paused=True)
     assert story.look().verdict.up == 4
@@ -220,7 +220,7 @@ def test_who_crashes_for_good_and_who_is_paused() -> None:
     assert story.look().advice[0].command == "plasma vm start erp"
 
 
-def test_a_large_cloud_is_judged_without_trying_every_cure() -> None:
+def test_a_large_cluster_still_gets_a_verdict_and_a_remedy() -> None:
     story = Story(4)
     story.run(**{f"v{number}": 1 for number in range(40)})
     story.cluster.order("v0", memory_mib=29 * GIB)

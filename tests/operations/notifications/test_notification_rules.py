@@ -1,4 +1,4 @@
-"""Who does not look hears of what lasts, once, and that it is over; and of each lost host."""
+"""A lasting problem is notified once and again when it is resolved, and so is each host loss."""
 
 import msgspec
 from stories import Story, store
@@ -16,8 +16,8 @@ def calm() -> Story:
     return story
 
 
-class Room:
-    """A teller, and what it has said so far."""
+class Notifier:
+    """The notification rules, with the notifications that they have produced so far."""
 
     def __init__(self, story: Story) -> None:
         self.story = story
@@ -25,7 +25,7 @@ class Room:
         self.heard: list[Notice] = []
 
     def wait(self, seconds: float, *troubles: Advice) -> list[str]:
-        """Look four times a second; returns what is new."""
+        """Evaluate the rules four times per simulated second, and return the new notifications."""
         before = len(self.heard)
         for _ in range(int(seconds * 4) + 1):
             self.heard += self.teller.look(self.story.look(), troubles, self.story.cluster.now_s)
@@ -33,15 +33,15 @@ class Room:
         return [f"{notice.kind}: {notice.text}" for notice in self.heard[before:]]
 
 
-def test_what_passes_is_told_to_nobody() -> None:
-    room = Room(calm())
+def test_a_brief_problem_sends_no_notification() -> None:
+    room = Notifier(calm())
     assert room.wait(1) == []
     assert room.wait(LASTS_S - 1, FULL) == []
     assert room.wait(2 * AWAY_S) == []
 
 
-def test_what_lasts_is_told_once_and_that_it_is_over() -> None:
-    room = Room(calm())
+def test_a_lasting_problem_is_notified_once_and_again_when_resolved() -> None:
+    room = Notifier(calm())
     assert room.wait(3 * LASTS_S, FULL) == ["warning: s1 has only 1.0 GiB left"]
     changed = msgspec.structs.replace(FULL, says="has only 0.9 GiB left")
     assert room.wait(AWAY_S - 1) == []
@@ -49,8 +49,8 @@ def test_what_lasts_is_told_once_and_that_it_is_over() -> None:
     assert room.wait(AWAY_S + 1) == ["over: Resolved: s1 has only 1.0 GiB left"]
 
 
-def test_the_next_one_to_tell_does_not_repeat_it() -> None:
-    room = Room(calm())
+def test_a_new_notifier_does_not_repeat_a_notification() -> None:
+    room = Notifier(calm())
     room.wait(2 * LASTS_S, FULL)
     room.teller = NotificationRules(
         msgspec.json.decode(msgspec.json.encode(room.teller.told), type=type(room.teller.told)), 0
@@ -58,9 +58,9 @@ def test_the_next_one_to_tell_does_not_repeat_it() -> None:
     assert room.wait(2 * LASTS_S, FULL) == []
 
 
-def test_a_lost_host_is_told_at_once_and_how_it_went() -> None:
+def test_a_host_loss_and_the_result_of_its_failover_are_notified() -> None:
     story = calm()
-    room = Room(story)
+    room = Notifier(story)
     room.wait(1)
     host = story.snapshot().inventory.vms["db1"].owner.host
     story.cluster.lose(host)
@@ -72,9 +72,9 @@ def test_a_lost_host_is_told_at_once_and_how_it_went() -> None:
     assert room.wait(1) == []
 
 
-def test_another_leader_is_news() -> None:
+def test_a_change_of_store_leader_is_notified() -> None:
     story = calm()
-    room = Room(story)
+    room = Notifier(story)
     assert room.wait(1) == []
     story.health = store(leader="h2")
     assert room.wait(1) == ["news: h2 replaced h1 as store leader"]
