@@ -45,7 +45,7 @@ def rule(fields):
     return read_rules(f"groups: [{{name: g, rules: [{{alert: A, expr: up, {fields}}}]}}]")[0].rules[0]
 
 
-def test_templates():
+def test_templates_expand_to_the_expected_text():
     assert {text: Template(text).expand(LABELS, 1234567.5, 60.0, up) for text in EXPANSIONS} == EXPANSIONS
 
 
@@ -68,7 +68,7 @@ def test_invalid_templates_are_refused_at_load(text):
         rule(f"annotations: {{say: '{text}'}}")
 
 
-def test_a_file_with_every_field():
+def test_a_rule_file_with_every_field_is_parsed():
     first, empty = read_rules("""
 groups:
 - name: a

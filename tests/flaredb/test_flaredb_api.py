@@ -165,7 +165,7 @@ def test_line_protocol_and_otlp_are_ingested(flare):
     assert flare.samples('http_wait_seconds_bucket{job="shop"}', "le") == {("0.5", 5): 1, ("+Inf", 5): 3}
 
 
-def test_files_and_sql(flare, tmp_path):
+def test_samples_are_imported_exported_and_queried_in_sql(flare, tmp_path):
     first, second, text, table = new_tenant(flare), new_tenant(flare), tmp_path / "dump", tmp_path / "all.parquet"
     text.write_text('t{n="é"} 1 10.5\r\n\r\nt{n="é"} 4 20\r\nt{n="b"} 7 20\r\n# EOF', "utf-16")
     assert "line 1" in flare.run("flaredb", "import", text, "--tenant", first, code=8).output
@@ -226,7 +226,7 @@ def test_samples_that_come_after_their_rollup_get_into_it(flare):
     flare.run("flaredb", "tenant", "delete", raw, "--yes")
 
 
-def test_version_2_has_no_success_without_its_exemplars(flare):
+def test_remote_write_2_stores_samples_but_refuses_exemplars(flare):
     tenant, request = new_tenant(flare), PROTO["Write2"](symbols=[b"", b"__name__", b"e"])
     request.series.add(labels=[1, 2], samples=[{"time": 1, "value": 2}], exemplars=[b""])
     status, body, headers = flare.send(request.SerializeToString(), tenant=tenant, second=True)

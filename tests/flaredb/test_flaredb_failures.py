@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 @contextlib.contextmanager
 def load(cluster, written):
-    """As Prometheus does it: a request is repeated until it is taken."""
+    """Write samples, and retry each request until it is accepted, as Prometheus does."""
     stop, names, rng = threading.Event(), itertools.cycle(list(cluster.servers)), random.Random(1)
 
     def run():

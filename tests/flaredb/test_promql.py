@@ -51,7 +51,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("compiled", [True, False])
-def test_results(compiled, monkeypatch):
+def test_queries_return_the_expected_results(compiled, monkeypatch):
     monkeypatch.setattr(parallel, "PART_SAMPLES", 2)
     for module in () if compiled else (windows, kernels):
         for name, value in vars(module).items():
@@ -84,7 +84,7 @@ OF_HISTOGRAMS = {
 }
 
 
-def test_native_histograms():
+def test_queries_over_native_histograms_return_the_expected_results():
     script = HISTOGRAMS + "".join(f"eval instant at 1m {query};{result};" for query, result in OF_HISTOGRAMS.items())
     assert [outcome for _, outcome in run_script(script.replace(";", "\n"))] == ["right"] * len(OF_HISTOGRAMS)
 

@@ -1,4 +1,4 @@
-"""A region beside a dictionary, and the compiled scan of the wire beside Google's parser."""
+"""A region compared with a dictionary model, and the compiled protobuf scanner compared with Google's parser."""
 
 import contextlib
 import math
@@ -51,7 +51,7 @@ KEYS = [make_key({"__name__": "m", "n": str(n)}) for n in range(6)]
 
 
 def as_python(module, monkeypatch):
-    """There, every index is checked."""
+    """Use the uncompiled code, in which every array index is bounds-checked."""
     for name, value in vars(module).items():
         monkeypatch.setattr(module, name, getattr(value, "py_func", value))
 
@@ -80,7 +80,7 @@ def write_parquet_block(directory, runs, *, written, as_of, replaces):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
+def test_a_region_matches_a_dictionary_model(seed, tmp_path, monkeypatch):
     """The region starts with the files of release 0.2.0, is upgraded, and later lets the last write win."""
     monkeypatch.setattr(blocks, "_GROUP_ROWS", 16)
     monkeypatch.setattr(blocks, "_SERIES_ROWS", 4)
@@ -137,7 +137,7 @@ def test_a_region_has_what_a_dictionary_has(seed, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["compiled", "python", "colliding"])
-def test_an_index_of_keys_has_what_a_dictionary_has(how, monkeypatch):
+def test_the_key_index_matches_a_dictionary_model(how, monkeypatch):
     if how == "python":
         as_python(key_index, monkeypatch)
     if how == "colliding":
@@ -154,7 +154,7 @@ def test_an_index_of_keys_has_what_a_dictionary_has(how, monkeypatch):
         assert index.count == len(model)
 
 
-def test_requests_have_every_sample_once():
+def test_splitting_into_requests_keeps_every_sample_once():
     page = union(
         [make_batch([(b"long", at, 1.0) for at in range(45_000)] + [(b"%d" % n, 1, 2.0) for n in range(4500)])]
     )
@@ -181,7 +181,7 @@ def scanned(data, second):
 
 
 @pytest.mark.parametrize("second", [False, True])
-def test_the_scan_of_hostile_bytes(second, monkeypatch):
+def test_scanning_corrupted_requests_agrees_with_the_reference_decoder(second, monkeypatch):
     rng, good = (
         random.Random(1),
         wire([({"__name__": "m", "é": "x" * n}, 2**40 * (n - 1), n / 3) for n in range(3)], second),
@@ -207,7 +207,7 @@ def test_the_scan_of_hostile_bytes(second, monkeypatch):
     assert [scanned(data, second) for data in inputs] == results
 
 
-def test_mangled_lines_are_read_or_refused_by_their_number():
+def test_mangled_lines_are_parsed_or_refused_with_their_line_number():
     rng, outcomes = random.Random(1), set()
     for _ in range(3000):
         text = mangled(rng, b'a\\ b,c=d e=1i,f="g\\"h" 12\nm v=-1.5e3\n', b'\\",= \n#i9').decode("latin-1")
@@ -221,7 +221,7 @@ VALUES = st.floats() | st.integers(-(2**63), 2**63).map(float) | st.decimals(-1e
 
 
 @given(st.lists(st.dictionaries(st.integers(0, 2**48), VALUES, min_size=1), min_size=1, max_size=3))
-def test_a_block_returns_every_bit(tmp_path_factory, series):
+def test_a_block_round_trips_bit_for_bit(tmp_path_factory, series):
     ids, times, values = zip(*((n, *each) for n, one in enumerate(series) for each in sorted(one.items())), strict=True)
     run = SampleRun(np.array(ids, np.int32), np.array(times), only_floats(np.array(values)))
     block = blocks.write_block(tmp_path_factory.getbasetemp(), run, written=1, as_of=1)
@@ -230,7 +230,7 @@ def test_a_block_returns_every_bit(tmp_path_factory, series):
     assert [each.tobytes() for each in found[:3]] == [each.tobytes() for each in run[:3]]
 
 
-def test_decimals_are_small_and_damage_is_noticed(tmp_path):
+def test_decimal_values_compress_well_and_damage_is_detected(tmp_path):
     rng, rows = np.random.default_rng(1), np.arange(32, dtype=np.int32)
     values = np.concatenate([rng.poisson((3, 40, 200, 1200)[row % 4], 5760).cumsum() / 100 for row in rows])
     run = SampleRun(rows.repeat(5760), np.tile(np.arange(5760) * 15_000, 32), values)
