@@ -1,4 +1,4 @@
-"""From the bytes of a body to pieces on disks that fail or hang."""
+"""Writing blobs as pieces to disks that fail or hang."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ from support.wait import DEADLINE_S, wait_until_async
 
 @contextlib.asynccontextmanager
 async def machines(path, count):
-    """The blobs of one more that has no disk, the disks, and the calls that these have got."""
+    """Yield the blob layer of a diskless gateway, the disks, and the calls that the disks have received."""
     mirror, disks, calls = SimpleNamespace(view={}), [], []
     async with asyncio.timeout(DEADLINE_S), contextlib.AsyncExitStack() as stack:
         for name in map(str, range(count)):
@@ -127,7 +127,7 @@ def test_a_write_avoids_failed_disks_and_needs_two_replicas(tmp_path, fault, mon
     asyncio.run(main())
 
 
-def test_small_pieces_pass_large_ones_that_are_stuck_on_their_way(tmp_path, monkeypatch):
+def test_small_pieces_are_not_blocked_by_stalled_large_ones(tmp_path, monkeypatch):
     def stuck(connection):
         if sum(map(len, connection._unsent)) < 1 << 20:
             flush(connection)
@@ -145,7 +145,7 @@ def test_small_pieces_pass_large_ones_that_are_stuck_on_their_way(tmp_path, monk
     asyncio.run(main())
 
 
-def test_a_piece_that_was_damaged_on_its_way_is_not_taken(tmp_path, monkeypatch):
+def test_a_piece_that_was_damaged_in_transit_is_refused(tmp_path, monkeypatch):
     async def main():
         async with machines(tmp_path, 3) as (blobs, disks, _):
             with pytest.raises(S3Error, match="damaged in transit"):
@@ -156,7 +156,7 @@ def test_a_piece_that_was_damaged_on_its_way_is_not_taken(tmp_path, monkeypatch)
     asyncio.run(main())
 
 
-def test_small_blobs_of_one_moment_are_neighbours_and_all_disks_get_their_share(tmp_path):
+def test_concurrent_small_blobs_share_id_prefixes_and_spread_over_all_disks(tmp_path):
     async def main():
         async with machines(tmp_path, 4) as (blobs, disks, _):
             written = await asyncio.gather(*(write(blobs, b"%d" % number) for number in range(2000)))

@@ -83,7 +83,7 @@ def ceph(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_users_buckets_and_quotas(ceph):
+def test_users_buckets_and_quotas_are_managed_on_a_ceph_gateway(ceph):
     def enter(line, *, fails=False, **more):
         done = invoke("s3", "--ceph", str(ceph), *line.split(), **more)
         assert bool(done.exit_code) == fails, done.output

@@ -1,4 +1,4 @@
-"""Who waits for whom, on a clock that jumps to the next timer."""
+"""Request batching, on a simulated clock."""
 
 import asyncio
 import contextlib
@@ -27,7 +27,7 @@ def loop():
 
 
 def waits(loop, clients, pause_s, writes=100, write_s=WRITE_S):
-    """When each write has begun, and how long it had waited. Each client pauses between two of them."""
+    """Return the start time and the delay of each write. Each client pauses between its writes."""
     found = []
 
     async def client(writers, number):
@@ -50,24 +50,24 @@ def waits(loop, clients, pause_s, writes=100, write_s=WRITE_S):
 
 
 @pytest.mark.parametrize(("clients", "pause_s"), [(1, 0), (3, 0), (20, 1.0)])
-def test_few_writers_never_wait_nor_do_those_who_are_apart(loop, clients, pause_s):
+def test_few_or_infrequent_writers_are_not_delayed_for_batching(loop, clients, pause_s):
     assert {waited_s for _, waited_s in waits(loop, clients, pause_s)} == {0}
 
 
 @pytest.mark.parametrize(("clients", "group"), [(16, 8), (200, 32)])
-def test_a_crowd_writes_in_groups(loop, clients, group):
+def test_many_concurrent_writers_are_batched(loop, clients, group):
     sizes = Counter(Counter(began_s for began_s, _ in waits(loop, clients, 0.001)).values())
     assert max(sizes, key=lambda size: size * sizes[size]) == group
 
 
 @pytest.mark.parametrize(("clients", "pause_s"), [(5, 0), (15, 0.001), (100, 0.2), (500, 0.5)])
-def test_on_average_a_wait_is_shorter_than_a_write(loop, clients, pause_s):
+def test_the_mean_batching_delay_is_shorter_than_a_write(loop, clients, pause_s):
     waited_s = [each for _, each in waits(loop, clients, pause_s)]
     assert 0 < mean(waited_s) < WRITE_S
     assert max(waited_s) < 2.001 * WRITE_S
 
 
-def test_slow_disks_do_not_make_the_wait_long(loop):
+def test_the_batching_delay_is_capped_on_slow_disks(loop):
     assert max(each for _, each in waits(loop, 15, 0.01, write_s=0.5)) == pytest.approx(0.1, abs=0.01)
 
 
@@ -75,7 +75,7 @@ def test_slow_disks_do_not_make_the_wait_long(loop):
     ("clients", "a_second", "alone", "wanted"),
     [(16, 4000, False, 8), (500, 8000, False, 32), (64, 450, False, 4), (3, 4000, False, 1), (16, 4000, True, 0)],
 )
-def test_how_many_readers_gather(clients, a_second, alone, wanted, monkeypatch):
+def test_the_read_batch_size_follows_the_number_of_readers(clients, a_second, alone, wanted, monkeypatch):
     class Stream:
         transport = SimpleNamespace(is_closing=lambda: False)
 

@@ -3,7 +3,7 @@
 from plasmacloud.lightningstor.data.heal_pace import HealPace
 
 
-def test_a_disk_that_is_back_does_not_wait_for_the_rest_that_orders_wait_for():
+def test_a_returned_disk_triggers_healing_at_once_while_requests_are_paced():
     pace = HealPace(100)
     pace.passed("two disks", 1, 0, 10, complete=False)
     assert pace.is_due("three disks", 1, 10)

@@ -20,7 +20,7 @@ MIB = 1 << 20
 
 
 class Site:
-    """/ignore reads no body, /endless has no end, /broken breaks off; the others tell the hash of what has come."""
+    """/ignore reads no body, /endless never ends, /broken aborts, and other paths return the hash of the body."""
 
     def __init__(self):
         self.asked, self.sent, self.ended = [], 0, asyncio.Event()
@@ -66,7 +66,7 @@ async def connected():
 
 
 def talk(*pieces, end=False):
-    """Status and body of each answer until the server closes, and what its handler was asked for."""
+    """Return the status and body of each response until the server closes, and the requests that it handled."""
 
     async def main():
         async with connected() as (site, reader, writer):
@@ -117,7 +117,7 @@ def test_accepted_request_heads_parse_as_in_h11():
     assert taken > 1000
 
 
-def test_values_are_utf_8_or_latin_1_and_repeated_ones_a_list():
+def test_header_values_are_utf_8_or_latin_1_and_repeated_headers_are_joined():
     head = parse_head("GET http://a:1/é HTTP/1.0\r\nA:  é \r\na:".encode() + "é".encode("latin-1"))
     assert head == ("GET", "/é", {"a": "é,é"}, 0, False)
 
@@ -141,7 +141,7 @@ def test_pipelined_requests_are_parsed_however_they_are_split(size):
     assert asked == ["/a", "/b", "/ignore", "/c", "/last"]
 
 
-def test_a_body_larger_than_the_buffer():
+def test_a_body_larger_than_the_buffer_is_received_whole():
     data = random.randbytes(9 * MIB)
     assert talk(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(data), data, GET)[0] == [
         ok(data),
@@ -207,7 +207,7 @@ def test_an_answer_that_breaks_off_ends_its_connection():
     assert talk(b"GET /broken HTTP/1.1\r\nHost: a\r\n\r\n" + GET) == ([(200, "x")], ["/broken"])
 
 
-def test_the_server_ends_while_it_sends():
+def test_the_server_can_stop_during_a_streaming_response():
     async def main():
         async with connected() as (site, reader, writer):
             writer.write(b"GET /endless HTTP/1.1\r\nHost: a\r\n\r\n")

@@ -1,4 +1,4 @@
-"""Reads that are left out, or made cheaper, must not change what is decided."""
+"""Skipped and cached metadata reads must not change the result of a request."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ class Counting(Client):
 
 @contextlib.asynccontextmanager
 async def writing(objects, name):
-    """``put`` writes as a request does that has found no such key at the beginning, and returns the head it met."""
+    """Yield a ``put`` that assumes at first that the key is missing, and returns the head that it finds."""
     async with Counting([objects.endpoint]) as client:
         catalog = Catalog(client, "test")
         bucket = next(each for each in await catalog.buckets() if each.name == name)
@@ -46,7 +46,7 @@ async def writing(objects, name):
         yield catalog, lambda key: catalog.change(bucket, key, decide, seen)
 
 
-def test_what_was_just_read_is_read_again_only_if_it_has_changed(objects, s3, bucket):
+def test_a_write_reuses_the_admission_read_unless_it_conflicts(objects, s3, bucket):
     async def main():
         async with writing(objects, bucket) as (catalog, put):
             assert (await put("a"), await put("b"), catalog.client.reads) == (None, None, 0)
@@ -58,7 +58,7 @@ def test_what_was_just_read_is_read_again_only_if_it_has_changed(objects, s3, bu
     asyncio.run(main())
 
 
-def test_a_bucket_is_judged_as_it_is_when_the_write_happens(objects, s3, bucket):
+def test_a_write_uses_the_bucket_settings_at_commit_time(objects, s3, bucket):
     async def main():
         async with writing(objects, bucket) as (catalog, put):
             s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
@@ -72,7 +72,7 @@ def test_a_bucket_is_judged_as_it_is_when_the_write_happens(objects, s3, bucket)
     asyncio.run(main())
 
 
-def test_a_new_version_does_not_get_the_id_of_one_that_came_and_went_meanwhile(objects, s3, bucket):
+def test_a_new_version_does_not_reuse_the_id_of_a_deleted_one(objects, s3, bucket):
     async def main():
         async with writing(objects, bucket) as (_, put):
             await put("a")
@@ -86,7 +86,7 @@ def test_a_new_version_does_not_get_the_id_of_one_that_came_and_went_meanwhile(o
     asyncio.run(main())
 
 
-def test_nothing_is_written_to_a_bucket_of_the_same_name(objects, s3, bucket):
+def test_a_pending_write_does_not_reach_a_recreated_bucket(objects, s3, bucket):
     async def main():
         async with writing(objects, bucket) as (_, put):
             s3.delete_object(Bucket=bucket, Key="first")
@@ -98,7 +98,7 @@ def test_nothing_is_written_to_a_bucket_of_the_same_name(objects, s3, bucket):
     asyncio.run(main())
 
 
-def test_a_listing_at_a_member_that_lags_and_of_keys_that_look_like_two(objects, bucket):
+def test_a_listing_is_correct_with_a_lagging_member_and_ambiguous_keys(objects, bucket):
     class Lagging(Client):
         async def get_columns(self, op):
             if op.serializable:
@@ -117,7 +117,7 @@ def test_a_listing_at_a_member_that_lags_and_of_keys_that_look_like_two(objects,
     asyncio.run(main())
 
 
-def test_a_page_has_the_times_of_its_objects():
+def test_a_listing_page_has_the_modification_times_of_its_objects():
     rng = random.Random(1)
     times_ms = rng.choices([0, 86_399_999, 86_400_000, *(rng.randrange(2**42) for _ in range(300))], k=1000)
     page = _contents(["k"] * 1000, [records.pack(Version(modified_ms=each)) for each in times_ms], escape, "")

@@ -1,4 +1,4 @@
-"""A disk beside a dictionary: its bytes, its space, and what an earlier format has left on it."""
+"""Piece files compared with a dictionary model: their content, space usage and earlier formats."""
 
 import contextlib
 import errno
@@ -37,7 +37,7 @@ def failing(number):
 
 
 @pytest.mark.parametrize("holes", [True, False])
-def test_it_has_what_was_written_and_takes_no_more_space(holes, tmp_path, monkeypatch):
+def test_piece_files_match_a_model_and_free_deleted_space(holes, tmp_path, monkeypatch):
     monkeypatch.setattr(packs, "PACK_BYTES", 3 << 20)
     monkeypatch.setattr(piece_files, "_STRAY_AFTER_S", -10)
     if not holes:
@@ -60,7 +60,7 @@ def test_it_has_what_was_written_and_takes_no_more_space(holes, tmp_path, monkey
 
 
 @pytest.mark.parametrize("count", [12, 700])
-def test_pieces_are_written_as_they_lie_in_memory_and_nothing_behind_them(count, tmp_path):
+def test_pieces_are_written_with_zero_padding_and_no_stale_memory(count, tmp_path):
     rng, memory = random.Random(count), AlignedMemory()
     memory.take(SLAB_BYTES)[:] = b"x" * SLAB_BYTES
     sizes = (1, 4095, 4096, 4097, 12_289) if count > 100 else (40_000, 65_536, STRIPE_BYTES - 1, STRIPE_BYTES)
@@ -74,7 +74,7 @@ def test_pieces_are_written_as_they_lie_in_memory_and_nothing_behind_them(count,
     assert (tmp_path / "pack").read_bytes()[4096:] == b"".join(each.ljust(padded(len(each)), b"\0") for each in wanted)
 
 
-def test_a_write_that_fails_leaves_those_before_it(tmp_path, monkeypatch):
+def test_a_failed_write_keeps_earlier_pieces(tmp_path, monkeypatch):
     with opened(tmp_path) as files:
         model = write(files, {b"a": b"a" * 65_536})
         with monkeypatch.context() as patch:
@@ -94,7 +94,7 @@ def test_nothing_is_written_to_a_pack_that_is_lost(tmp_path):
         assert held(files) == {b"a": None} | later
 
 
-def test_a_disk_of_the_first_format_is_opened_whole(tmp_path):
+def test_a_disk_in_format_1_is_upgraded_with_all_its_pieces(tmp_path):
     old = {b"a": b"a" * 100_000, b"b": b"b" * 300_001}
     (tmp_path / "disk.json").write_text('{"format":1,"id":"0123456789ab","installation":"ours"}')
     (tmp_path / "large/62").mkdir(parents=True)

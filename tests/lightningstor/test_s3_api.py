@@ -66,7 +66,7 @@ def test_keys_are_not_paths(s3, bucket):
 @pytest.mark.parametrize(
     ("algorithm", "kind"), [("CRC32C", "FULL_OBJECT"), ("CRC64NVME", "FULL_OBJECT"), ("SHA256", "COMPOSITE")]
 )
-def test_multipart_upload(objects, s3, bucket, algorithm, kind):
+def test_a_multipart_upload_is_listed_validated_and_completed(objects, s3, bucket, algorithm, kind):
     at, field = {"Bucket": bucket, "Key": "k"}, f"Checksum{algorithm}"
     upload = at | {
         "UploadId": s3.create_multipart_upload(**at, ChecksumAlgorithm=algorithm, ChecksumType=kind)["UploadId"]
@@ -99,7 +99,7 @@ def test_multipart_upload(objects, s3, bucket, algorithm, kind):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_versions_and_listings_are_those_of_a_model(objects, s3, bucket, seed):
+def test_versions_and_listings_match_a_model(objects, s3, bucket, seed):
     rng, status = random.Random(seed), ""
     model = {name: [] for name in ("a", "a/", "a/b", "a/c/d", "a0", "a\x01", "b/a", "c")}  # the newest first
     for step in range(120):
@@ -264,7 +264,7 @@ def test_unsupported_features_are_refused_and_not_ignored(s3, bucket):
 
 
 @pytest.mark.parametrize("version", ["s3v4", None])
-def test_presigned_urls_and_forms_allow_one_thing(objects, bucket, version):
+def test_presigned_urls_and_forms_allow_only_the_signed_request(objects, bucket, version):
     s3 = objects.client(signature_version=version)
     kind = {"Content-Type": "a/b"}
     url = s3.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "a b", "ContentType": "a/b"})
@@ -286,7 +286,7 @@ def test_presigned_urls_and_forms_allow_one_thing(objects, bucket, version):
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_curl_which_signs_a_hash_that_it_does_not_send(objects, s3, bucket):
+def test_curl_requests_without_a_payload_hash_header_are_accepted(objects, s3, bucket):
     def curl(*words):
         signed = "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", ":".join(ROOT)
         return subprocess.check_output(
@@ -300,7 +300,7 @@ def test_curl_which_signs_a_hash_that_it_does_not_send(objects, s3, bucket):
     assert keys(s3, bucket) == []
 
 
-def test_the_lifecycle_as_mc_asks_for_it(objects, bucket):
+def test_the_lifecycle_query_parameter_of_mc_is_accepted(objects, bucket):
     def as_mc(request, **_):
         request.url += "&withUpdatedAt=true"
 

@@ -155,7 +155,7 @@ def test_a_policy_sees_the_client_behind_a_trusted_proxy(objects, s3, bucket):
         ({"StringEquals": {"s3:ExistingObjectTag/team": "ann"}}, False),
     ],
 )
-def test_policy_conditions(condition, expected):
+def test_policy_conditions_are_evaluated_against_request_and_object_tags(condition, expected):
     check_policy(text := policy({"Action": "s3:*", "Condition": condition}), of_bucket=False)
     facts = {"s3:requestobjecttagkeys": ["a", "b"], "s3:existingobjecttag/Team": "ann"}
     assert (evaluate([text], "ann", "GetObject", "arn:aws:s3:::b/k", lambda: facts) == "Allow") == expected
@@ -213,7 +213,7 @@ def test_events_wait_for_a_failing_webhook_and_arrive_in_order(objects, s3, buck
     objects.run("s3", "webhook", "remove", "hook")
 
 
-def test_temporary_credentials_have_no_more_than_their_parent(objects, s3, bucket):
+def test_temporary_credentials_have_no_more_permissions_than_their_parent(objects, s3, bucket):
     s3.put_object(Bucket=bucket, Key="k", Body=b"1")
     role = {"RoleArn": "arn:aws:iam:::role/unused", "RoleSessionName": "test"}
     only_reads = connect(objects, "sts", *ROOT).assume_role(**role, Policy=policy({"Action": "s3:GetObject"}))
@@ -298,6 +298,6 @@ def test_a_lifecycle_rule_is_carried_out_or_refused(objects, s3, bucket):
     assert [each["VersionId"] for each in s3.list_object_versions(Bucket=bucket)["Versions"]] == written[:-4:-1]
 
 
-def test_minios_health_routes(objects):
+def test_minio_health_routes_are_served(objects):
     paths = "live", "ready", "cluster", "cluster/read", "cluster?maintenance=false", "cluster?maintenance=true"
     assert [http(f"{objects.url()}/minio/health/{path}")[0] for path in paths] == [200] * 5 + [412]

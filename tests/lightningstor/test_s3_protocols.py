@@ -53,7 +53,7 @@ def test_a_healing_plan_converges_and_removes_only_redundant_pieces(shards):
     assert removed > 100
 
 
-def test_a_healer_that_was_frozen_cannot_remove_what_was_vouched_for(tmp_path):
+def test_a_stale_healer_cannot_remove_a_piece_that_a_newer_one_relies_on(tmp_path):
     async def main():
         with contextlib.closing(LocalDisk(PieceFiles(tmp_path, "ours"), fence=1)) as disk:
             await disk.put([(b"p", piece_checksum(b"p", b"data"), b"data")])
@@ -205,7 +205,7 @@ def test_over_tls_boto3_sends_chunks_with_a_trailer(tmp_path):
             assert read(s3, "data", "k", ChecksumMode="ENABLED") == b"%d" % number
 
 
-def test_the_canonical_forms():
+def test_paths_and_queries_are_canonicalized_for_signing():
     assert [canonical_path(each) for each in ("", "/a b/%7e*//../%c3%a9")] == ["/", "/a%20b/~%2A//../%C3%A9"]
     assert canonical_query("b=x/y&a-b=1&a&X-Amz-Signature=0") == "a=&a-b=1&b=x%2Fy"
 
