@@ -1,4 +1,4 @@
-"""Which QEMU is used, and what is said when there is none."""
+"""The choice of the QEMU installation, and the error if there is none."""
 
 import importlib.machinery
 from pathlib import Path
@@ -33,7 +33,7 @@ def test_without_qemu_the_error_says_what_to_install():
     assert "apt-get install qemu-system-x86" in raised.value.hint
 
 
-def test_the_path_comes_first_and_needs_no_arguments(tmp_path):
+def test_qemu_on_the_path_is_preferred_and_needs_no_arguments(tmp_path):
     install(tmp_path / "path", "qemu-system-x86_64", "qemu-storage-daemon")
     install(tmp_path / "checkout/.qemu/usr/bin", "qemu-system-x86_64")
     qemu = qemu_programs.find_qemu()
@@ -53,7 +53,7 @@ def test_a_running_host_notices_an_update_and_ignores_a_broken_program(tmp_path)
         assert installed.current.qemu.version == (7, 2, 10)
 
 
-def test_a_program_that_does_not_start_is_passed_over(tmp_path):
+def test_a_qemu_that_does_not_start_is_skipped(tmp_path):
     install(tmp_path / "path", "qemu-system-x86_64", status=1)
     install(tmp_path / "checkout/.qemu/usr/bin", "qemu-system-x86_64")
     (tmp_path / "checkout/.qemu/usr/share/qemu").mkdir(parents=True)
@@ -78,7 +78,7 @@ def test_the_wheel_is_used_where_its_programs_start(tmp_path, monkeypatch):
     assert qemu.environment == {"QEMU_MODULE_DIR": str(tmp_path / "wheel/bin/lib/qemu")}
 
 
-def test_a_directory_that_the_user_names_is_never_replaced_by_another(tmp_path, monkeypatch):
+def test_an_explicit_qemu_directory_has_no_fallback(tmp_path, monkeypatch):
     install(tmp_path / "path", "qemu-system-x86_64")
     monkeypatch.setenv(qemu_programs.VARIABLE, str(tmp_path / "mine"))
     with pytest.raises(ConfigError, match=r"PLASMA_QEMU=.*mine cannot be used"):

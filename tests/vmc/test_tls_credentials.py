@@ -1,4 +1,4 @@
-"""When a host or a server of disks speaks TLS, and what QEMU is told for that."""
+"""When hosts and storage servers use TLS, and the credentials that QEMU gets."""
 
 import base64
 from pathlib import Path
@@ -24,7 +24,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_a_server_with_a_certificate_for_its_address_speaks_tls_unless_the_network_is_safe(pki: Path) -> None:
+def test_a_server_with_a_matching_certificate_uses_tls_unless_insecure_is_set(pki: Path) -> None:
     h1 = TlsFiles.of(pki, "h1")
     assert speaks_tls(h1, NETWORK, NETWORK, insecure=False, what="disks")
     assert speaks_tls(h1, EVERYWHERE, Address("h1.example", 1), insecure=False, what="disks")
@@ -41,7 +41,7 @@ def test_a_server_with_a_certificate_for_its_address_speaks_tls_unless_the_netwo
         ("h1", Address("10.0.0.2", 1), r"h1\.crt is not valid for 10\.0\.0\.2"),
     ],
 )
-def test_without_one_nothing_crosses_the_network_that_nobody_has_called_safe(
+def test_without_a_usable_certificate_plain_text_is_refused_except_on_loopback(
     pki: Path, name: str, listen: Address, why: str
 ) -> None:
     files = TlsFiles.of(pki, name) if name else None
@@ -50,7 +50,7 @@ def test_without_one_nothing_crosses_the_network_that_nobody_has_called_safe(
     assert not speaks_tls(files, LOOPBACK, LOOPBACK, insecure=False, what="disks"), "it does not leave this machine"
 
 
-def test_qemu_reads_a_renewed_certificate_as_another_one(pki: Path, tmp_path: Path) -> None:
+def test_a_renewed_certificate_gets_a_new_qemu_object_id(pki: Path, tmp_path: Path) -> None:
     credentials = TlsCredentials(TlsFiles.of(pki, "h1"), tmp_path / "tls")
     before = credentials.as_client()
     assert credentials.as_client() == before
@@ -61,8 +61,8 @@ def test_qemu_reads_a_renewed_certificate_as_another_one(pki: Path, tmp_path: Pa
     assert (tmp_path / "tls" / "client-key.pem").read_bytes() == (pki / "operator.key").read_bytes()
 
 
-def test_qemu_need_not_make_a_group_of_its_own(pki: Path, tmp_path: Path) -> None:
-    """Which takes seconds, in which it answers nobody."""
+def test_qemu_gets_predefined_diffie_hellman_parameters(pki: Path, tmp_path: Path) -> None:
+    """QEMU would otherwise generate them, and be unresponsive for seconds."""
     TlsCredentials(TlsFiles.of(pki, "h1"), tmp_path / "tls")
     _, *encoded, _ = (tmp_path / "tls" / "dh-params.pem").read_text().splitlines()
     prime, generator = base64.b64decode("".join(encoded))[9:-3], base64.b64decode("".join(encoded))[-3:]

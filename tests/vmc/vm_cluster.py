@@ -179,7 +179,7 @@ class Cluster:
         raise AssertionError("the controller never comes to an end")
 
     def settle(self, after_s: float = 0.0) -> None:
-        """Some time passes; then everybody does their work, until nothing is left to do."""
+        """Advance the clock, and run all components until nothing changes any more."""
         self.decide()
         self.now_s += after_s
         for _ in range(50):
@@ -198,7 +198,7 @@ class Cluster:
                 self._host(vm, vm.owner)
 
     def _serve(self, vm: Vm, owner: Owner) -> None:
-        """The pool: closes what is older, opens the new way; removes the disks of deleted VMs."""
+        """Act as the pool: close old exports, open the new one, and remove the disks of deleted VMs."""
         if not self.pool or owner.generation == 0:
             return
         removed = vm.spec is not None and vm.spec.deleted and owner.phase is Phase.STOPPED

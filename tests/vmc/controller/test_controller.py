@@ -1,4 +1,4 @@
-"""What the controller does, as stories. That no order of events breaks its promises: see `test_controller_model`."""
+"""Examples of the controller's behavior. `test_controller_model` checks all orders of events."""
 
 from typing import Any
 
@@ -34,7 +34,7 @@ def test_a_vm_that_is_launched_stopped_waits_for_its_start() -> None:
     assert cluster.where() == {"web": "running h1"}
 
 
-def test_the_vms_of_a_dead_host_go_elsewhere_at_once() -> None:
+def test_the_vms_of_a_dead_host_fail_over_in_one_transaction() -> None:
     cluster = Cluster()
     for number in range(9):
         cluster.launch(f"vm{number}", memory_mib=100)
@@ -57,7 +57,7 @@ def test_the_vms_of_a_dead_host_go_elsewhere_at_once() -> None:
         assert move.detected_ns == 1000 * 10**9
 
 
-def test_a_host_that_is_back_in_a_moment_keeps_its_vms() -> None:
+def test_a_host_that_regains_its_lease_quickly_keeps_its_vms() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -70,7 +70,7 @@ def test_a_host_that_is_back_in_a_moment_keeps_its_vms() -> None:
     assert cluster.owner("web").generation == 1
 
 
-def test_when_more_hosts_are_missing_than_alive_they_get_more_time() -> None:
+def test_failover_waits_longer_when_most_hosts_are_missing() -> None:
     cluster = Cluster()
     for name in ("a", "b", "c"):
         cluster.launch(name)
@@ -85,7 +85,7 @@ def test_when_more_hosts_are_missing_than_alive_they_get_more_time() -> None:
     assert cluster.where() == {"a": "running h1", "b": "running h1", "c": "running h3"}
 
 
-def test_a_host_that_has_restarted_has_lost_its_vms() -> None:
+def test_the_vms_of_a_rebooted_host_are_restarted() -> None:
     cluster = Cluster(hosts=1)
     cluster.launch("web")
     cluster.settle()
@@ -96,8 +96,8 @@ def test_a_host_that_has_restarted_has_lost_its_vms() -> None:
     assert [move.cause for move in cluster.moves("web")] == ["launched", "host restarted"]
 
 
-def test_a_vm_that_fits_nowhere_else_stays_with_its_host_which_goes_on_with_it() -> None:
-    """Cut off for a while, and nobody could take its VMs: nothing is lost, and nothing is started anew."""
+def test_a_vm_that_fits_nowhere_else_continues_when_its_host_reconnects() -> None:
+    """The host is partitioned and no other can take its VMs, so they continue without a restart."""
     cluster = Cluster(hosts=2)
     cluster.launch("big1", memory_mib=900)
     cluster.launch("big2", memory_mib=900)
@@ -112,7 +112,7 @@ def test_a_vm_that_fits_nowhere_else_stays_with_its_host_which_goes_on_with_it()
     assert (cluster.owner("big1").generation, cluster.owner("big1").reason) == (1, "")
 
 
-def test_a_waiting_vm_runs_as_soon_as_there_is_room() -> None:
+def test_a_waiting_vm_starts_as_soon_as_there_is_capacity() -> None:
     cluster = Cluster(hosts=1)
     cluster.launch("big", memory_mib=1500)
     cluster.settle()
@@ -123,7 +123,7 @@ def test_a_waiting_vm_runs_as_soon_as_there_is_room() -> None:
     assert cluster.moves("big")[0].cause == "launched"
 
 
-def test_without_the_pool_a_vm_waits_and_a_dead_hosts_vm_stays_where_it_was() -> None:
+def test_starts_and_failovers_wait_for_an_offline_pool() -> None:
     cluster = Cluster(pool=False)
     cluster.launch("web")
     cluster.settle()
@@ -140,7 +140,7 @@ def test_without_the_pool_a_vm_waits_and_a_dead_hosts_vm_stays_where_it_was() ->
     assert cluster.where() == {"web": "running h2"}
 
 
-def test_stop_and_start() -> None:
+def test_a_stopped_vm_starts_again_in_a_new_generation() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -155,7 +155,7 @@ def test_stop_and_start() -> None:
     assert cluster.owner("web").generation == 2
 
 
-def test_a_stopped_vm_whose_host_is_lost_is_stopped_and_its_old_way_to_the_disk_closed() -> None:
+def test_stopping_a_vm_on_a_lost_host_closes_its_export() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -181,7 +181,7 @@ def test_a_guest_that_powers_off_stays_off_until_it_is_started() -> None:
     assert cluster.where() == {"web": "running h1"}
 
 
-def test_a_guest_that_has_powered_off_stays_off_also_if_its_host_dies_then() -> None:
+def test_a_powered_off_guest_stays_off_when_its_host_dies() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -191,7 +191,7 @@ def test_a_guest_that_has_powered_off_stays_off_also_if_its_host_dies_then() -> 
     assert cluster.where() == {"web": "stopped"}
 
 
-def test_starting_a_vm_that_runs_changes_nothing_also_not_later() -> None:
+def test_starting_a_running_vm_has_no_immediate_or_delayed_effect() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -203,7 +203,7 @@ def test_starting_a_vm_that_runs_changes_nothing_also_not_later() -> None:
     assert cluster.where() == {"web": "stopped"}
 
 
-def test_a_crashed_vm_starts_again_at_once_then_later_and_later_and_then_no_more() -> None:
+def test_a_crashing_vm_restarts_with_backoff_until_its_retries_are_used_up() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -227,7 +227,7 @@ def test_a_crashed_vm_starts_again_at_once_then_later_and_later_and_then_no_more
     assert (cluster.where(), cluster.owner("web").failures) == ({"web": "running h1"}, 0)
 
 
-def test_a_vm_that_has_run_steadily_begins_with_a_clean_record() -> None:
+def test_a_stable_run_resets_the_failure_count() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -256,7 +256,7 @@ def test_a_host_that_cannot_start_a_vm_is_avoided() -> None:
     assert "h1 has just failed to start it" in cluster.moves("web")[-1].why
 
 
-def test_a_host_that_does_not_say_that_a_vm_runs_loses_it() -> None:
+def test_a_vm_moves_to_another_host_if_its_start_is_never_reported() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.dead.add("h1")  # its keeper renews the lease; its agent does nothing
@@ -282,7 +282,7 @@ def test_while_a_disk_cannot_be_opened_the_vm_says_why_and_waits_for_the_pool() 
     assert cluster.owner("web").generation == 1
 
 
-def test_a_deleted_vm_ends_then_its_disk_goes_then_all_its_records() -> None:
+def test_deleting_a_vm_stops_it_and_removes_all_its_records() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -296,7 +296,7 @@ def test_a_deleted_vm_ends_then_its_disk_goes_then_all_its_records() -> None:
     assert not [key for key in cluster.store.view if key.rpartition("/")[2] == "web" or "/web/" in key]
 
 
-def test_a_deleted_vm_whose_owner_is_lost_takes_its_disk_along() -> None:
+def test_a_vm_without_an_owner_record_can_be_deleted() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -317,7 +317,7 @@ def test_a_deleted_vm_that_was_never_placed_needs_no_pool() -> None:
     assert cluster.where() == {}
 
 
-def test_a_vm_whose_record_is_gone_is_ended_but_its_disk_stays() -> None:
+def test_a_vm_whose_spec_is_missing_is_stopped_but_keeps_its_disk() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -326,7 +326,7 @@ def test_a_vm_whose_record_is_gone_is_ended_but_its_disk_stays() -> None:
     assert cluster.where() == {}
 
 
-def test_a_lost_owner_and_a_restored_store_lead_to_a_generation_above_all_that_were() -> None:
+def test_the_generation_still_rises_after_a_lost_owner_record_or_a_store_restore() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -342,7 +342,7 @@ def test_a_lost_owner_and_a_restored_store_lead_to_a_generation_above_all_that_w
     assert (cluster.owner("web").generation, cluster.owner("web").cause) == (4, "store restored")
 
 
-def test_a_vm_that_is_deleted_behind_a_restored_store_gets_an_owner_that_the_pool_listens_to() -> None:
+def test_deleting_a_vm_after_a_store_restore_raises_its_generation_first() -> None:
     spec = VmSpec(name="web", uuid="u", image="ticker", running=False, deleted=True)
     vm = Vm(
         name="web",
@@ -356,7 +356,7 @@ def test_a_vm_that_is_deleted_behind_a_restored_store_gets_an_owner_that_the_poo
 
 
 @pytest.mark.parametrize("prefix", [records.VMS, records.OWNERS, records.EXPORTS, records.REPORTS])
-def test_an_illegible_record_of_one_vm_stops_nobody_else(prefix: str) -> None:
+def test_a_corrupt_record_of_one_vm_does_not_block_the_others(prefix: str) -> None:
     cluster = Cluster()
     cluster.launch("bad")
     cluster.launch("good")
@@ -367,7 +367,7 @@ def test_an_illegible_record_of_one_vm_stops_nobody_else(prefix: str) -> None:
     assert cluster.where()["good"] != "running h2"
 
 
-def test_a_defect_that_one_vm_brings_to_light_stops_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_for_one_vm_does_not_block_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     def defective(vm: Vm, *more: Any, **named: Any) -> Step:
         assert vm.name != "bad"
         return next_step(vm, *more, **named)
@@ -399,7 +399,7 @@ def test_the_last_twenty_moves_are_kept() -> None:
     assert [move.generation for move in cluster.moves("web")] == list(range(12, 32))
 
 
-def test_another_controller_goes_on_where_one_has_ended() -> None:
+def test_a_new_controller_finishes_a_failover_in_progress() -> None:
     cluster = Cluster()
     cluster.launch("web")
     cluster.settle()
@@ -415,7 +415,7 @@ def test_another_controller_goes_on_where_one_has_ended() -> None:
 
 
 def test_a_hundred_vms_move_in_a_few_transactions() -> None:
-    """Each small enough for etcd."""
+    """Each transaction stays within etcd's limit of operations."""
     cluster = Cluster(hosts=30)
     for number in range(300):
         cluster.launch(f"vm{number:03d}", memory_mib=50, cpus=1)

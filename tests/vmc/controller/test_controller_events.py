@@ -29,7 +29,7 @@ pause_s = st.sampled_from([0.0, 0.1, 0.3, 1.0, 4.0, 70.0])
 
 
 class Events(RuleBasedStateMachine):
-    """Between two events the controller looks, or everybody does all they have to, or nothing happens."""
+    """Between two events, the controller runs once, or the whole cluster settles, or nothing happens."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -168,6 +168,6 @@ class _Strict:
 
 
 @pytest.mark.slow
-def test_whatever_happens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invariants_hold_under_random_sequences_of_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler, "log", _Strict())
     run_state_machine_as_test(Events, settings=settings(max_examples=60, stateful_step_count=30, deadline=None))

@@ -115,7 +115,7 @@ def in_words(faults: Faults) -> str:
     ids=in_words,
 )
 def test_at_most_one_instance_writes_and_the_vm_recovers(faults: Faults, check_all_states) -> None:
-    """With two controllers that both believe that they lead."""
+    """Two controllers both believe that they are the leader."""
     check_all_states(faults, patient, impatient)
 
 
@@ -168,7 +168,7 @@ def test_a_controller_that_forgets_drains_is_caught() -> None:
 
 
 @pytest.mark.parametrize("mutant", [TakesAnyExportForProof, UsesGenerationAgain, ComparesNothing])
-def test_a_controller_with_a_mistake_is_caught(mutant: Callable[[], Mutant]) -> None:
+def test_the_model_search_detects_each_planted_controller_bug(mutant: Callable[[], Mutant]) -> None:
     with pytest.raises(Violation, match=r"two copies can write|can still write"):
         for _ in search(new_world(Faults(lost_leases=1)), Controllers(mutant, mutant)):
             pass

@@ -13,12 +13,12 @@ from support.store import Store
 
 
 def run_on(inventory: Inventory, hosts: set[str], count: int) -> bool:
-    """As many VMs run, and on these hosts only."""
+    """Check for this number of running VMs, all on these hosts."""
     owners = [vm.owner for vm in inventory.vms.values() if vm.owner is not None]
     return len(owners) == count and all(owner.phase is Phase.RUNNING and owner.host in hosts for owner in owners)
 
 
-def test_the_leader_dies_with_its_host_and_the_next_one_moves_the_vms(any_store: Store) -> None:
+def test_a_new_controller_fails_over_the_vms_of_the_dead_leaders_host(any_store: Store) -> None:
     async def main() -> None:
         async with Client(any_store.endpoints) as client, ScriptedPlane(client) as plane:
             controllers = {name: asyncio.create_task(run_controller(client, name)) for name in plane.names}

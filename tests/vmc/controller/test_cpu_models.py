@@ -56,7 +56,7 @@ def test_a_requested_model_is_checked() -> None:
         (SKYLAKE, EPYC, "Nehalem-v1", "has a CPU of AuthenticAMD, a one of GenuineIntel"),
     ],
 )
-def test_which_hosts_a_guest_can_migrate_between(
+def test_migration_compatibility_depends_on_the_cpu_model(
     source: HostRecord, target: HostRecord, model: str, problem: str
 ) -> None:
     assert incompatibility(Host(name="a", record=source), Host(name="b", record=target), model) == problem

@@ -1,4 +1,4 @@
-"""Hosts that are emptied, as stories. Every order of events: see `test_controller_model`."""
+"""Examples of host drains. `test_controller_model` checks all orders of events."""
 
 import msgspec
 from vm_cluster import Cluster
@@ -17,7 +17,7 @@ def inventory_of(cluster: Cluster) -> Inventory:
 
 
 def drained(*vms: int, hosts: int = 3) -> Cluster:
-    """VMs of these sizes, called a, b, …, run; then h1 is drained, and nobody has looked yet."""
+    """Run VMs a, b, … of these sizes and drain h1. The controller has not seen the drain yet."""
     cluster = Cluster(hosts=hosts)
     for name, memory_mib in zip("abcdefgh", vms, strict=False):
         cluster.launch(name, memory_mib=memory_mib)
@@ -38,7 +38,7 @@ def test_a_vm_of_a_drained_host_shuts_down_and_starts_elsewhere() -> None:
     assert (move.proof, move.closed) == ("export", (records.export_name("a", "uuid-of-a", 1),))
 
 
-def test_a_vm_that_is_just_leaving_a_drained_host_goes_back_with_those_that_have_left() -> None:
+def test_a_vm_that_is_still_migrating_counts_as_evacuated() -> None:
     cluster = Cluster(hosts=3, alike=True)
     cluster.launch("a", memory_mib=100)
     cluster.settle()
@@ -50,7 +50,7 @@ def test_a_vm_that_is_just_leaving_a_drained_host_goes_back_with_those_that_have
     assert evacuated_from(inventory_of(cluster), "h2", []) == ()
 
 
-def test_vms_leave_one_after_the_other_and_go_where_the_plan_says() -> None:
+def test_a_drain_moves_vms_one_at_a_time_to_their_planned_hosts() -> None:
     cluster = drained(100, 900, 900, 200, 300)
     cluster.undrain("h1")
     planned = {name: choice.host for name, choice in departures(inventory_of(cluster), "h1").items()}
@@ -67,7 +67,7 @@ def test_vms_leave_one_after_the_other_and_go_where_the_plan_says() -> None:
     assert {name: cluster.owner(name).host for name in planned} == {vm: host or "h1" for vm, host in planned.items()}
 
 
-def test_a_vm_that_fits_nowhere_else_stays_and_runs_on_until_there_is_room() -> None:
+def test_a_vm_keeps_running_on_a_drained_host_until_another_has_capacity() -> None:
     cluster = drained(900, 900, hosts=2)
     cluster.settle(after_s=60)
     assert cluster.where() == {"a": "running h1", "b": "running h2"}
@@ -79,7 +79,7 @@ def test_a_vm_that_fits_nowhere_else_stays_and_runs_on_until_there_is_room() -> 
     assert cluster.where() == {"a": "running h3", "b": "running h2"}
 
 
-def test_a_drained_host_gets_nothing_and_undrained_it_does_but_nobody_goes_back() -> None:
+def test_an_undrained_host_gets_new_vms_but_none_move_back() -> None:
     cluster = drained(100, hosts=2)
     cluster.settle()
     cluster.launch("b", memory_mib=800)
@@ -98,7 +98,7 @@ def test_when_all_hosts_are_drained_a_new_vm_says_so() -> None:
     assert cluster.owner("a").reason == "all live hosts are drained"
 
 
-def test_the_room_for_a_vm_that_shuts_down_is_kept() -> None:
+def test_target_capacity_stays_reserved_while_a_vm_shuts_down_for_a_drain() -> None:
     cluster = drained(900, hosts=2)
     cluster.decide()
     cluster.launch("thief", memory_mib=900)
@@ -128,7 +128,7 @@ def test_a_host_that_dies_while_it_is_drained_loses_all_its_vms_to_others() -> N
     assert {cluster.moves(name)[-1].cause for name in "ad"} == {"host lost"}
 
 
-def test_a_vm_that_was_leaving_a_host_that_is_cut_off_goes_on_leaving_when_it_is_back() -> None:
+def test_a_drain_resumes_after_the_host_reconnects() -> None:
     cluster = drained(900, hosts=2)
     cluster.decide()
     cluster.lose("h2")
@@ -144,7 +144,7 @@ def test_a_vm_that_was_leaving_a_host_that_is_cut_off_goes_on_leaving_when_it_is
     assert cluster.where() == {"a": "running h2"}
 
 
-def test_another_controller_goes_on_with_a_drain() -> None:
+def test_a_new_controller_continues_a_drain() -> None:
     cluster = drained(100)
     cluster.decide()
     cluster.new_controller()
@@ -152,7 +152,7 @@ def test_another_controller_goes_on_with_a_drain() -> None:
     assert cluster.where() == {"a": "running h2"}
 
 
-def test_its_user_may_stop_or_delete_a_vm_that_is_leaving() -> None:
+def test_a_vm_can_be_stopped_while_a_drain_moves_it() -> None:
     cluster = drained(100, 900, 900, hosts=4)
     cluster.decide()
     cluster.order("a", running=False)
@@ -172,7 +172,7 @@ def test_a_vm_whose_disk_cannot_be_reached_stays() -> None:
     assert departures(inventory_of(cluster), "h1")["a"].why == "the pool 'default' is offline"
 
 
-def test_a_vm_whose_disk_fails_stays_and_takes_no_room_from_others() -> None:
+def test_a_vm_with_a_failed_disk_stays_and_reserves_no_target_capacity() -> None:
     cluster = Cluster(hosts=1)
     cluster.launch("small", memory_mib=200)
     cluster.launch("large", memory_mib=700)
@@ -188,7 +188,7 @@ def test_a_vm_whose_disk_fails_stays_and_takes_no_room_from_others() -> None:
     assert why == "its disk is unreachable, so the guest cannot shut down"
 
 
-def test_a_drain_that_cannot_be_read_keeps_new_vms_away_and_moves_none() -> None:
+def test_a_corrupt_drain_record_blocks_placement_but_moves_no_vm() -> None:
     cluster = Cluster(hosts=2)
     cluster.launch("a")
     cluster.settle()
@@ -199,7 +199,7 @@ def test_a_drain_that_cannot_be_read_keeps_new_vms_away_and_moves_none() -> None
     assert cluster.where() == {"a": "running h1", "b": "running h2", "c": "running h2"}
 
 
-def test_what_would_happen_is_what_happens() -> None:
+def test_the_failover_plan_predicts_the_actual_failover() -> None:
     cluster = Cluster()
     for number, name in enumerate("abcdefgh"):
         cluster.launch(name, memory_mib=100 + 50 * number)
@@ -211,7 +211,7 @@ def test_what_would_happen_is_what_happens() -> None:
     assert {name: cluster.owner(name).host for name in told} == {name: host or "h2" for name, host in told.items()}
 
 
-def test_the_only_host_can_neither_be_emptied_nor_die() -> None:
+def test_a_single_host_has_no_target_for_a_drain_or_a_failover() -> None:
     cluster = drained(100, hosts=1)
     cluster.settle()
     assert cluster.where() == {"a": "running h1"}

@@ -1,4 +1,4 @@
-"""VMs that move while they run, as stories. Every order of events: see `test_controller_model`."""
+"""Examples of live migrations. `test_controller_model` checks all orders of events."""
 
 import msgspec
 import pytest
@@ -12,7 +12,7 @@ from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_st
 
 
 def running(hosts: int = 3) -> Cluster:
-    """One VM, on h1; its user wants it to move, and nobody has looked yet."""
+    """Run one VM on h1 and request its migration. The controller has not seen the request yet."""
     cluster = Cluster(hosts=hosts, alike=True)
     cluster.launch("a", memory_mib=100)
     cluster.settle()
@@ -20,7 +20,7 @@ def running(hosts: int = 3) -> Cluster:
     return cluster
 
 
-def test_a_vm_moves_in_the_next_generation_and_keeps_its_size() -> None:
+def test_a_migration_raises_the_generation_and_keeps_the_memory_size() -> None:
     cluster = running()
     cluster.order("a", memory_mib=300)
     cluster.decide()
@@ -70,7 +70,7 @@ def test_a_guest_that_crashed_is_not_reported_as_migrated(has_ended, after_switc
         has_ended(cluster.vm("a"), cluster.vm("a").spec)
 
 
-def test_its_user_may_name_the_host() -> None:
+def test_a_migration_goes_to_the_requested_host() -> None:
     cluster = running()
     cluster.order("a", migrate_to="h3")
     cluster.settle()
@@ -81,7 +81,7 @@ def test_its_user_may_name_the_host() -> None:
     ("wanted", "why"),
     [("h1", "it already runs on h1"), ("h2", "h2 emulates with QEMU 8.0, h1 with 7.2"), ("h9", "h9 is not alive")],
 )
-def test_where_it_cannot_go_it_does_not_go_and_says_why(wanted: str, why: str) -> None:
+def test_an_impossible_migration_is_refused_with_the_reason(wanted: str, why: str) -> None:
     cluster = running()
     record = records.decode_record(cluster.store.view[records.HOSTS + "h2"].value, HostRecord)
     cluster.put(records.HOSTS + "h2", msgspec.structs.replace(record, qemu="8.0"))
@@ -92,7 +92,7 @@ def test_where_it_cannot_go_it_does_not_go_and_says_why(wanted: str, why: str) -
 
 
 @pytest.mark.parametrize("side", ["arrival", "departure"])
-def test_a_copy_that_fails_leaves_the_vm_where_it_is_and_the_next_one_has_another_number(side: str) -> None:
+def test_a_failed_migration_keeps_the_vm_in_place_and_uses_up_its_generation(side: str) -> None:
     cluster = running()
     cluster.order("a", migrate_to="h2")
     cluster.decide()
@@ -109,7 +109,7 @@ def test_a_copy_that_fails_leaves_the_vm_where_it_is_and_the_next_one_has_anothe
     assert cluster.owner("a").stayed == ""
 
 
-def test_the_number_of_a_migration_is_not_used_again_also_when_the_vm_has_to_wait_meanwhile() -> None:
+def test_the_generation_of_a_failed_migration_is_not_reused_after_a_wait() -> None:
     cluster = running(hosts=2)
     cluster.decide()
     cluster.lose("h2")
@@ -123,7 +123,7 @@ def test_the_number_of_a_migration_is_not_used_again_also_when_the_vm_has_to_wai
     assert (cluster.where(), cluster.owner("a").generation) == ({"a": "running h2"}, 3)
 
 
-def test_when_the_next_host_dies_it_runs_on_and_when_its_own_dies_it_starts_anew() -> None:
+def test_a_migrating_vm_stays_if_the_target_dies_and_fails_over_if_the_source_dies() -> None:
     for lost, where in (("h2", "running h1"), ("h1", "running h2")):
         cluster = running()
         cluster.order("a", migrate_to="h2")
@@ -133,7 +133,7 @@ def test_when_the_next_host_dies_it_runs_on_and_when_its_own_dies_it_starts_anew
         assert cluster.where() == {"a": where}
 
 
-def test_a_copy_that_is_complete_counts_also_when_its_old_host_dies_then() -> None:
+def test_a_completed_transfer_is_committed_although_the_source_dies() -> None:
     cluster = running()
     cluster.decide()
     cluster.work()
@@ -143,7 +143,7 @@ def test_a_copy_that_is_complete_counts_also_when_its_old_host_dies_then() -> No
     assert cluster.moves("a")[-1].cause == "migrated"
 
 
-def test_its_user_may_change_his_mind_until_the_copy_is_complete() -> None:
+def test_a_migration_can_be_cancelled_or_redirected_before_it_completes() -> None:
     cluster = running()
     cluster.decide()
     cluster.order("a", migrations=2, migrate_to="h1")
@@ -157,7 +157,7 @@ def test_its_user_may_change_his_mind_until_the_copy_is_complete() -> None:
     assert cluster.where() == {"a": "running h3"}
 
 
-def test_a_copy_that_takes_too_long_is_given_up() -> None:
+def test_a_migration_is_aborted_at_its_time_limit() -> None:
     cluster = running()
     cluster.decide()
     cluster.now_s += time_limit_s(100)
@@ -166,7 +166,7 @@ def test_a_copy_that_takes_too_long_is_given_up() -> None:
     assert "could not copy its memory in time: h2 never became ready" in cluster.owner("a").stayed
 
 
-def test_a_drained_host_hands_its_vms_over_while_they_run_and_shuts_them_down_only_if_that_fails() -> None:
+def test_a_drain_migrates_live_and_restarts_a_vm_only_if_that_fails() -> None:
     cluster = running()
     cluster.order("a", migrations=0)
     cluster.drain("h1")
@@ -196,7 +196,7 @@ def test_a_drain_tries_every_compatible_host_before_it_restarts_a_guest() -> Non
     assert (cluster.where(), cluster.owner("a").next_host) == ({"a": "migrating h1"}, "h5")
 
 
-def test_moves_that_its_user_broke_off_do_not_cost_a_vm_a_restart_when_its_host_is_drained() -> None:
+def test_cancelled_migrations_do_not_count_as_failed_attempts_of_a_drain() -> None:
     cluster = running()
     for order in range(1, ATTEMPTS + 1):
         cluster.order("a", migrations=2 * order - 1, migrate_to="")
@@ -227,7 +227,7 @@ def host(**fields: object) -> Host:
     return Host(name="h", record=record)
 
 
-def test_between_which_hosts_a_guest_can_move() -> None:
+def test_migration_needs_compatible_qemu_versions_cpus_and_accelerators() -> None:
     assert not incompatibility(host(), host())
     assert not incompatibility(host(), host(qemu="10.0"))
     assert "newer 8.2" in incompatibility(host(), host(qemu="7.2"))

@@ -1,4 +1,4 @@
-"""Placement spreads, fits what can be fitted, always answers alike, and says why."""
+"""Placement spreads VMs, uses the available capacity, is deterministic, and explains its choice."""
 
 from types import SimpleNamespace
 
@@ -31,18 +31,18 @@ def test_a_larger_host_takes_more() -> None:
     assert {choice.host for choice in choices.values()} == {"large"}
 
 
-def test_the_largest_choose_first_so_that_all_fit() -> None:
+def test_the_largest_vms_are_placed_first_so_that_all_fit() -> None:
     choices = place([demand("a", 400), demand("b", 900), demand("c", 500)], [room("h1"), room("h2")])
     assert {vm: choice.host for vm, choice in choices.items()} == {"b": "h1", "c": "h2", "a": "h2"}
 
 
-def test_it_says_why_a_host_was_chosen() -> None:
+def test_placement_explains_why_a_host_was_chosen() -> None:
     choice = place([demand("a", 300)], [room("h1", taken_mib=500), room("h2"), room("h3", taken_mib=900)])["a"]
     assert choice.host == "h2"
     assert choice.why == "h2 would be 30% full; h1 would be 80% full; h3 has 100 of 1000 MiB free, 300 are needed"
 
 
-def test_it_says_of_each_host_why_not() -> None:
+def test_placement_explains_why_each_host_was_rejected() -> None:
     full = HostCapacity(host="h3", cpus=2, memory_mib=9000, cpus_taken=2 * CPUS_SHARED)
     choice = place([demand("a", 2000, cpus=2)], [room("h1"), room("h2", 4000, cpus=1), full])["a"]
     assert (choice.host, choice.why) == (
@@ -53,7 +53,7 @@ def test_it_says_of_each_host_why_not() -> None:
     assert place([demand("a")], [])["a"].why == "no host is alive"
 
 
-def test_a_host_that_failed_to_start_it_comes_last() -> None:
+def test_a_host_that_failed_to_start_the_vm_is_the_last_choice() -> None:
     assert place([demand("a", avoid="h1")], [room("h1"), room("h2", taken_mib=800)])["a"].host == "h2"
     assert place([demand("a", avoid="h1")], [room("h1")])["a"].host == "h1"
 
@@ -62,7 +62,7 @@ demands = st.lists(
     st.builds(Demand, vm=st.text("abcdef", min_size=1), cpus=st.integers(1, 6), memory_mib=st.integers(1, 1200)),
     unique_by=lambda each: each.vm,
 )
-rooms = st.lists(
+capacities = st.lists(
     st.builds(
         HostCapacity,
         host=st.sampled_from(["h1", "h2", "h3", "h4"]),
@@ -75,20 +75,20 @@ rooms = st.lists(
 )
 
 
-@given(demands, rooms, st.randoms(use_true_random=False))
-def test_no_host_is_promised_twice_and_the_order_of_the_question_does_not_matter(
-    demands: list[Demand], rooms: list[HostCapacity], random: object
+@given(demands, capacities, st.randoms(use_true_random=False))
+def test_placement_respects_capacity_and_ignores_input_order(
+    demands: list[Demand], capacities: list[HostCapacity], random: object
 ) -> None:
-    choices = place(demands, rooms)
+    choices = place(demands, capacities)
     assert set(choices) == {each.vm for each in demands}
-    for here in rooms:
+    for here in capacities:
         taken = [each for each in demands if choices[each.vm].host == here.host]
         if taken:
             assert here.memory_taken_mib + sum(each.memory_mib for each in taken) <= here.memory_mib
             assert here.cpus_taken + sum(each.cpus for each in taken) <= here.cpus * CPUS_SHARED
     random.shuffle(demands)  # type: ignore[attr-defined]
-    random.shuffle(rooms)  # type: ignore[attr-defined]
-    assert place(demands, rooms) == choices
+    random.shuffle(capacities)  # type: ignore[attr-defined]
+    assert place(demands, capacities) == choices
 
 
 def test_a_vm_goes_only_where_its_network_is() -> None:
@@ -108,15 +108,15 @@ def test_a_vm_goes_only_where_its_network_is() -> None:
 
 
 def test_a_vm_whose_disk_is_reached_over_tls_needs_a_host_with_a_certificate() -> None:
-    rooms = [
+    capacities = [
         HostCapacity(host="h1", cpus=4, memory_mib=1000),
         HostCapacity(host="h2", cpus=4, memory_mib=500, certificate=True),
     ]
     demand = Demand(vm="a", cpus=1, memory_mib=100, tls=True)
-    choice = place([demand], rooms)["a"]
+    choice = place([demand], capacities)["a"]
     assert choice.host == "h2"
     assert "h1 has no certificate, and the disk requires TLS" in choice.why
-    assert place([Demand(vm="a", cpus=1, memory_mib=100)], rooms)["a"].host == "h1"
+    assert place([Demand(vm="a", cpus=1, memory_mib=100)], capacities)["a"].host == "h1"
 
 
 def test_the_host_with_the_disk_is_preferred_unless_it_is_much_fuller() -> None:

@@ -64,7 +64,7 @@ def test_hosts_that_get_no_vms_are_not_waited_for() -> None:
     assert spread(cluster) == {"h1": 3, "h3": 3}
 
 
-def test_the_vms_of_a_host_that_dies_alone_wait_for_nobody() -> None:
+def test_the_failover_of_a_single_host_does_not_wait_for_returning_hosts() -> None:
     cluster = stopped(running_on="h3")
     cluster.here_s = 0.5
     for host in ("h1", "h2", "h3"):

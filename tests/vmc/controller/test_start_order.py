@@ -1,4 +1,4 @@
-"""Who is started before whom, who gets the last room, and who is kept apart, as stories."""
+"""Start dependencies, priorities and spread groups."""
 
 from vm_cluster import Cluster
 
@@ -6,7 +6,7 @@ from plasmacloud.vmc.controller.next_step import Rules
 
 
 def order_of_starts(cluster: Cluster, look_s: float = 0.3) -> list[str]:
-    """Names in the order in which they run; those that run at the same look have a ``+`` between them."""
+    """Return the names in start order. VMs that start in the same pass are joined by ``+``."""
     cluster.now_s += look_s
     ran: list[str] = []
     before = {name for name, where in cluster.where().items() if where.startswith("running")}
@@ -35,7 +35,7 @@ def test_the_vms_of_a_dead_host_start_in_their_order() -> None:
     assert {cluster.owner(name).host for name in ("db", "app", "web")} == {"h2"}
 
 
-def test_a_vm_says_for_whom_it_waits() -> None:
+def test_a_waiting_vm_names_its_dependency() -> None:
     cluster = Cluster()
     cluster.launch("db")
     cluster.launch("app", after=("db",))
@@ -44,7 +44,7 @@ def test_a_vm_says_for_whom_it_waits() -> None:
     assert cluster.reason("app") == "db must start first"
 
 
-def test_nobody_waits_for_a_vm_that_does_not_come() -> None:
+def test_a_dependency_that_cannot_start_does_not_block_a_vm() -> None:
     for hindrance in ("stopped", "too large", "no disk", "not there"):
         cluster = Cluster()
         if hindrance != "not there":
@@ -57,7 +57,7 @@ def test_nobody_waits_for_a_vm_that_does_not_come() -> None:
         assert cluster.where()["app"].startswith("running"), hindrance
 
 
-def test_a_crash_loop_of_one_does_not_keep_the_other_down() -> None:
+def test_a_dependency_in_a_crash_loop_does_not_block_a_vm() -> None:
     cluster = Cluster()
     cluster.launch("db")
     cluster.settle()
@@ -70,7 +70,7 @@ def test_a_crash_loop_of_one_does_not_keep_the_other_down() -> None:
     assert cluster.where()["app"].startswith("running")
 
 
-def test_vms_that_wait_for_each_other_do_not_wait() -> None:
+def test_vms_in_a_dependency_cycle_start_together() -> None:
     cluster = Cluster()
     cluster.launch("a", after=("b",))
     cluster.launch("b", after=("c",))
@@ -79,7 +79,7 @@ def test_vms_that_wait_for_each_other_do_not_wait() -> None:
     assert order_of_starts(cluster) == ["a+b+c", "last"]
 
 
-def test_the_highest_priority_gets_the_last_room() -> None:
+def test_the_highest_priority_gets_the_remaining_capacity() -> None:
     cluster = Cluster(hosts=2)
     cluster.launch("batch", memory_mib=900)
     cluster.launch("shop", memory_mib=500, priority=10)
@@ -91,7 +91,7 @@ def test_the_highest_priority_gets_the_last_room() -> None:
     assert "no host has capacity" in cluster.reason("batch")
 
 
-def test_a_host_starts_only_some_at_once_the_most_important_first() -> None:
+def test_a_host_limits_concurrent_starts_and_follows_priority() -> None:
     at_once = Rules().starts_at_once
     cluster = Cluster(hosts=1)
     for number in range(at_once + 3):
@@ -104,7 +104,7 @@ def test_a_host_starts_only_some_at_once_the_most_important_first() -> None:
     assert all(where == "running h1" for where in cluster.where().values())
 
 
-def test_vms_without_a_disk_take_no_turn_from_others() -> None:
+def test_vms_without_a_disk_occupy_no_start_slot() -> None:
     cluster = Cluster(hosts=1)
     for number in range(Rules().starts_at_once):
         cluster.launch(f"broken{number}", memory_mib=1, priority=1)
@@ -116,7 +116,7 @@ def test_vms_without_a_disk_take_no_turn_from_others() -> None:
     assert cluster.where()["web"] == "running h1"
 
 
-def test_vms_of_one_kind_run_apart_as_far_as_there_is_room() -> None:
+def test_a_spread_group_uses_separate_hosts_where_possible() -> None:
     cluster = Cluster(hosts=3)
     cluster.launch("big", memory_mib=600)
     cluster.settle()
@@ -132,7 +132,7 @@ def test_vms_of_one_kind_run_apart_as_far_as_there_is_room() -> None:
     assert "of spread group 'web'" in cluster.moves(moved)[-1].why
 
 
-def test_a_restart_is_one_order_and_keeps_the_host() -> None:
+def test_a_restart_happens_once_and_keeps_the_host() -> None:
     cluster = Cluster()
     cluster.launch("web", memory_mib=600)
     cluster.settle()
@@ -157,7 +157,7 @@ def test_a_vm_that_has_outgrown_its_host_restarts_elsewhere() -> None:
     assert cluster.where() == {"web": "running h2"}
 
 
-def test_a_vm_that_is_to_be_smaller_takes_its_old_room_until_it_is_restarted() -> None:
+def test_reducing_memory_frees_capacity_only_after_a_restart() -> None:
     cluster = Cluster(hosts=1)
     cluster.launch("web", memory_mib=800)
     cluster.settle()

@@ -38,7 +38,7 @@ def test_a_confirmed_outage_restarts_the_vm_once_a_handover_has_had_its_time():
     assert (move.to_host, move.cause, move.proof) == ("h3", "cut off from its disk", "export")
 
 
-def test_nobody_is_restarted_for_a_server_that_dies_and_comes_back():
+def test_a_storage_server_outage_and_recovery_restarts_no_vm():
     cluster = running()
     for h1, h2, lasts_s in ((False, True, 8), (False, False, 600), (False, True, 8), (True, True, 600)):
         reach(cluster, h1=h1, h2=h2)
@@ -46,7 +46,7 @@ def test_nobody_is_restarted_for_a_server_that_dies_and_comes_back():
     assert cluster.owner("web").generation == 1
 
 
-def test_without_room_elsewhere_it_waits_where_it_is():
+def test_a_vm_cut_off_from_storage_stays_if_no_other_host_can_take_it():
     cluster = running()
     cluster.drain("h2")
     before = cluster.owner("web")
@@ -55,7 +55,7 @@ def test_without_room_elsewhere_it_waits_where_it_is():
     assert cluster.owner("web") == before
 
 
-def test_a_guest_whose_writes_are_lost_is_started_anew():
+def test_a_guest_whose_writes_are_lost_is_restarted():
     cluster = running()
     cluster.put(records.EXPORTS + "web", replace(cluster.vm("web").export, generation=2, name="", writes_lost=True))
     cluster.settle()

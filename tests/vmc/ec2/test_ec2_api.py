@@ -270,7 +270,7 @@ def test_a_created_key_pair_matches_its_private_key_which_is_not_stored(cloud, p
         run(ec2, KeyName="k")
 
 
-def test_what_cannot_be_honoured_is_refused_by_name(cloud, project, ec2):
+def test_unsupported_parameters_are_refused_by_name(cloud, project, ec2):
     with refused("InvalidAction", "CreateVpc"):
         ec2.create_vpc(CidrBlock="10.0.0.0/16")
     with refused("InvalidParameterValue", "'platform'"):

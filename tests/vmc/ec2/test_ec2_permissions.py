@@ -102,7 +102,7 @@ def outcome(ec2, action, parameters):
 
 
 @pytest.mark.extended
-def test_every_action_against_every_role(cloud, project):
+def test_every_action_admits_exactly_the_roles_that_have_its_permissions(cloud, project):
     requests, stranger = requests_for_all_actions(cloud, project), cloud.add_project()
     assert all(is_read_only(name) or name in requests for name in ACTIONS)
 

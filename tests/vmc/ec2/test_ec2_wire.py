@@ -113,7 +113,7 @@ def test_the_name_of_an_instance_type_states_its_size(cpus, memory_mib):
         ({"running": False, "deleted": True}, Phase.STOPPED, Cause.LAUNCHED, "shutting-down"),
     ],
 )
-def test_instance_states(wanted, phase, cause, state):
+def test_vm_phases_map_to_ec2_instance_states(wanted, phase, cause, state):
     spec = VmSpec(name="web", uuid="u", image="ticker", **wanted)
     vm = Vm(name="web", spec=spec, owner=Owner(uuid="u", generation=1, phase=phase, cause=cause.value))
     assert instance_state(Instance(vm, spec)) == state

@@ -16,7 +16,7 @@ from plasmacloud.vmc.ec2.vpc_ranges import vpc_blocks
         (["192.168.5.0/24"], ["192.168.5.0/24"]),
     ],
 )
-def test_blocks_follow_from_the_subnets(subnets, blocks):
+def test_vpc_cidr_blocks_are_derived_from_the_subnets(subnets, blocks):
     networks = {f"n{number}@shop": Network(subnet) for number, subnet in enumerate(subnets)}
     topology = Topology(network=networks, router={"gw": Router((), "192.168.1.2/24")})
     assert [str(block) for block in vpc_blocks(topology, "shop")] == blocks

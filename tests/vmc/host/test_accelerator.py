@@ -66,9 +66,7 @@ def test_an_old_qemu_is_refused(tmp_path: Path) -> None:
         find_accelerator(Qemu(system=Path("/q"), version=(6, 2, 0)), tmp_path / "accelerator.json")
 
 
-def test_a_qemu_that_runs_no_guest_is_refused_with_its_own_words(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_broken_qemu_is_refused_with_its_error_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = msgspec.structs.replace(qemu_or_skip(), arguments=("-no-such-option",))
     monkeypatch.setattr(accelerator.os, "access", lambda _path, _mode: False)
     with pytest.raises(ConfigError, match="invalid option"):

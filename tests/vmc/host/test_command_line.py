@@ -1,4 +1,4 @@
-"""QEMU's command line: what stands there, and that no user can add to it."""
+"""The content of QEMU's command line, to which user input cannot add options."""
 
 import json
 from pathlib import Path
@@ -30,7 +30,7 @@ def options(argv: tuple[str, ...]) -> dict[str, list[str]]:
     return found
 
 
-def test_the_whole_of_it() -> None:
+def test_the_command_line_has_the_identity_resources_and_disk_of_the_vm() -> None:
     argv = qemu_command(PROGRAM, SPEC, EXPORT)
     assert argv[:3] == ("/usr/bin/qemu-system-x86_64", "-L", "/firmware")
     found = options(argv)
@@ -40,21 +40,21 @@ def test_the_whole_of_it() -> None:
     assert found["-device"] == ["virtio-blk-pci,id=disk0,drive=disk,werror=stop,rerror=stop"]
     assert found["-S"] == [], "the keeper lets it run"
     assert len(found["-mon"]) == 2
-    way, disk = map(json.loads, found["-blockdev"])
-    assert way["server"] == {"type": "inet", "host": "::1", "port": "10809", "keep-alive": True}
-    assert way["export"] == "web-0b4ba9f0.g3"
-    assert disk["file"] == way["node-name"]
+    connection, disk = map(json.loads, found["-blockdev"])
+    assert connection["server"] == {"type": "inet", "host": "::1", "port": "10809", "keep-alive": True}
+    assert connection["export"] == "web-0b4ba9f0.g3"
+    assert disk["file"] == connection["node-name"]
 
 
-def test_a_guest_that_arrives_has_no_way_to_the_disk() -> None:
-    """Also if it is let run by mistake."""
+def test_an_incoming_guest_has_no_disk_connection() -> None:
+    """The guest cannot write even if it is resumed by mistake."""
     found = options(qemu_command(PROGRAM, SPEC, EXPORT, arrives=True))
-    way, disk = map(json.loads, found["-blockdev"])
-    assert (way["driver"], disk["file"]) == ("null-co", way["node-name"])
+    connection, disk = map(json.loads, found["-blockdev"])
+    assert (connection["driver"], disk["file"]) == ("null-co", connection["node-name"])
     assert found["-incoming"] == ["defer"]
 
 
-def test_network_and_cloud_init_add_devices_without_a_word_of_the_user() -> None:
+def test_network_and_cloud_init_settings_add_their_devices() -> None:
     spec = msgspec.structs.replace(SPEC, network="user", cloud_init="0123456789abcdef")
     before, found = (options(qemu_command(PROGRAM, each, EXPORT)) for each in (SPEC, spec))
     assert found["-netdev"] == ["user,id=net0"]
@@ -82,7 +82,7 @@ def test_network_and_cloud_init_add_devices_without_a_word_of_the_user() -> None
     ],
     ids=str,
 )
-def test_what_is_refused(changes: dict[str, object]) -> None:
+def test_an_invalid_spec_is_refused(changes: dict[str, object]) -> None:
     spec = msgspec.structs.replace(SPEC, **changes)
     with pytest.raises(UnusableSpecError):
         qemu_command(PROGRAM, spec, msgspec.structs.replace(EXPORT, uuid=spec.uuid))
@@ -94,8 +94,8 @@ def test_a_disk_of_another_vm_is_refused() -> None:
 
 
 @given(st.text(max_size=80), st.text(max_size=80), st.integers(), st.integers())
-def test_text_of_users_never_becomes_an_option(name: str, export: str, cpus: int, memory_mib: int) -> None:
-    """Whatever they write: it is refused, or there are the same options, with as many values."""
+def test_user_input_cannot_inject_qemu_options(name: str, export: str, cpus: int, memory_mib: int) -> None:
+    """Any input is either refused or gives the same options with the same number of values."""
     spec = msgspec.structs.replace(SPEC, name=name, cpus=cpus, memory_mib=memory_mib)
     try:
         argv = qemu_command(PROGRAM, spec, msgspec.structs.replace(EXPORT, name=export))

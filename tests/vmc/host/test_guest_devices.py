@@ -32,7 +32,7 @@ LABEL_READER = bytes.fromhex(
 
 @pytest.fixture
 def world(shared_world: World) -> Iterator[World]:
-    """With a guest that says what the second disk is called."""
+    """Provide a host whose guest prints the label of its second disk."""
     with shared_world.pool.disk.open("r+b") as disk:
         disk.write(LABEL_READER.ljust(510, b"\0") + b"\x55\xaa")
     return shared_world
@@ -66,7 +66,7 @@ def test_a_guest_reads_the_disk_of_cloud_init_and_cannot_write_it(world: World) 
     wait_until(lambda: not file.exists(), "the keeper's file thread has removed the seed disk")
 
 
-def test_a_vm_whose_cloud_init_is_not_there_says_so(world: World) -> None:
+def test_missing_cloud_init_data_fails_the_start_with_the_reason(world: World) -> None:
     world.client.delete(SEEDS + world.vm)
     world.launch(cloud_init=digest(SEED))
     assert (
@@ -74,7 +74,7 @@ def test_a_vm_whose_cloud_init_is_not_there_says_so(world: World) -> None:
     )
 
 
-def test_a_host_that_cannot_write_the_disk_says_so(world: World) -> None:
+def test_an_unwritable_cloud_init_disk_fails_the_start_with_the_reason(world: World) -> None:
     spec = VmSpec(name=world.vm, uuid=world.uuid, image="ticker", cloud_init=digest(SEED))
     world.client.put(SEEDS + world.vm, encode_record(SEED))
 

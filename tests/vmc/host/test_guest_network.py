@@ -88,7 +88,7 @@ def other(world: World) -> Iterator[OtherHost]:
 
 
 def switch_pid(world: World) -> int:
-    """Of the host's switch; 0: there is none."""
+    """Return the PID of the host's switch, or 0 if it has none."""
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             command = (process / "cmdline").read_bytes()
@@ -98,7 +98,7 @@ def switch_pid(world: World) -> int:
 
 
 def hears(world: World, other: OtherHost, why: str) -> int:
-    """Until the guest and the other host have heard something new of each other. Returns the newest counter."""
+    """Wait until the guest and the other host have exchanged new frames, and return the newest counter."""
     console = world.host.data_dir / "vms" / f"{file_stem(world.vm, world.uuid)}.console"
     before = len(other.heard)
 

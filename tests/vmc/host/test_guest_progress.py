@@ -40,7 +40,9 @@ IDLE, WAITING = DiskSocket(1, 10, 10, False), DiskSocket(1, 10, 10, True)
     ],
     ids=["stopped", "deadlocked", "spinning", "starved", "swapping", "storage-down", "request-pending"],
 )
-def test_a_silent_qemu_is_given_up_only_if_nothing_excuses_it(states, cpu_share, storage, connection, expected):
+def test_an_unresponsive_qemu_counts_as_hung_only_without_another_explanation(
+    states, cpu_share, storage, connection, expected
+):
     tracker = ProgressTracker()
     tracker.observe_monitor(1.0)
     for step in range(40):
@@ -52,7 +54,7 @@ def test_a_silent_qemu_is_given_up_only_if_nothing_excuses_it(states, cpu_share,
     assert not tracker.has_hung
 
 
-def test_a_pause_of_the_whole_machine_is_no_evidence():
+def test_a_pause_of_the_whole_machine_does_not_count_as_a_guest_hang():
     tracker = ProgressTracker()
     for now_s in (0, 3600):
         tracker.observe_silence(now_s, Activity("T", 0), storage_works=True)

@@ -23,14 +23,16 @@ def run(directory: Path, *more: str) -> Result:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_flags_that_are_refused(tmp_path: Path, more: tuple[str, ...], status: int, said: str) -> None:
+def test_invalid_flags_are_refused_before_anything_is_created(
+    tmp_path: Path, more: tuple[str, ...], status: int, said: str
+) -> None:
     result = run(tmp_path, *more)
     assert result.exit_code == status
     assert said in result.stderr
     assert not (tmp_path / "h1").exists()
 
 
-def test_the_help_teaches() -> None:
+def test_the_help_explains_the_keeper_and_signals_with_an_example() -> None:
     text = invoke("host", "run", "--help").output
     for word in ("keeper", "SIGTERM", "SIGKILL", "plasma host run --name h2"):
         assert word in text

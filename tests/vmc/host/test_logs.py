@@ -30,21 +30,21 @@ def test_a_console_log_keeps_its_newest_part_and_its_positions(tmp_path: Path) -
     assert console_log.read(file, start) == (start, b"%07d\nmore\n" % (KEPT_BYTES - 1))
 
 
-def test_a_reader_that_knows_more_than_the_log_begins_anew(tmp_path: Path) -> None:
+def test_a_read_past_the_end_of_the_log_restarts_at_its_beginning(tmp_path: Path) -> None:
     file = tmp_path / "web-1.console"
     assert console_log.read(file, 5) == (0, b"")
     file.write_bytes(b"boot\n")
     assert console_log.read(file, 99) == (0, b"boot\n")
 
 
-def test_logs_go_with_their_vms(tmp_path: Path) -> None:
+def test_console_logs_of_removed_vms_are_deleted(tmp_path: Path) -> None:
     for name in ("web-1.console", "old-2.console", "web-1.g1.log"):
         (tmp_path / name).touch()
     console_log.tidy(tmp_path, {"web-1"})
     assert sorted(file.name for file in tmp_path.iterdir()) == ["web-1.console", "web-1.g1.log"]
 
 
-def test_only_console_logs_outlive_their_host(tmp_path: Path) -> None:
+def test_clearing_the_data_directory_keeps_only_console_logs(tmp_path: Path) -> None:
     data_dir = DataDir(tmp_path)
     for kind in ("console", "qmp", "ctl", "tty", "log", "seed"):
         (data_dir.vms / f"web-1.g1.{kind}").touch()
@@ -52,7 +52,7 @@ def test_only_console_logs_outlive_their_host(tmp_path: Path) -> None:
     assert [file.name for file in data_dir.vms.iterdir()] == ["web-1.g1.console"]
 
 
-def test_nobody_waits_for_a_log_that_is_not_read() -> None:
+def test_writing_to_an_unread_log_does_not_block() -> None:
     read, write = os.pipe()
     with os.fdopen(read, "rb") as reader, os.fdopen(write, "w") as pipe:
         log = NonBlockingLog(pipe)

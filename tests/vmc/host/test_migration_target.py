@@ -1,4 +1,4 @@
-"""A real guest arrives on a host just as the server of its disk goes away: it keeps its memory, and goes on later."""
+"""A migrated guest whose storage server fails on arrival keeps its memory and resumes later."""
 
 import json
 from pathlib import Path
@@ -14,7 +14,7 @@ from plasmacloud.vmc.model.records import Export, MigrationTarget, Owner, Phase,
 from support.wait import wait_until
 
 
-def test_a_guest_that_arrives_waits_for_its_disk(world: World, tmp_path: Path) -> None:
+def test_an_incoming_guest_waits_for_its_disk(world: World, tmp_path: Path) -> None:
     proof = json.loads((world.host.data_dir / "accelerator.json").read_bytes())
     program = Program(path=world.qemu.system, arguments=world.qemu.arguments, accelerator=proof["accelerator"])
     spec = VmSpec(name=world.vm, uuid=world.uuid, image="ticker", memory_mib=16)

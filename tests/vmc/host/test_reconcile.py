@@ -1,4 +1,4 @@
-"""What becomes of each VM: the agent's table."""
+"""The agent's decision table for each VM."""
 
 import msgspec
 import pytest
@@ -38,7 +38,9 @@ def with_phase(phase: Phase) -> Owner:
         (GuestState.ENDED, Step.NOTHING, Step.NOTHING),
     ],
 )
-def test_a_vm_of_this_host(state: GuestState | None, to_run: Step, to_stop: Step) -> None:
+def test_the_next_step_follows_from_the_phase_and_the_guest_state(
+    state: GuestState | None, to_run: Step, to_stop: Step
+) -> None:
     guest = None if state is None else msgspec.structs.replace(GUEST, state=state)
     assert step(with_phase(Phase.STARTING), guest) is to_run
     assert step(with_phase(Phase.RUNNING), guest) is (to_run if guest else Step.NOTHING)
@@ -56,7 +58,9 @@ def test_a_vm_of_this_host(state: GuestState | None, to_run: Step, to_stop: Step
         (GuestState.ENDED, Step.NOTHING, Step.NOTHING),
     ],
 )
-def test_a_vm_that_its_user_has_paused(state: GuestState | None, to_run: Step, to_stop: Step) -> None:
+def test_the_next_step_of_a_paused_vm_follows_from_the_phase_and_the_guest_state(
+    state: GuestState | None, to_run: Step, to_stop: Step
+) -> None:
     guest = None if state is None else msgspec.structs.replace(GUEST, state=state)
     paused = msgspec.structs.replace(SPEC, paused=True)
     assert step(with_phase(Phase.STARTING), guest, spec=paused) is to_run
@@ -67,7 +71,7 @@ def test_a_vm_that_its_user_has_paused(state: GuestState | None, to_run: Step, t
     assert step(with_phase(Phase.STOPPING), guest, spec=cut) is (Step.KILL if alive else Step.NOTHING)
 
 
-def test_a_paused_guest_goes_on_to_shut_down_but_not_to_boot_or_twice() -> None:
+def test_a_paused_guest_is_not_resumed_for_shutdown_if_unbooted_or_already_asked() -> None:
     paused = msgspec.structs.replace(GUEST, state=GuestState.PAUSED)
     assert step(with_phase(Phase.STOPPING), msgspec.structs.replace(paused, running_ns=0)) is Step.POWER_DOWN
     assert step(with_phase(Phase.STOPPING), msgspec.structs.replace(paused, ordered=True)) is Step.NOTHING
@@ -84,38 +88,38 @@ def test_a_paused_guest_goes_on_to_shut_down_but_not_to_boot_or_twice() -> None:
     ],
     ids=["nobody's", "another host's", "an earlier life's", "an older generation", "another VM's"],
 )
-def test_whatever_is_not_the_owners_generation_is_ended(owner: Owner | None) -> None:
+def test_a_guest_that_does_not_match_the_owner_record_is_killed(owner: Owner | None) -> None:
     assert step(owner, GUEST) is Step.KILL
     assert step(owner, msgspec.structs.replace(GUEST, killed=True)) is Step.NOTHING, "it is dying"
     assert step(owner, msgspec.structs.replace(GUEST, state=GuestState.ENDED)) is Step.FORGET
 
 
 @pytest.mark.parametrize("phase", [Phase.FENCING, Phase.WAITING, Phase.STOPPED, Phase.FAILED])
-def test_nothing_runs_in_other_phases(phase: Phase) -> None:
+def test_a_guest_is_killed_in_phases_that_allow_none(phase: Phase) -> None:
     assert step(with_phase(phase), None) is Step.NOTHING
     assert step(with_phase(phase), GUEST) is Step.KILL
 
 
-def test_a_start_waits_for_the_way_to_the_disk_of_its_own_generation() -> None:
+def test_a_start_waits_for_the_export_of_its_own_generation() -> None:
     owner = with_phase(Phase.STARTING)
     for export in (None, msgspec.structs.replace(EXPORT, generation=2), msgspec.structs.replace(EXPORT, name="")):
         assert step(owner, None, export=export) is Step.NOTHING
     assert step(owner, None, spec=None) is Step.NOTHING
 
 
-def test_one_that_ran_and_is_not_there_is_reported() -> None:
+def test_a_vanished_guest_is_reported_as_crashed() -> None:
     report = plan("h1", "life", VmRecords(owner=OWNER, spec=SPEC, export=EXPORT), None).report
     assert report is not None
     assert (report.state, report.status, report.clean) == (RunState.ENDED, "the guest is no longer on its host", False)
 
 
-def test_force_cuts_the_power_also_of_a_guest_that_takes_its_time() -> None:
+def test_a_forced_stop_kills_a_guest_even_during_its_shutdown() -> None:
     forced = msgspec.structs.replace(SPEC, running=False, force=True)
     for guest in (GUEST, msgspec.structs.replace(GUEST, ordered=True)):
         assert step(with_phase(Phase.STOPPING), guest, spec=forced) is Step.KILL
 
 
-def test_a_generation_runs_once() -> None:
+def test_an_ended_generation_is_not_started_again() -> None:
     ended = msgspec.structs.replace(RUNNING, state=RunState.ENDED)
     assert step(with_phase(Phase.STARTING), None, report=ended) is Step.NOTHING
     assert step(with_phase(Phase.STARTING), None, report=msgspec.structs.replace(ended, generation=2)) is Step.START
@@ -135,7 +139,7 @@ def test_reports_follow_the_guest() -> None:
     assert plan("h1", "life", wanted, msgspec.structs.replace(GUEST, state=GuestState.STARTING)).report is None
 
 
-def test_one_that_is_stopped_before_it_ran_is_reported_as_ended() -> None:
+def test_a_vm_that_is_stopped_before_its_start_is_reported_as_ended_cleanly() -> None:
     report = plan("h1", "life", VmRecords(owner=with_phase(Phase.STOPPING)), None).report
     assert report is not None
     assert (report.state, report.clean) == (RunState.ENDED, True)
@@ -153,7 +157,9 @@ def test_one_that_is_stopped_before_it_ran_is_reported_as_ended() -> None:
         ({"exit_code": 1}, "exit 1", False),
     ],
 )
-def test_how_a_guest_ended(ending: dict[str, object], status: str, clean: bool) -> None:
+def test_a_guest_exit_is_described_and_classified_as_clean_or_not(
+    ending: dict[str, object], status: str, clean: bool
+) -> None:
     guest = msgspec.structs.replace(GUEST, state=GuestState.ENDED, **ending)
     assert how_it_ended(guest, "") == (status, clean)
 
@@ -163,7 +169,7 @@ def migrating(**fields: object) -> Owner:
     return msgspec.structs.replace(OWNER, **(moving | fields))
 
 
-def test_a_guest_is_copied_once_the_next_host_waits_for_it() -> None:
+def test_a_migration_begins_once_the_target_is_ready() -> None:
     ready = MigrationTarget(uuid="u", generation=4, host="h2", address="h2:1")
     assert step(migrating(), GUEST) is Step.NOTHING
     assert step(migrating(), GUEST, arrival=ready) is Step.DEPART
@@ -173,7 +179,7 @@ def test_a_guest_is_copied_once_the_next_host_waits_for_it() -> None:
         assert step(migrating(), GUEST, arrival=ready, departure=told) is Step.NOTHING
 
 
-def test_a_guest_that_was_copied_stands_still_until_the_controller_has_decided() -> None:
+def test_the_source_stays_paused_after_the_transfer_until_the_controller_decides() -> None:
     still = msgspec.structs.replace(GUEST, state=GuestState.PAUSED)
     told = Departure(uuid="u", generation=4, host="h1", complete=True)
     assert step(migrating(), still, departure=told) is Step.NOTHING
@@ -182,7 +188,7 @@ def test_a_guest_that_was_copied_stands_still_until_the_controller_has_decided()
     assert step(msgspec.structs.replace(OWNER, host="h2", generation=4), still, departure=told) is Step.KILL
 
 
-def test_a_guest_whose_disk_fails_before_it_is_copied_goes_on_as_soon_as_it_can() -> None:
+def test_a_guest_blocked_on_its_disk_resumes_only_before_the_transfer_completes() -> None:
     blocked = msgspec.structs.replace(GUEST, state=GuestState.BLOCKED)
     ready = MigrationTarget(uuid="u", generation=4, host="h2", address="h2:1")
     assert step(migrating(), blocked, arrival=ready) is Step.RESUME
@@ -192,7 +198,7 @@ def test_a_guest_whose_disk_fails_before_it_is_copied_goes_on_as_soon_as_it_can(
     assert plan("h1", "life", copied, blocked, behind=True).step is Step.NOTHING, "its memory is elsewhere"
 
 
-def test_the_next_host_prepares_a_guest_and_lets_it_go_on_when_it_is_the_owner() -> None:
+def test_the_target_prepares_a_guest_and_resumes_it_only_as_its_owner() -> None:
     owner = migrating()
     coming = msgspec.structs.replace(owner, host="h2", incarnation="other", next_host="h1", next_incarnation="life")
     waiting = msgspec.structs.replace(GUEST, generation=4, state=GuestState.STARTING, arrives=True)
@@ -210,7 +216,7 @@ def test_the_next_host_prepares_a_guest_and_lets_it_go_on_when_it_is_the_owner()
     assert step(with_phase(Phase.RUNNING), waiting) is Step.KILL, "the migration was given up"
 
 
-def test_a_host_that_cannot_take_a_guest_says_why() -> None:
+def test_a_target_that_cannot_start_the_guest_reports_the_reason() -> None:
     coming = migrating(host="h2", incarnation="other", next_host="h1", next_incarnation="life")
     ended = msgspec.structs.replace(GUEST, generation=4, state=GuestState.ENDED, exit_code=1, arrives=True)
     planned = plan("h1", "life", VmRecords(owner=coming, spec=SPEC, export=EXPORT), ended, "no memory")
@@ -219,7 +225,7 @@ def test_a_host_that_cannot_take_a_guest_says_why() -> None:
 
 
 @pytest.mark.parametrize("state", [GuestState.RUNNING, GuestState.PAUSED, GuestState.BLOCKED])
-def test_a_guest_follows_its_disk_before_anything_else(state: GuestState) -> None:
+def test_reconnecting_to_a_moved_disk_precedes_other_steps(state: GuestState) -> None:
     guest = msgspec.structs.replace(GUEST, state=state)
     wanted = VmRecords(owner=OWNER, spec=SPEC, export=EXPORT)
     assert plan("h1", "life", wanted, guest, behind=True).step is Step.FOLLOW

@@ -46,7 +46,7 @@ def passes(data, subnet=DEFAULT_SUBNET):
 
 
 @pytest.mark.parametrize("protocol", [TCP, UDP])
-def test_no_spelling_of_loopback_passes(protocol):
+def test_loopback_destinations_are_blocked_in_every_notation(protocol):
     others = ["127.9.9.9", "10.0.2.3", "10.0.2.77", "::1", "::", "::ffff:127.0.0.1", "fec0::2", "fec0::3", "ff02::1"]
     assert [each for each in LOOPBACK + others if passes(frame(each, 7360, protocol))] == []
     assert not any(passes(frame(each, 53, protocol)) for each in [*LOOPBACK, "::1", "fec0::2", "fec0:0:0:1::3"])
@@ -61,7 +61,7 @@ def test_a_port_cannot_be_disguised():
     assert not passes(frame("192.0.2.1", 80)[:20])
 
 
-def test_what_a_guest_needs_passes():
+def test_ordinary_guest_traffic_passes_the_filter():
     needed = [("255.255.255.255", 67), ("10.0.2.2", 67), ("10.0.2.3", 53), ("10.0.2.3", 53, TCP), ("fec0::3", 53)]
     needed += [("10.0.2.2", 0, ICMP), ("ff02::2", 0, ICMPV6), ("fe80::2", 0, ICMPV6), ("ff02::1:2", 547)]
     needed += [("192.0.2.1", 443, TCP), ("10.0.3.2", 22, TCP), ("2001:db8::1", 443, TCP), ("fd00::1", 123)]

@@ -1,4 +1,4 @@
-"""What a guest is told at its first boot: from a file into the store, and out of it only for those who may."""
+"""Cloud-init data is read from files, validated, and stored with its VM."""
 
 import json
 from pathlib import Path
@@ -13,7 +13,7 @@ from plasmacloud.vmc.model.records import SEEDS, CloudInit, decode_record
 USER_DATA = "#cloud-config\npackages: [nginx]\n"
 
 
-def test_a_file_is_the_user_data_and_a_directory_has_all(tmp_path: Path) -> None:
+def test_a_file_supplies_user_data_and_a_directory_supplies_all_seed_files(tmp_path: Path) -> None:
     file = tmp_path / "user-data"
     file.write_text(USER_DATA)
     alone = read_seed(file)
@@ -33,7 +33,7 @@ def test_a_file_is_the_user_data_and_a_directory_has_all(tmp_path: Path) -> None
     assert digest(whole) != digest(alone)
 
 
-def test_what_cannot_be_stored_is_refused_at_once(tmp_path: Path) -> None:
+def test_oversized_or_non_utf_8_cloud_init_data_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "large"
     file.write_bytes(b"#" * MAX_BYTES)
     assert len(read_seed(file).user_data) == MAX_BYTES
@@ -51,7 +51,7 @@ def test_what_cannot_be_stored_is_refused_at_once(tmp_path: Path) -> None:
         read_seed(file)
 
 
-def test_it_comes_and_goes_with_its_vm(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_cloud_init_data_is_stored_and_deleted_with_its_vm(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     file = tmp_path / "web.yaml"
     file.write_text(USER_DATA)
     launched = plasma("vm", "launch", "ticker", "web1", "--cloud-init", str(file), "--network", "user")
@@ -65,7 +65,7 @@ def test_it_comes_and_goes_with_its_vm(plane: RunningPlane, plasma: Plasma, tmp_
     assert plane.do(lambda plane: plane.client.get(SEEDS + "web1")).first is None
 
 
-def test_a_file_of_vms_names_it_from_where_it_lies(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_a_cloud_init_path_is_relative_to_the_spec_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     (tmp_path / "web.yaml").write_text(USER_DATA)
     file = tmp_path / "shop.toml"
     file.write_text('[vm.web1]\nimage = "ticker"\nnetwork = "user"\ncloud-init = "web.yaml"\n')

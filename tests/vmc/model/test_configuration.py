@@ -93,14 +93,14 @@ def test_a_guest_starts_without_a_disk_only_if_that_has_never_existed() -> None:
     assert startable_devices(Devices(tpm=True), failed, []) is None
 
 
-def test_what_a_host_lacks() -> None:
+def test_missing_host_features_and_bridges_are_named() -> None:
     devices = configure(SPEC, Configuration(tpm=True, nics={"nic1": WantedNic(network="bridge:br1")})).devices
     assert lacking_for(devices, [], ["br1"], tunnels=True) == "does not provide tpm"
     assert lacking_for(devices, ["tpm"], ["br0"], tunnels=True) == "has no bridge br1"
     assert lacking_for(devices, ["tpm"], ["br1"], tunnels=False) == ""
 
 
-def test_the_notation_of_health_checks() -> None:
+def test_health_checks_are_parsed_and_invalid_ones_refused() -> None:
     assert parse_check("agent") == HealthCheck()
     assert parse_check("tcp:[2001:db8::1]:22,timeout=2m") == HealthCheck("2001:db8::1", 22, 120)
     for bad in ("tcp:0", "tcp:", "tcp:name:22", "tcp:127.0.0.1:22", "agent,timeout=1s"):

@@ -10,7 +10,7 @@ from plasmacloud.vmc.model.records import Phase
 MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "vms.md"
 
 
-def test_a_failover_in_the_words_of_the_table() -> None:
+def test_the_events_of_a_failover_lead_back_to_running() -> None:
     phase = Phase.RUNNING
     for event in (Event.PLACED, Event.FENCED, Event.RUNS):
         phase = after(phase, event)
@@ -21,7 +21,7 @@ def test_only_a_fence_proof_leads_to_starting() -> None:
     assert {pair for pair, phase in TABLE.items() if phase is Phase.STARTING} == {(Phase.FENCING, Event.FENCED)}
 
 
-def test_what_cannot_happen_raises() -> None:
+def test_an_illegal_event_raises() -> None:
     with pytest.raises(
         IllegalEvent, match="event 'older generations are fenced' is not allowed for a VM that is stopped"
     ):

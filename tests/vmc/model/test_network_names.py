@@ -1,4 +1,4 @@
-"""What users say a VM's card is on, and what the store has."""
+"""Network names as users write them and as the store keeps them."""
 
 import uuid
 
@@ -27,7 +27,7 @@ from plasmacloud.vmc.model.records import VmSpec, decode_record, encode_record
         ("bridge:br0.7", StoredNetwork(segment="bridge:br0.7")),
     ],
 )
-def test_each_is_found_again(said: str, has: StoredNetwork) -> None:
+def test_network_names_round_trip_through_the_spec(said: str, has: StoredNetwork) -> None:
     assert stored(said) == has
     assert str(has) == said
     assert msgspec.convert(said, NetworkName) == said
@@ -36,16 +36,16 @@ def test_each_is_found_again(said: str, has: StoredNetwork) -> None:
 @pytest.mark.parametrize(
     "said", ["", "LAN", "-lan", "lan\n", "a" * 33, "bridge:", "bridge:a/b", "bridge:" + "b" * 16, "a:b"]
 )
-def test_what_cannot_be_a_network_is_refused(said: str) -> None:
+def test_an_invalid_network_name_is_refused(said: str) -> None:
     with pytest.raises(ConfigError, match="is not a valid network name"):
         stored(said)
 
 
-def test_a_bridge_is_no_network_of_vms() -> None:
+def test_only_a_name_with_the_bridge_prefix_is_a_bridge() -> None:
     assert (bridge_of("bridge:br0"), bridge_of("lan")) == ("br0", "")
 
 
-def test_hosts_that_know_of_no_networks_read_the_record() -> None:
+def test_the_network_field_stays_compatible_with_older_releases() -> None:
     class OldSpec(msgspec.Struct):
         network: str
 
@@ -54,7 +54,7 @@ def test_hosts_that_know_of_no_networks_read_the_record() -> None:
     assert decode_record(b'{"name":"a","uuid":"u","image":"i","network":"user"}', VmSpec).segment == ""
 
 
-def test_a_new_vm_has_a_card_and_an_address_that_no_other_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_vm_gets_unique_mac_and_ip_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     made = [uuid.UUID(digits.ljust(32, "0")) for digits in ("000000", "ffffff", "0b4ba9", "0b4baa")]
     monkeypatch.setattr("uuid.uuid4", lambda: made.pop(0))
     found = new_uuid(["0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"])

@@ -1,4 +1,4 @@
-"""Where frames go."""
+"""The switch's MAC learning and forwarding."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -33,7 +33,7 @@ def segment() -> Segment[Port]:
     return made
 
 
-def test_a_frame_for_an_address_that_was_heard_goes_only_there() -> None:
+def test_a_frame_for_a_learned_address_goes_only_to_its_port() -> None:
     lan = segment()
     assert set(lan.route(frame(2, sender=1), A)) == {B, H2, H3}, "nobody knows where 2 is"
     assert lan.route(frame(1, sender=2), H2) == (A,)
@@ -41,14 +41,14 @@ def test_a_frame_for_an_address_that_was_heard_goes_only_there() -> None:
     assert set(lan.route(frame(EVERYBODY, sender=1), A)) == {B, H2, H3}
 
 
-def test_a_guest_that_has_moved_is_found_at_its_first_word() -> None:
+def test_a_moved_guest_is_relearned_from_its_first_frame() -> None:
     lan = segment()
     lan.route(frame(1, sender=2), H2)
     lan.route(frame(EVERYBODY, sender=2), H3)
     assert lan.route(frame(2, sender=1), A) == (H3,)
 
 
-def test_who_was_behind_a_port_that_is_gone_is_looked_for_everywhere() -> None:
+def test_frames_for_addresses_of_a_removed_port_are_flooded() -> None:
     lan = segment()
     lan.route(frame(1, sender=2), H2)
     lan.remove(H2)
@@ -56,8 +56,8 @@ def test_who_was_behind_a_port_that_is_gone_is_looked_for_everywhere() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from([A, B, H2, H3]), st.integers(0, 5), st.integers(0, 5)), max_size=30))
-def test_nothing_circles(frames: list[tuple[Port, int, int]]) -> None:
-    """No frame goes back to where it came from, and none from one host to another."""
+def test_frames_never_loop(frames: list[tuple[Port, int, int]]) -> None:
+    """No frame returns to its source port, and none is relayed between two hosts."""
     lan = segment()
     for source, to, sender in frames:
         ports = lan.route(frame(to, sender=sender), source)

@@ -20,7 +20,7 @@ ADDRESS = "10.0.0.7"
 
 
 async def ask(port: int) -> tuple[str, bytes]:
-    """What the gateway says, and what it then brings of a web page."""
+    """Return the gateway's response, and the web page that is then fetched through it."""
     reader, writer = await asyncio.open_unix_connection("gw.gate")
     writer.write(f"{ADDRESS} {port}\n".encode())
     problem = (await reader.readline()).decode().strip()

@@ -21,7 +21,7 @@ _ROOM = guest_port.WAITING_BYTES // 1500  # frames
 
 
 class Guest:
-    """As QEMU's ``-netdev dgram``: it has a name, and sends to another one."""
+    """A datagram socket that behaves like QEMU's ``-netdev dgram``."""
 
     def __init__(self, number: int, network: str, sockets: ExitStack) -> None:
         self.address = b"\x52\x54\0\0\0" + bytes((number,))
@@ -38,16 +38,16 @@ class Guest:
             return False
         return True
 
-    async def hears(self, said: bytes, again: Callable[[], object]) -> None:
-        """Until it has received this. What is lost is said ``again``."""
+    async def wait_for_frame(self, said: bytes, again: Callable[[], object]) -> None:
+        """Wait until this frame arrives, and call ``again`` to resend a lost one."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 again()
                 await asyncio.sleep(0.01)
-                if said in self.heard():
+                if said in self.received_frames():
                     return
 
-    def heard(self) -> list[bytes]:
+    def received_frames(self) -> list[bytes]:
         found = []
         while True:
             try:
@@ -58,7 +58,7 @@ class Guest:
 
 @asynccontextmanager
 async def serving(switch: Switch, *, tls: bool = False) -> AsyncIterator[PeerSwitch]:
-    """As other hosts know it."""
+    """Run a switch that other hosts can connect to."""
     server = await switch.listen("127.0.0.1", tls=tls)
     try:
         yield PeerSwitch(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", tls)
@@ -90,9 +90,9 @@ def test_guests_of_one_host_reach_each_other_in_their_network_only(guest: MakeGu
         one, two, other = guest(1), guest(2), guest(3, "dmz")
         switch = Switch("h1")
         switch.apply(SwitchSpec(guests=(one.cable, two.cable, other.cable)))
-        await two.hears(b"hello", lambda: one.send(EVERYBODY, b"hello"))
-        await one.hears(b"to you", lambda: two.send(one.address, b"to you"))
-        assert other.heard() == []
+        await two.wait_for_frame(b"hello", lambda: one.send(EVERYBODY, b"hello"))
+        await one.wait_for_frame(b"to you", lambda: two.send(one.address, b"to you"))
+        assert other.received_frames() == []
         switch.apply(SwitchSpec(guests=(one.cable, other.cable)))
         assert not two.send(EVERYBODY, b"gone"), "its cable is taken away"
         switch.apply(SwitchSpec())
@@ -100,7 +100,7 @@ def test_guests_of_one_host_reach_each_other_in_their_network_only(guest: MakeGu
     asyncio.run(test())
 
 
-def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest) -> None:
+def test_switches_connect_to_each_other_only_while_their_agents_list_the_peer(guest: MakeGuest) -> None:
     async def test() -> None:
         one, two = guest(1), guest(2)
         first, second = Switch("h1"), Switch("h2")
@@ -108,19 +108,19 @@ def test_hosts_reach_each_other_as_long_as_their_agents_say_so(guest: MakeGuest)
             hosts = {"h1": at_first, "h2": at_second}
             first.apply(SwitchSpec(guests=(one.cable,), hosts=hosts))
             second.apply(SwitchSpec(guests=(two.cable,), hosts=hosts))
-            await two.hears(b"hello", lambda: one.send(EVERYBODY, b"hello"))
-            await one.hears(b"to you", lambda: two.send(one.address, b"to you"))
+            await two.wait_for_frame(b"hello", lambda: one.send(EVERYBODY, b"hello"))
+            await one.wait_for_frame(b"to you", lambda: two.send(one.address, b"to you"))
 
             second.apply(SwitchSpec(guests=(two.cable,)))
             await wait_until_async(lambda: not first.connected)
-            two.heard()
+            two.received_frames()
             for _ in range(5):
                 one.send(EVERYBODY, b"to a host without a lease")
                 await asyncio.sleep(0.01)
-            assert two.heard() == []
+            assert two.received_frames() == []
 
             second.apply(SwitchSpec(guests=(two.cable,), hosts=hosts))
-            await two.hears(b"again", lambda: one.send(EVERYBODY, b"again"))
+            await two.wait_for_frame(b"again", lambda: one.send(EVERYBODY, b"again"))
 
     asyncio.run(test())
 
@@ -135,7 +135,7 @@ def test_a_restarted_switch_reconnects_to_its_guests(guest: MakeGuest) -> None:
         assert not one.send(EVERYBODY, b"nobody listens")
         switch = Switch("h1")
         switch.apply(spec)
-        await two.hears(b"again", lambda: one.send(EVERYBODY, b"again"))
+        await two.wait_for_frame(b"again", lambda: one.send(EVERYBODY, b"again"))
         switch.apply(SwitchSpec())
 
     asyncio.run(test())
@@ -146,12 +146,12 @@ def test_a_port_is_reconnected_when_the_process_at_its_other_end_restarts(guest:
         one, two = guest(1), guest(2)
         switch = Switch("h1")
         switch.apply(SwitchSpec(guests=(one.cable, two.cable)))
-        await two.hears(b"before", lambda: one.send(EVERYBODY, b"before"))
+        await two.wait_for_frame(b"before", lambda: one.send(EVERYBODY, b"before"))
         one.socket.close()
         Path(f"{one.cable.path}.nic").unlink()
         restarted = guest(1)
-        await two.hears(b"after", lambda: restarted.send(EVERYBODY, b"after"))
-        await restarted.hears(b"reply", lambda: two.send(restarted.address, b"reply"))
+        await two.wait_for_frame(b"after", lambda: restarted.send(EVERYBODY, b"after"))
+        await restarted.wait_for_frame(b"reply", lambda: two.send(restarted.address, b"reply"))
         switch.apply(SwitchSpec())
 
     asyncio.run(test())
@@ -185,7 +185,7 @@ def test_a_switch_that_speaks_tls_only_takes_hosts_with_certificates(
             hosts = {"h0": nowhere, "h1": nowhere, "h2": at_second, "h3": at_third}
             for switch, guests in ((none, ()), (client, ()), (second, (two.cable,)), (third, (three.cable,))):
                 switch.apply(SwitchSpec(guests=guests, hosts=hosts))
-            await three.hears(b"hello", lambda: two.send(EVERYBODY, b"hello"))
+            await three.wait_for_frame(b"hello", lambda: two.send(EVERYBODY, b"hello"))
             await wait_until_async(refused)
             assert third.connected == ("h2",)
             await wait_until_async(lambda: second.connected == ("h0", "h1", "h3"))
@@ -200,7 +200,7 @@ def test_a_slow_guest_receives_the_frames_that_fit_its_queue(guest: MakeGuest) -
         one, two = guest(1), guest(2)
         switch = Switch("h1")
         switch.apply(SwitchSpec(guests=(one.cable, two.cable)))
-        await two.hears(b"hello", lambda: one.send(EVERYBODY, b"hello"))
+        await two.wait_for_frame(b"hello", lambda: one.send(EVERYBODY, b"hello"))
         sent = 0
         async with asyncio.timeout(DEADLINE_S):
             while sent < 2000:
@@ -209,7 +209,7 @@ def test_a_slow_guest_receives_the_frames_that_fit_its_queue(guest: MakeGuest) -
         found: list[int] = []
 
         def read() -> bool:
-            found.extend(int.from_bytes(said[:2]) for said in two.heard())
+            found.extend(int.from_bytes(said[:2]) for said in two.received_frames())
             return len(found) > _ROOM
 
         await wait_until_async(read)

@@ -1,4 +1,4 @@
-"""What the switches of two hosts say to each other, cut anywhere."""
+"""The wire protocol between the switches of two hosts."""
 
 from itertools import pairwise
 
@@ -12,7 +12,9 @@ MESSAGES = st.lists(st.tuples(st.binary(min_size=1, max_size=32), st.binary(min_
 
 
 @given(MESSAGES, st.lists(st.integers(0, 4000), max_size=5))
-def test_messages_arrive_whole_however_they_are_cut(messages: list[tuple[bytes, bytes]], cuts: list[int]) -> None:
+def test_messages_are_reassembled_however_the_stream_is_split(
+    messages: list[tuple[bytes, bytes]], cuts: list[int]
+) -> None:
     sent = b"".join(pack(head(network), frame) for network, frame in messages)
     places = [0, *sorted(cut for cut in cuts if cut < len(sent)), len(sent)]
     unpacker = Unpacker()
@@ -20,14 +22,14 @@ def test_messages_arrive_whole_however_they_are_cut(messages: list[tuple[bytes, 
     assert found == messages
 
 
-def test_a_greeting_says_who_speaks() -> None:
+def test_a_greeting_round_trips_with_its_host_and_networks() -> None:
     greeting = Greeting("h1", ("lan", "dmz"))
     ((network, body),) = Unpacker().feed(pack_greeting(greeting))
     assert (network, read_greeting(body)) == (b"", greeting)
 
 
 @pytest.mark.parametrize("said", [b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\0\0", b"\0\0\0\x02\x05\0\0\0\0\0", b"\xff" * 8])
-def test_what_is_no_message_is_refused(said: bytes) -> None:
+def test_malformed_messages_are_refused(said: bytes) -> None:
     with pytest.raises(BadMessage, match="invalid message length"):
         list(Unpacker().feed(said))
     with pytest.raises(BadMessage, match="invalid greeting"):

@@ -1,4 +1,4 @@
-"""Running VMs that move until the hosts are about equally full."""
+"""Balancing migrates running VMs until the hosts are about equally full."""
 
 from itertools import pairwise
 
@@ -15,7 +15,7 @@ from plasmacloud.vmc.service.balance import TOLERANCE, next_move, plan, vms_in_t
 from plasmacloud.vmc.service.protection import vms_without_failover
 
 
-class Wish(msgspec.Struct, frozen=True):
+class PlacedVm(msgspec.Struct, frozen=True):
     """A VM that runs on one of the hosts, by number."""
 
     host: int
@@ -24,8 +24,8 @@ class Wish(msgspec.Struct, frozen=True):
     spread: str = ""
 
 
-def cloud(hosts: tuple[int, ...], *wishes: Wish, qemu: tuple[str, ...] = ()) -> Inventory:
-    """Hosts h1, h2, … with so much memory, and VMs v0, v1, …"""
+def cloud(hosts: tuple[int, ...], *wishes: PlacedVm, qemu: tuple[str, ...] = ()) -> Inventory:
+    """Return hosts h1, h2, … with these memory sizes, and VMs v0, v1, …"""
     there = {}
     for number, memory_mib in enumerate(hosts, 1):
         name, version = f"h{number}", qemu[number - 1] if qemu else "10.0"
@@ -58,7 +58,7 @@ def clouds(draw: st.DrawFn) -> Inventory:
     free = dict(enumerate(hosts, 1))
     wishes = []
     for _ in range(draw(st.integers(0, 10))):
-        wish = Wish(
+        wish = PlacedVm(
             draw(st.integers(1, len(hosts))), draw(st.sampled_from([50, 100, 250, 600])), draw(st.integers(1, 3))
         )
         if free[wish.host] >= wish.memory_mib:
@@ -69,7 +69,7 @@ def clouds(draw: st.DrawFn) -> Inventory:
 
 
 @given(clouds())
-def test_each_move_makes_hosts_more_equal_and_takes_nobodys_refuge(before: Inventory) -> None:
+def test_each_move_improves_the_balance_and_keeps_vms_protected(before: Inventory) -> None:
     steps = [before]
     moves, _ = plan(before)
     for move in moves:
@@ -87,40 +87,40 @@ def test_each_move_makes_hosts_more_equal_and_takes_nobodys_refuge(before: Inven
 
 @given(st.lists(st.integers(1, 4), max_size=24))
 def test_hosts_with_small_vms_end_up_equally_full(where: list[int]) -> None:
-    _, after = plan(cloud((2000,) * 4, *(Wish(host, 50) for host in where)))
+    _, after = plan(cloud((2000,) * 4, *(PlacedVm(host, 50) for host in where)))
     full = how_full(after)
     assert max(full.values()) - min(full.values()) <= TOLERANCE
 
 
-def test_the_fewest_vms_move_and_the_reason_is_told() -> None:
-    moves, after = plan(cloud((1000, 1000), Wish(1, 300), Wish(1, 100), Wish(1, 100), Wish(1, 100)))
+def test_balancing_moves_the_fewest_vms_and_reports_the_host_loads() -> None:
+    moves, after = plan(cloud((1000, 1000), PlacedVm(1, 300), PlacedVm(1, 100), PlacedVm(1, 100), PlacedVm(1, 100)))
     assert [(move.vm, move.source, move.target, move.source_full, move.target_full) for move in moves] == [
         ("v0", "h1", "h2", 0.6, 0.0)
     ]
     assert how_full(after) == {"h1": 0.3, "h2": 0.3}
 
 
-def test_vms_stay_where_no_other_host_can_take_them_while_they_run() -> None:
-    alone = (Wish(1, 200), Wish(1, 200))
+def test_balancing_skips_vms_that_cannot_migrate_live() -> None:
+    alone = (PlacedVm(1, 200), PlacedVm(1, 200))
     assert next_move(cloud((1000, 1000), *alone)) is not None
     assert next_move(cloud((1000, 1000), *alone, qemu=("10.0", "10.1"))) is None
     assert next_move(cloud((1000, 1000), *alone), without=("v0", "v1")) is None
 
 
-def test_vms_that_are_to_be_kept_apart_come_no_closer() -> None:
-    apart = (Wish(1, 300, spread="web"), Wish(1, 200), Wish(2, 100, spread="web"))
+def test_balancing_respects_spread_groups() -> None:
+    apart = (PlacedVm(1, 300, spread="web"), PlacedVm(1, 200), PlacedVm(2, 100, spread="web"))
     moves, _ = plan(cloud((1000, 1000), *apart))
     assert [move.vm for move in moves] == ["v1"]
 
 
-def test_nobody_loses_the_refuge_that_another_host_was() -> None:
-    """The large one fits on h2 as long as nobody else is there."""
-    small = (Wish(1, 200), Wish(1, 200))
-    assert plan(cloud((1000, 1000, 1000), *small, Wish(3, 900)))[0] == []
-    assert len(plan(cloud((1000, 1000, 1000), *small, Wish(3, 700)))[0]) == 1
+def test_balancing_preserves_the_failover_capacity_for_a_large_vm() -> None:
+    """The large VM can fail over to h2 only while h2 is empty."""
+    small = (PlacedVm(1, 200), PlacedVm(1, 200))
+    assert plan(cloud((1000, 1000, 1000), *small, PlacedVm(3, 900)))[0] == []
+    assert len(plan(cloud((1000, 1000, 1000), *small, PlacedVm(3, 700)))[0]) == 1
 
 
-def test_who_has_no_host_comes_first() -> None:
+def test_vms_that_await_a_host_count_as_in_transition() -> None:
     cluster = Cluster(hosts=2, alike=True)
     for name in "ab":
         cluster.launch(name, memory_mib=100)

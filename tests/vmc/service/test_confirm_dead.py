@@ -48,13 +48,13 @@ def test_a_confirmation_for_a_live_host_changes_nothing() -> None:
 
 
 @given(ttl_s=st.integers(2, 100), first=st.floats(0, 1), passed=st.floats(0, 1))
-def test_a_lease_that_nobody_renews_is_never_taken_for_a_renewed_one(ttl_s: int, first: float, passed: float) -> None:
+def test_an_unrenewed_lease_is_never_reported_as_renewed(ttl_s: int, first: float, passed: float) -> None:
     left_s = ttl_s * (1 - first)
     later_s = left_s * passed
     assert not RenewalWatch(100.0, int(left_s)).renewed(100.0 + later_s, int(left_s - later_s - 1e-6))
 
 
-def test_a_renewed_lease_is_known_by_how_long_it_lasts() -> None:
+def test_a_renewal_is_detected_when_the_remaining_ttl_does_not_fall() -> None:
     watch = RenewalWatch(0.0, 2)
     assert [watch.renewed(now_s, 2) for now_s in (0.5, 1.0, 1.1)] == [False, False, True]
 

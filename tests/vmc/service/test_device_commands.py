@@ -153,7 +153,7 @@ def test_ssh_keys_and_user_data_change_independently(upgraded: RunningPlane, pla
     assert (third["public-keys"], user_data) == ([KEY.replace("ann", "bob")], b"#cloud-config\n")
 
 
-def test_the_api(upgraded: RunningPlane, api: Api) -> None:
+def test_devices_are_added_changed_and_removed_through_the_api(upgraded: RunningPlane, api: Api) -> None:
     old_style = {"image": "ticker", "running": False}
     assert (
         api.curl("PUT", "/v1/vms/db", {**old_style, "tags": ["prod"], "disks": {"a": {"size_bytes": 1 << 20}}}).status

@@ -66,7 +66,7 @@ def test_a_drain_reports_a_vm_that_left_before_the_request_was_answered(plane, p
     assert "restarted instead of migrated: a" in drained.stdout
 
 
-def test_a_host_gets_back_what_its_drain_has_taken_and_nothing_else(alike_plane: RunningPlane, plasma: Plasma) -> None:
+def test_bring_back_returns_only_the_vms_that_the_drain_moved(alike_plane: RunningPlane, plasma: Plasma) -> None:
     for name in ("a", "b", "c", "d", "e", "f", "g"):
         assert plasma("vm", "launch", "ticker", name, "--memory", "100MiB").exit_code == ExitCode.OK
     assert hosts(plasma)["h1"] == ("ready", ["a", "d", "g"])
@@ -172,7 +172,9 @@ def test_what_if_reports_a_lost_host_whose_vms_do_not_fit(plane: RunningPlane, p
 
 
 @pytest.mark.parametrize("command", [("drain",), ("drain", "--dry-run"), ("undrain",), ("what-if",)])
-def test_a_host_that_does_not_exist(plane: RunningPlane, plasma: Plasma, command: tuple[str, ...]) -> None:
+def test_an_unknown_host_is_reported_with_a_suggestion(
+    plane: RunningPlane, plasma: Plasma, command: tuple[str, ...]
+) -> None:
     result = plasma("host", *command, "h11")
     assert (result.exit_code, result.stdout) == (ExitCode.FAILED, "")
     assert "there is no host 'h11'\nhint: did you mean 'h1'?" in result.stderr

@@ -1,4 +1,4 @@
-"""Which VMs would restart elsewhere if their host died now, and what somebody is told who has just asked for more."""
+"""Which VMs can fail over, and the warning after a launch that uses up the failover capacity."""
 
 import pytest
 from vm_cluster import Cluster
@@ -29,13 +29,13 @@ def running(*memory_mib: int, hosts: int = 3) -> Cluster:
     return cluster
 
 
-def test_a_vm_is_protected_while_another_host_has_room_for_it() -> None:
+def test_a_vm_is_protected_while_another_host_has_capacity_for_it() -> None:
     cluster = running(600)
     assert protection(cluster, "a") == Protection(True)
     assert warning(inventory(cluster)) == ""
 
 
-def test_a_vm_that_fits_nowhere_else_is_not_and_the_answer_is_that_of_the_failover() -> None:
+def test_a_vm_that_fits_nowhere_else_is_unprotected_and_does_not_fail_over() -> None:
     cluster = running(600, 600, 600)
     why = "h2 has 400 of 1000 MiB free, 600 are needed; h3 has 400 of 1000 MiB free, 600 are needed"
     assert protection(cluster, "a") == Protection(False, why)
@@ -44,7 +44,7 @@ def test_a_vm_that_fits_nowhere_else_is_not_and_the_answer_is_that_of_the_failov
     assert cluster.state("a") == "waiting"
 
 
-def test_vms_of_one_host_need_room_together() -> None:
+def test_the_vms_of_one_host_must_fit_elsewhere_together() -> None:
     """Each of the two small ones would fit if it were alone."""
     cluster = running(500, 300, 300, hosts=2)
     assert cluster.where() == {"a": "running h1", "b": "running h2", "c": "running h2"}
@@ -52,7 +52,7 @@ def test_vms_of_one_host_need_room_together() -> None:
     assert protection(cluster, "c") == Protection(False, "h1 has 200 of 1000 MiB free, 300 are needed")
 
 
-def test_who_does_not_run_is_not_protected_and_who_is_not_to_run_needs_no_protection() -> None:
+def test_a_waiting_vm_is_unprotected_and_a_stopped_vm_is_not_assessed() -> None:
     cluster = running(600, 600, 600)
     cluster.launch("big", memory_mib=900)
     cluster.launch("off", running=False)
@@ -61,7 +61,7 @@ def test_who_does_not_run_is_not_protected_and_who_is_not_to_run_needs_no_protec
     assert protection(cluster, "off") is None
 
 
-def test_without_its_pool_or_a_majority_of_the_store_nothing_moves() -> None:
+def test_a_vm_is_unprotected_without_its_pool_or_a_spare_store_member() -> None:
     cluster = running(100)
     said = "the store cannot lose another member while n3 is missing"
     assert protection(cluster, "a", "n3") == Protection(False, said)
@@ -69,13 +69,13 @@ def test_without_its_pool_or_a_majority_of_the_store_nothing_moves() -> None:
     assert protection(cluster, "a") == Protection(False, "the pool 'default' is offline")
 
 
-def test_drained_hosts_are_no_refuge() -> None:
+def test_drained_hosts_are_not_failover_targets() -> None:
     cluster = running(100, hosts=2)
     cluster.drain("h2")
     assert protection(cluster, "a") == Protection(False, "h2 is drained")
 
 
-def test_the_warning_names_the_host_and_the_vms_that_would_have_no_room() -> None:
+def test_the_warning_names_the_host_and_the_vms_that_would_not_fit() -> None:
     cluster = running(600, 600, 300)
     assert cluster.where() == {"a": "running h1", "b": "running h2", "c": "running h3"}
     assert warning(inventory(cluster)) == ""
@@ -86,7 +86,7 @@ def test_the_warning_names_the_host_and_the_vms_that_would_have_no_room() -> Non
 
 
 @pytest.mark.parametrize("settled", [False, True])
-def test_vms_that_were_only_just_ordered_count_as_if_they_ran(settled: bool) -> None:
+def test_vms_that_are_not_placed_yet_count_against_failover_capacity(settled: bool) -> None:
     cluster = running(600, 600)
     cluster.launch("c", memory_mib=500)
     if settled:
@@ -94,7 +94,7 @@ def test_vms_that_were_only_just_ordered_count_as_if_they_ran(settled: bool) -> 
     assert vms_without_failover(inventory(cluster)) == {"h1": ["a"], "h2": ["b"], "h3": ["c"]}
 
 
-def test_one_that_has_failed_or_was_stopped_takes_no_room() -> None:
+def test_a_stopped_vm_needs_no_failover_capacity() -> None:
     cluster = running(600, 600, 500)
     cluster.order("c", running=False)
     cluster.settle()
@@ -104,7 +104,7 @@ def test_one_that_has_failed_or_was_stopped_takes_no_room() -> None:
     assert records.OWNERS + "c" in cluster.store.view
 
 
-def test_a_host_that_is_dead_already_is_no_news() -> None:
+def test_the_warning_omits_a_host_that_is_already_dead() -> None:
     cluster = running(900, 900, 200)
     cluster.lose("h1")
     cluster.settle(after_s=1)
@@ -113,6 +113,6 @@ def test_a_host_that_is_dead_already_is_no_news() -> None:
     assert warning(inventory(cluster)) == said
 
 
-def test_a_single_host_cannot_be_spared() -> None:
+def test_the_only_host_must_not_die() -> None:
     cluster = running(100, 100, 100, 100, 100, hosts=1)
     assert warning(inventory(cluster)) == "h1 must not die now: a, b, c and 2 more would not fit on another host"

@@ -1,4 +1,4 @@
-"""VMs described in a file, and what is wrong with it, by line."""
+"""Spec files are parsed and applied, with line numbers in their errors."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def inventory(*specs: VmSpec) -> Inventory:
     return Inventory(hosts={}, pools={}, vms={spec.name: Vm(name=spec.name, spec=spec) for spec in specs})
 
 
-def test_toml_and_yaml_say_the_same_and_the_first_come_first() -> None:
+def test_toml_and_yaml_give_the_same_descriptions_in_start_order() -> None:
     toml = read_descriptions(SHOP, "shop.toml")
     yaml = """
 vm:
@@ -69,7 +69,7 @@ def test_a_mistake_names_its_line(text: str, said: str, hint: str | None) -> Non
     assert bool(caught.value.hint) == bool(hint)
 
 
-def test_what_is_there_is_changed_and_what_is_not_described_is_left_alone() -> None:
+def test_apply_changes_or_launches_described_vms_and_ignores_others() -> None:
     described = read_descriptions(SHOP, "shop.toml")
     there = VmSpec(name="db1", uuid="u", image="debian", memory_mib=1024, disk_bytes=20 << 30)
     other = VmSpec(name="other", uuid="v", image="debian")
@@ -78,13 +78,13 @@ def test_what_is_there_is_changed_and_what_is_not_described_is_left_alone() -> N
     assert (web1.vm, web1.action) == ("web1", Action.LAUNCH)
 
 
-def test_a_disk_cannot_be_exchanged() -> None:
+def test_the_image_of_an_existing_vm_cannot_be_changed() -> None:
     described = read_descriptions('[vm.db1]\nimage = "other"\n', "f.toml")
     with pytest.raises(VmError, match="db1: image cannot be changed from 'debian' to 'other'"):
         list(plan(described, inventory(VmSpec(name="db1", uuid="u", image="debian"))))
 
 
-def test_a_vm_cannot_wait_for_one_that_nobody_knows() -> None:
+def test_an_unknown_start_dependency_is_refused_with_a_suggestion() -> None:
     described = read_descriptions('[vm.web]\nimage = "x"\nafter = ["db2"]\n', "f.toml")
     with pytest.raises(VmError, match="there is no VM 'db2'") as caught:
         list(plan(described, inventory(VmSpec(name="db1", uuid="u", image="x"))))

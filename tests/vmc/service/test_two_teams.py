@@ -75,7 +75,7 @@ async def test_no_route_shows_or_changes_the_objects_of_the_other_team(cloud: Cl
 
 
 @with_cloud
-async def test_the_task_history_shows_only_the_own_project(cloud: Cloud) -> None:
+async def test_the_task_history_shows_only_the_users_project(cloud: Cloud) -> None:
     (user, project), (other, _) = [each for each in ROLES.items() if each[1] not in ("*", "default")][:2]
     await cloud.ok(user, "POST", "/v1/vms", {"name": f"web@{project}", "image": "ticker", "running": False})
     (task,) = await cloud.ok(user, "GET", "/v1/tasks/history?state=succeeded")
@@ -86,7 +86,7 @@ async def test_the_task_history_shows_only_the_own_project(cloud: Cloud) -> None
 
 
 @with_cloud
-async def test_events_are_those_of_the_own_project(cloud: Cloud) -> None:
+async def test_the_event_stream_shows_only_the_users_project(cloud: Cloud) -> None:
     async with contextlib.aclosing(_events(cloud.client, Waits(), lambda: True, cloud.actor("ann"), "")) as events:
         assert (await anext(events)).event == "live"
         await vms.launch(cloud.client, "ticker", "first@zebra")
@@ -280,7 +280,7 @@ async def test_a_project_is_deleted_only_when_it_is_empty(cloud: Cloud) -> None:
     await cloud.refused("root", "PUT", "/v1/networks/lan@shop", LAN, "there is no project")
 
 
-def test_the_quota_commands(vm_store: Store, plasma: Plasma) -> None:
+def test_quota_commands_set_show_and_validate_limits(vm_store: Store, plasma: Plasma) -> None:
     plasma("kv", "del", "/", "--prefix")
     assert "there is no project" in plasma("quota", "show", "shop").output
     plasma("kv", "put", iam.PROJECTS + "shop", '{"name": "shop"}')

@@ -102,7 +102,7 @@ def test_events_are_streamed(plane: RunningPlane, vm_store: Store, tmp_path: Pat
             api.process.stop()
 
 
-def test_one_scrape_tells_of_all_hosts_and_vms(plane: RunningPlane, api: Api) -> None:
+def test_one_scrape_has_metrics_of_all_hosts_and_vms(plane: RunningPlane, api: Api) -> None:
     api.curl("PUT", "/v1/vms/web1?wait=30s", {"image": "ticker", "memory_mib": 600})
 
     def scrape() -> dict[str, float]:
@@ -169,7 +169,7 @@ def test_waiting_requests_are_answered_before_shutdown(plane: RunningPlane, vm_s
 
 
 @pytest.mark.parametrize("lease_s", [10])
-def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
+def test_hosts_and_pools_are_listed_and_hosts_managed_through_the_api(plane: RunningPlane, api: Api) -> None:
     api.curl("PUT", "/v1/vms/web1?wait=30s", {"image": "ticker"})
     assert [(host["name"], host["state"], host["vms"]) for host in api.curl("GET", "/v1/hosts").body] == [
         ("h1", "ready", ["web1"]),
@@ -198,7 +198,7 @@ def test_hosts_and_pools(plane: RunningPlane, api: Api) -> None:
 
 @pytest.fixture
 def guarded(vm_store: Store, tmp_path: Path) -> Iterator[Api]:
-    """It asks for a token or a certificate. The files of both are in the directory ``pki`` beside its log."""
+    """Start an API that needs a token or a certificate. Both are in the directory ``pki`` beside its log."""
     pki = tmp_path / "pki"
     init_authority(pki)
     issue(pki, "n1", hosts=["127.0.0.1"])

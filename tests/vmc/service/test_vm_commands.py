@@ -21,7 +21,7 @@ def vm(plasma: Plasma, name: str) -> dict[str, Any]:
     return found
 
 
-def test_from_launch_to_delete(plane: RunningPlane, plasma: Plasma) -> None:
+def test_a_vm_is_launched_managed_and_deleted_from_the_command_line(plane: RunningPlane, plasma: Plasma) -> None:
     launched = plasma("vm", "launch", "ticker", "web1", "--memory", "128MiB")
     assert launched.exit_code == ExitCode.OK
     assert launched.stdout.startswith("web1 is running on h1 after ")
@@ -41,9 +41,7 @@ def test_from_launch_to_delete(plane: RunningPlane, plasma: Plasma) -> None:
     assert json.loads(plasma("vm", "list", "-o", "json").stdout) == []
 
 
-def test_a_vm_shows_where_it_is_and_why_and_how_long_each_step_of_its_move_took(
-    plane: RunningPlane, plasma: Plasma
-) -> None:
+def test_vm_show_reports_the_host_the_reason_and_the_failover_timings(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     plane.do(lambda plane: plane.power_off("h1"))
     plane.do(lambda plane: plane.until(lambda now: now.vms["web1"].owner is not None and _on(now, "web1") == "h2"))
@@ -64,7 +62,7 @@ def test_a_vm_shows_where_it_is_and_why_and_how_long_each_step_of_its_move_took(
     ]
 
 
-def test_a_vm_that_cannot_move_while_it_runs_stays_and_says_why(plane: RunningPlane, plasma: Plasma) -> None:
+def test_a_refused_live_migration_keeps_the_vm_in_place_and_says_why(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     refused = plasma("vm", "migrate", "web1", "--to", "h2")
     assert refused.exit_code == ExitCode.FAILED
@@ -131,7 +129,7 @@ def test_host_show_lists_capabilities_and_failover_targets(plane: RunningPlane, 
     assert "did you mean 'h3'?" in plasma("host", "show", "h33").stderr
 
 
-def test_vms_come_back_as_they_were_described(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_vm_export_reproduces_the_applied_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     written = (
         '[vm.db]\nimage = "ticker"\nmemory = "1GiB"\ndisk = "2GB"\nrunning = false\npriority = 50\nhardware = 2\n\n'
         '[vm.web]\nimage = "ticker"\ncpus = 2\nmemory = "100MiB"\nafter = ["db"]\nspread = "front"\nhardware = 1\n'
@@ -150,9 +148,7 @@ def _on(inventory: Any, name: str) -> str:
     return str(owner.host) if owner.phase is records.Phase.RUNNING else ""
 
 
-def test_a_vm_that_fits_nowhere_says_what_each_host_lacks_and_runs_when_there_is_room(
-    plane: RunningPlane, plasma: Plasma
-) -> None:
+def test_a_vm_that_fits_nowhere_reports_what_each_host_lacks(plane: RunningPlane, plasma: Plasma) -> None:
     late = plasma("vm", "launch", "ticker", "big", "--memory", "5GiB", "--within", "300ms")
     assert late.exit_code == ExitCode.FAILED
     wait_until(lambda: vm(plasma, "big")["state"] == "waiting", "the controller has tried to place the VM")
@@ -176,14 +172,14 @@ def test_ctrl_c_reports_that_the_request_continues(plane: RunningPlane, plasma: 
     assert "the request for big continues in the background; see `plasma vm show big`" in output.read_text()
 
 
-def test_vms_of_one_host(plane: RunningPlane, plasma: Plasma) -> None:
+def test_vm_list_filters_by_host(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1")
     assert [vm["name"] for vm in json.loads(plasma("vm", "list", "--host", "h1", "-o", "json").stdout)] == ["web1"]
     assert json.loads(plasma("vm", "list", "--host", "h2", "-o", "json").stdout) == []
     assert "there is no host 'h33'" in plasma("vm", "list", "--host", "h33").stderr
 
 
-def test_a_vm_can_be_launched_for_later(plane: RunningPlane, plasma: Plasma) -> None:
+def test_a_vm_can_be_launched_stopped_and_started_later(plane: RunningPlane, plasma: Plasma) -> None:
     assert plasma("vm", "launch", "ticker", "later", "--stopped").stdout == "later: requested\n"
     assert vm(plasma, "later")["state"] == "stopped"
     assert plasma("vm", "start", "later", "--no-wait").stdout == "later: requested\n"
@@ -234,7 +230,7 @@ def test_a_vm_is_paused_wherever_it_runs_until_it_is_resumed(plane: RunningPlane
         (("destroy", "--now", "web1"), ExitCode.USAGE, "hint: `plasma vm stop --force NAME` powers a VM off"),
     ],
 )
-def test_what_cannot_be_done_is_explained(
+def test_an_impossible_request_fails_with_its_reason_and_exit_code(
     plane: RunningPlane, plasma: Plasma, arguments: tuple[str, ...], code: ExitCode, says: str
 ) -> None:
     plasma("vm", "launch", "ticker", "web1", "--stopped")
@@ -253,7 +249,7 @@ def test_control_characters_from_the_store_do_not_reach_the_terminal(plane: Runn
         assert not any(char in shown for char in "\x1b\x07\x9b")
 
 
-def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_watch_prints_the_events_of_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     plasma("vm", "launch", "ticker", "web1")
     output = tmp_path / "output"
     argv = [*PLASMA, "vm", "list", "--watch"]
@@ -275,7 +271,7 @@ def test_watching_a_failover(plane: RunningPlane, plasma: Plasma, tmp_path: Path
     assert watching.returncode == ExitCode.INTERRUPTED
 
 
-def test_vms_from_a_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
+def test_vm_apply_launches_and_updates_the_vms_of_a_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"
     text = '[vm.web1]\nimage = "ticker"\nafter = ["db1"]\n[vm.db1]\nimage = "ticker"\npriority = 5\n'
     file.write_bytes(text.encode("utf-16"))
@@ -294,7 +290,7 @@ def test_vms_from_a_file(plane: RunningPlane, plasma: Plasma, tmp_path: Path) ->
     assert (after["generation"], after["moves"][-1]["cause"]) == (before["generation"] + 1, "restarted")
 
 
-def test_changing_a_vm(plane: RunningPlane, plasma: Plasma) -> None:
+def test_vm_set_changes_the_given_settings_and_refuses_invalid_ones(plane: RunningPlane, plasma: Plasma) -> None:
     plasma("vm", "launch", "ticker", "web1", "--stopped")
     plasma("vm", "launch", "ticker", "db1", "--stopped")
     assert (

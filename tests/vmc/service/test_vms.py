@@ -133,7 +133,7 @@ def test_unsafe_names_are_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "7", "web-1", "a" * 40])
-def test_names(name: str) -> None:
+def test_valid_names_are_accepted(name: str) -> None:
     assert vms.check_name(name) == name
 
 

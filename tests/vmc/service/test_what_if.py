@@ -66,7 +66,9 @@ LOST = [member(number, active=False) for number in (1, 2, 3, 4, 5)]
         (Etcd(), []),
     ],
 )
-def test_members_are_missing_when_the_store_could_lose_no_other(store: Store | Etcd, missing: list[str]) -> None:
+def test_missing_members_are_listed_only_when_the_store_cannot_lose_another(
+    store: Store | Etcd, missing: list[str]
+) -> None:
     health = asyncio.run(store_health_if_known(store))
     assert (health.missing if health else []) == missing
 

@@ -1,4 +1,4 @@
-"""A client of NBD, as small as it can be: what a host's QEMU does, in the tests' hands."""
+"""A minimal NBD client, which takes the place of QEMU in tests."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ class Gone(Exception):
 
 
 class Failed(Exception):
-    """The server says that a request has failed. A VM stands still then, and repeats it."""
+    """The server has returned an error. QEMU would pause the VM and retry the request."""
 
 
 class NbdClient:

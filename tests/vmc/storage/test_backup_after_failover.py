@@ -15,7 +15,7 @@ SIZE, BLOCK = 32 << 20, 64 << 10
 
 
 @pytest.mark.extended
-def test_one_percent_of_changes_costs_at_most_two_after_a_failover(store, tmp_path):
+def test_changing_one_percent_costs_at_most_two_percent_after_a_failover(store, tmp_path):
     chance, place, key = random.Random(1), FolderDestination(tmp_path / "backups"), bytes(32)
     contents = {"": bytearray(SIZE), "data": bytearray(SIZE)}
 

@@ -35,7 +35,7 @@ async def check_one_moment(pool):
     assert 0 < found[0] <= found[-1] < number
 
 
-def test_a_copy_is_of_one_moment_with_and_without_a_secondary(store, tmp_path):
+def test_a_copy_is_point_in_time_with_and_without_a_secondary(store, tmp_path):
     async def main():
         async with two_servers(store, tmp_path, disk_bytes=SIZE) as (first, second):
             await check_one_moment(first)

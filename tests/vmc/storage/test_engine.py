@@ -83,7 +83,9 @@ def test_checkpoints_are_forgotten_if_the_files_have_changed_behind_the_log(tmp_
 
 @settings(max_examples=40, deadline=None)
 @given(WRITES, WRITES, WRITES)
-def test_a_moment_keeps_its_content_knows_its_changes_and_can_be_restored(tmp_path_factory, first, second, third):
+def test_a_point_in_time_view_keeps_its_content_tracks_changes_and_can_be_restored(
+    tmp_path_factory, first, second, third
+):
     directory = tmp_path_factory.mktemp("moment")
     group, volume = opened(directory)
     before = write(group, first)

@@ -32,5 +32,5 @@ NEW = LocalImage(version="v2", agreed="v2")
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_next_action(case, local, entry, action):
+def test_the_next_action_follows_from_the_local_file_and_the_catalog_entry(case, local, entry, action):
     assert next_action(local, entry) is action, case

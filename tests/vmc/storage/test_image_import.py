@@ -38,7 +38,7 @@ async def plasma(pool: Pool, *arguments: str | Path, data: bytes | None = None) 
 
 
 def with_pool(store: str, directory: Path, work: Callable[[Pool], Awaitable[None]]) -> None:
-    """Do something with a pool whose image server the store knows."""
+    """Run a coroutine with a pool whose image server is registered in the store."""
 
     async def main() -> None:
         async with serving(store, directory) as pool:
@@ -133,7 +133,7 @@ def test_invalid_images_are_refused_and_leave_no_files(store, tmp_path):
     with_pool(store, tmp_path, work)
 
 
-def test_after_an_interrupt_nothing_is_left(store, tmp_path):
+def test_an_interrupted_import_leaves_no_files(store, tmp_path):
     async def work(pool: Pool) -> None:
         argv = [*PLASMA, "image", "import", "-", "--as", "x"]
         env = {**os.environ, "PLASMA_ENDPOINTS": pool.client.endpoints[0]}
@@ -190,7 +190,7 @@ def test_images_follow_new_and_returning_servers(store, tmp_path):
     with_pool(store, tmp_path, work)
 
 
-def test_compressed_images_iso_files_and_appliances(store, tmp_path):
+def test_compressed_images_iso_files_and_appliances_are_imported(store, tmp_path):
     async def work(pool: Pool) -> None:
         packed = lzma.compress(DISK + bytes(32 << 20), preset=0)
         checksum = hashlib.sha256(packed).hexdigest()
@@ -227,7 +227,7 @@ def test_compressed_images_iso_files_and_appliances(store, tmp_path):
 
 
 class Web(http.server.BaseHTTPRequestHandler):
-    """Has an image behind a redirect, and one that ends too early."""
+    """Serves one image behind a redirect, and one truncated image."""
 
     def do_GET(self) -> None:
         if self.path == "/latest":
@@ -244,7 +244,7 @@ class Web(http.server.BaseHTTPRequestHandler):
         self.wfile.write(DISK if self.path == "/debian.img" else DISK[:-1])
 
     def log_message(self, format: str, *args: object) -> None:
-        """Nothing."""
+        """Suppress the request log."""
 
 
 @pytest.fixture
@@ -260,7 +260,7 @@ def web() -> Iterator[str]:
         server.server_close()
 
 
-def test_an_image_from_the_web(store, tmp_path, web):
+def test_an_image_is_imported_from_a_url_and_download_errors_are_reported(store, tmp_path, web):
     async def work(pool: Pool) -> None:
         assert (await plasma(pool, "import", f"{web}/latest", "--as", "debian")).returncode == 0
         assert images(tmp_path) == {"debian.raw": len(DISK)}
@@ -273,7 +273,7 @@ def test_an_image_from_the_web(store, tmp_path, web):
     with_pool(store, tmp_path, work)
 
 
-def test_an_image_port_that_is_taken_is_named(tmp_path):
+def test_a_conflict_on_the_image_port_is_reported(tmp_path):
     async def serve(listen: Address) -> None:
         async with receiving_images(None, "default", tmp_path, None, listen=listen, advertise=listen):
             pass

@@ -1,4 +1,4 @@
-"""Disks made of images: the built-in one, and files of other people's programs."""
+"""Creating disks from built-in images and from image files in foreign formats."""
 
 import asyncio
 import errno
@@ -84,7 +84,7 @@ def test_a_linux_image_that_cannot_be_built_is_explained_and_not_retried_at_once
 
 
 @pytest.mark.parametrize("kind", ["raw", "qcow2"])
-def test_an_image_becomes_a_raw_disk_as_large_as_wanted(qemu, files, tmp_path, kind):
+def test_an_image_becomes_a_raw_disk_of_the_requested_size(qemu, files, tmp_path, kind):
     source = tmp_path / "source"
     source.write_bytes(ticker.IMAGE + b"system" * 100_000)
     qemu_img(qemu, "convert", "-f", "raw", "-O", kind, source, files.images / f"debian.{kind}")
@@ -96,7 +96,7 @@ def test_an_image_becomes_a_raw_disk_as_large_as_wanted(qemu, files, tmp_path, k
 
 
 def test_an_image_that_needs_other_files_is_refused(qemu, files, tmp_path):
-    """Or whoever made it could have a guest read any file of the pool's machine."""
+    """Otherwise a crafted image would let a guest read any file on the storage server."""
     (tmp_path / "secret").write_bytes(bytes(1 << 20))
     image = files.images / "trap.qcow2"
     qemu_img(qemu, "create", "-f", "qcow2", "-F", "raw", "-b", tmp_path / "secret", image)
@@ -109,7 +109,7 @@ def test_an_image_that_needs_other_files_is_refused(qemu, files, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["nothing", "../secret", ".hidden", "/etc/passwd"])
-def test_what_is_no_image_is_named(qemu, files, name):
+def test_an_invalid_or_unknown_image_name_is_refused(qemu, files, name):
     with pytest.raises(ImageError, match="image"):
         make(qemu, files, name)
 
@@ -125,7 +125,7 @@ def test_what_is_no_image_is_named(qemu, files, name):
         ("vhd", "vpc,subformat=fixed,force_size=on"),
     ],
 )
-def test_images_of_other_hypervisors(qemu, files, tmp_path, ending, kind):
+def test_images_of_other_hypervisors_are_converted(qemu, files, tmp_path, ending, kind):
     source = tmp_path / "source"
     source.write_bytes((ticker.IMAGE + b"system" * 100_000).ljust(4 << 20, b"\0"))
     kind, _, options = kind.partition(",")
@@ -140,14 +140,14 @@ def test_images_of_other_hypervisors(qemu, files, tmp_path, ending, kind):
 
 
 @pytest.mark.parametrize("kind", ["monolithicFlat", "twoGbMaxExtentSparse", "twoGbMaxExtentFlat"])
-def test_a_vmdk_that_is_a_list_of_other_files_is_refused(qemu, files, kind):
+def test_a_vmdk_with_external_extents_is_refused(qemu, files, kind):
     qemu_img(qemu, "create", "-f", "vmdk", "-o", f"subformat={kind}", files.images / "trap.vmdk", "1M")
     with pytest.raises(ImageError, match=r"trap\.vmdk needs other files"):
         make(qemu, files, "trap")
 
 
-def test_a_vmdk_with_such_a_list_inside_is_refused(qemu, files):
-    """QEMU follows it: a header without a capacity, and a description behind it."""
+def test_a_vmdk_whose_embedded_descriptor_names_other_files_is_refused(qemu, files):
+    """QEMU follows the descriptor behind a header that has no capacity."""
     header = b"KDMV" + struct.pack("<IIQQQQ", 1, 3, 0, 128, 1, 20)
     text = b'# Disk DescriptorFile\nversion=1\ncreateType="monolithicFlat"\nRW 8 FLAT "/etc/hostname" 0\n'
     (files.images / "trap.vmdk").write_bytes(header.ljust(512, b"\0") + text.ljust(1 << 16, b"\0"))
@@ -171,7 +171,7 @@ def test_images_with_a_parent_are_refused(qemu, files, tmp_path):
 
 
 @pytest.mark.parametrize("head", [b"vhdxfile", bytes(64) + b"\x7f\x10\xda\xbe", b"conectix" + bytes(52) + b"\0\0\0\3"])
-def test_a_damaged_image_of_another_hypervisor_is_named(qemu, files, head):
+def test_a_damaged_image_of_another_hypervisor_is_reported(qemu, files, head):
     (files.images / "broken").write_bytes(head + bytes(4096))
     with pytest.raises(ImageError, match="the image broken cannot be read: "):
         make(qemu, files, "broken")
@@ -191,15 +191,15 @@ def test_a_damaged_image_leaves_nothing_behind(qemu, files):
     assert list(files.path("x").parent.iterdir()) == []
 
 
-def test_notes_are_replaced_in_place(files):
+def test_disk_metadata_is_replaced_in_place(files):
     for generation in (9, 10, 12345678):
         files.write_notes("vm-1", DiskMetadata(vm="vm", uuid="1", generation=generation))
         assert files.notes() == {"vm-1": DiskMetadata(vm="vm", uuid="1", generation=generation)}
         assert files.path("vm-1").with_suffix(".json").stat().st_size == 512
 
 
-def test_notes_that_do_not_fit_leave_nothing_behind(files, monkeypatch):
-    """A file without contents would stop the next server."""
+def test_a_metadata_write_to_a_full_drive_leaves_no_file(files, monkeypatch):
+    """An empty metadata file would prevent the next start of the server."""
 
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -211,20 +211,20 @@ def test_notes_that_do_not_fit_leave_nothing_behind(files, monkeypatch):
     assert list(files.path("vm-1").parent.iterdir()) == []
 
 
-def test_notes_that_cannot_be_read_stop_the_server(files):
+def test_corrupt_disk_metadata_raises_a_storage_error(files):
     files.path("vm-1").with_suffix(".json").write_text("?")
     with pytest.raises(StorageError, match=r"vm-1\.json"):
         files.notes()
 
 
-def test_a_directory_has_one_server(files, monkeypatch):
+def test_a_second_server_cannot_use_the_same_directory(files, monkeypatch):
     monkeypatch.setattr("plasmacloud.vmc.storage.directory._ENDING_S", 0.1)
     with pytest.raises(ConfigError, match="another storage server is using"):
         PoolDirectory(files.directory)
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".x", "x" * 200])
-def test_names_that_lead_elsewhere_are_refused(files, name):
+def test_path_traversal_in_a_disk_name_is_refused(files, name):
     with pytest.raises(ConfigError):
         files.path(name)
 

@@ -1,4 +1,4 @@
-"""What a pool does next: one way for the first start, a failover, a stop and a deletion; and its two rules."""
+"""A pool's next step in a first start, a failover, a stop and a deletion, and its two invariants."""
 
 import msgspec
 from hypothesis import settings
@@ -21,7 +21,7 @@ def step(vm: Vm, disk: DiskState) -> Step | None:
     return next_step(vm, disk, pool="default", address=ADDRESS)
 
 
-def test_the_first_start_makes_the_disk():
+def test_the_first_start_creates_the_disk():
     vm = Vm(name="web", spec=SPEC, owner=owner(1))
     assert step(vm, DiskState()) == Note(1)
     assert step(vm, DiskState(generation=1)) == Make("ticker", 0)
@@ -30,7 +30,7 @@ def test_the_first_start_makes_the_disk():
     assert written == Write(Export(uuid=UUID, generation=1, name="web-01234567.g1", address=ADDRESS, opened_ns=5))
 
 
-def test_a_failover_closes_the_old_export_before_anything_is_said():
+def test_a_failover_closes_the_old_export_before_publishing_the_fence_proof():
     vm = Vm(name="web", spec=SPEC, owner=owner(2, "h2"))
     assert step(vm, DiskState(exists=True, generation=1, open=frozenset({1}))) == Note(2)
     assert step(vm, DiskState(exists=True, generation=2, open=frozenset({1}))) == Close(frozenset({1}))
@@ -41,7 +41,7 @@ def test_a_failover_closes_the_old_export_before_anything_is_said():
     assert (proof.export.generation, proof.export.closed, proof.export.closed_ns) == (2, ("web-01234567.g1",), 7)
 
 
-def test_what_the_store_says_already_is_not_written_again():
+def test_an_unchanged_export_record_is_not_rewritten():
     disk = DiskState(exists=True, generation=1, open=frozenset({1}))
     written = step(Vm(name="web", spec=SPEC, owner=owner(1)), disk)
     assert isinstance(written, Write)
@@ -63,8 +63,8 @@ def test_a_host_that_is_only_cut_off_keeps_its_export():
     assert written.export.name == "web-01234567.g1"
 
 
-def test_a_store_that_was_set_back_is_told_of_the_highest_generation():
-    """By the record that it had, so that a view which is only late changes nothing."""
+def test_the_highest_generation_is_republished_after_a_store_restore():
+    """The pool rewrites its previous record, so that a merely stale view changes nothing."""
     late = Vm(name="web", spec=SPEC, owner=owner(1))
     now = msgspec.structs.replace(late, owner=owner(2))
     disk = DiskState(exists=True, generation=2, open=frozenset({2}))
@@ -90,7 +90,7 @@ def test_a_deleted_vm_loses_its_disk_once_no_host_has_it():
     assert step(stopped, DiskState()) == Write(Export(uuid=UUID, generation=1, name="", disk_removed=True))
 
 
-def test_a_problem_is_told_with_the_proof_when_there_is_one():
+def test_an_error_record_has_the_generation_only_if_the_fence_succeeded():
     vm = Vm(name="web", spec=SPEC, owner=owner(2))
     no_image = step(vm, DiskState(generation=2, problem="no image", problem_of=2))
     assert no_image == Write(Export(uuid=UUID, generation=2, name="", problem="no image"))
@@ -98,12 +98,12 @@ def test_a_problem_is_told_with_the_proof_when_there_is_one():
     assert not_closed == Write(Export(uuid=UUID, generation=0, name="", problem="busy"))
 
 
-def test_a_new_generation_does_not_wait_for_the_problem_of_an_older_one():
+def test_an_error_of_an_older_generation_does_not_delay_a_new_one():
     vm = Vm(name="web", spec=SPEC, owner=owner(3))
     assert step(vm, DiskState(exists=True, generation=2, problem="busy", problem_of=2)) == Note(3)
 
 
-def test_a_disk_of_another_pool_is_left_to_it():
+def test_a_disk_of_another_pool_is_ignored():
     elsewhere = msgspec.structs.replace(SPEC, pool="fast")
     assert step(Vm(name="web", spec=elsewhere, owner=owner(1)), DiskState()) is None
 
@@ -133,7 +133,7 @@ class Rules(RuleBasedStateMachine):
     @precondition(lambda self: self.disk.exists)
     @rule()
     def the_server_restarts(self) -> None:
-        """With its notes, and the export of the noted generation."""
+        """The server keeps its metadata and reopens the export of the recorded generation."""
         generation = self.disk.generation
         self.disk = DiskState(exists=True, generation=generation, open=frozenset({generation}))
 

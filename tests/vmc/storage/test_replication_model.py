@@ -65,7 +65,7 @@ def way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> li
         (3, 2, 0, 0, 1),
     ],
 )
-def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(servers, replicas, faults, moves, drains):
+def test_no_acknowledged_write_is_lost_and_the_disk_recovers(servers, replicas, faults, moves, drains):
     first = first_world(faults=faults, moves=moves, drains=drains, servers=servers, replicas=replicas)
     worlds, problem, way = search(first)
     assert not problem, f"{problem}: {' > '.join(way)}"
@@ -74,7 +74,7 @@ def test_no_acknowledged_write_is_lost_and_all_is_well_in_the_end(servers, repli
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("mutant", "problem"), MUTANTS, ids=lambda value: getattr(value, "__name__", ""))
-def test_each_rule_is_needed(mutant, problem):
+def test_the_model_search_fails_without_any_one_of_the_rules(mutant, problem):
     moves = int(mutant is takes_over_with_an_old_owner)
     forwards = mutant is not relies_on_a_copy_after_a_power_cut  # a mistake only behind a primary of release 0.2.0
     faults = 2 if mutant.__name__ in NEED_TWO_FAULTS else 1

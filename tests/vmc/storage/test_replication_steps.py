@@ -1,4 +1,4 @@
-"""What a server does about a disk that others may have: the cases that the search through all orders leaves out."""
+"""A storage server's replication decisions, in the cases that the model search does not cover."""
 
 import msgspec
 
@@ -62,7 +62,7 @@ def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_th
     assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
 
 
-def test_a_store_that_was_set_back_hears_who_had_the_disk_last():
+def test_the_last_primary_reclaims_its_disk_after_a_store_restore():
     again = step(COPIES, ReplicaState(epoch=8))
     assert isinstance(again, Commit)
     assert (again.copies.server, again.copies.epoch) == (ME, 9)
@@ -71,20 +71,20 @@ def test_a_store_that_was_set_back_hears_who_had_the_disk_last():
     )
 
 
-def test_a_server_that_has_lost_its_file_gives_way_to_the_copy():
+def test_a_primary_that_lost_its_file_hands_over_to_the_secondary():
     gone = step(msgspec.structs.replace(COPIES, server=ME, replica=OTHER), ReplicaState(), disk=DiskState())
     assert isinstance(gone, Commit)
     assert (gone.copies.server, gone.copies.in_sync) == (OTHER, False)
 
 
-def test_a_server_that_was_replaced_cuts_its_hosts_off():
+def test_a_replaced_primary_closes_its_exports():
     assert step(COPIES, ReplicaState(), disk=DiskState(exists=True, generation=3, open=frozenset({3}))) == StepDown(
         frozenset({3})
     )
 
 
-def test_a_disk_that_another_server_has_is_not_made_anew():
-    """Also when that one is of a release that keeps no record of it."""
+def test_a_disk_that_another_server_has_is_not_recreated():
+    """This also holds if the other server runs a release that keeps no replica record."""
     told = Export(uuid="u", generation=3, name="web-u.g3", address="a:1")
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=told)
     assert next_step(vm, DiskState(), ReplicaState(), PoolView(name=ME, pool="default", address="b:1")) is None
@@ -163,7 +163,7 @@ def test_a_secondary_on_a_failing_disk_leaves_only_a_healthy_primary():
     assert step(COPIES, copy, failing=frozenset({ME})).copies.server == ME
 
 
-def test_nobody_is_replaced_while_the_cluster_shuts_down_or_starts():
+def test_no_primary_is_replaced_while_the_cluster_shuts_down_or_starts():
     assert nothing(COPIES, ReplicaState(epoch=5, copied=True), holds=True)
 
 

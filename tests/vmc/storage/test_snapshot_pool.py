@@ -115,7 +115,7 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
     asyncio.run(main())
 
 
-def test_clones_images_and_exports(store, tmp_path):
+def test_clones_images_and_exports_have_the_data_of_their_source(store, tmp_path):
     async def main():
         async with replicated(store, tmp_path) as (first, second):
             client = first.client
@@ -184,7 +184,7 @@ def test_changes_are_known_after_a_failover(store, tmp_path):
     asyncio.run(main())
 
 
-def test_the_http_api(store, tmp_path):
+def test_snapshots_are_created_read_rolled_back_and_deleted_through_the_api(store, tmp_path):
     async def main():
         port = free_ports(1)[0]
         argv = [

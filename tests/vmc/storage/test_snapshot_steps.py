@@ -111,7 +111,7 @@ BLOCKS = st.frozensets(st.integers(0, 30))
 
 
 @given(BLOCKS, BLOCKS, BLOCKS)
-def test_the_space_of_a_rollback(saved, live, changed):
+def test_the_space_needed_for_a_rollback_depends_on_extents_and_reflinks(saved, live, changed):
     def extents(blocks):
         return [(block * 10, 10) for block in sorted(blocks)]
 

@@ -14,7 +14,7 @@ EXPORT = "web-01234567.g1"
 MIB = 1 << 20
 
 
-def test_volumes_from_their_creation_to_their_deletion(store, tmp_path):
+def test_volumes_are_created_grown_failed_over_and_deleted(store, tmp_path):
     async def main():
         data = Volume(name="data", size_bytes=MIB)
         async with two_servers(store, tmp_path, disk_bytes=MIB, volumes=(data,)) as (first, second):

@@ -69,7 +69,7 @@ def addresses_from(answer: bytes, directory: Path) -> tuple[str, ...]:
     return asyncio.run(ask())
 
 
-def test_only_real_addresses_are_taken_from_the_guest(tmp_path: Path) -> None:
+def test_only_usable_ip_addresses_are_taken_from_the_guest_agent(tmp_path: Path) -> None:
     said = ["127.0.0.1", "fe80::1%eth0", "\x1b[2J", "192.0.2.7", "2001:DB8::1"]
     answer = {"return": [{"name": "down"}, {"ip-addresses": [{"ip-address": each} for each in said]}]}
     assert addresses_from(json.dumps(answer).encode(), tmp_path) == ("192.0.2.7", "2001:db8::1")

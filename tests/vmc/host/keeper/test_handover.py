@@ -44,7 +44,7 @@ def wait_for_the_next_program(world: World) -> int:
 
 @pytest.mark.extended
 @MEDIUM_LEASE
-def test_guests_run_on_under_another_version_of_the_keeper(world: World) -> None:
+def test_guests_keep_running_through_a_keeper_upgrade(world: World) -> None:
     pid, life = begin(world), world.incarnation()
     wait_until(lambda: TAKEN_OVER in world.host.log.read_text(), "it has taken over")
     world.wait_for_ticks()

@@ -27,7 +27,7 @@ def world(shared_world: World) -> World:
 
 
 def talk(world: World, work: Callable[[KeeperClient], Awaitable[None]]) -> None:
-    """As an agent would, beside the agent."""
+    """Talk to the keeper on a second agent connection."""
 
     async def main() -> None:
         async with KeeperClient(str(world.host.data_dir / "keeper.sock"), asyncio.Event()) as keeper:

@@ -1,4 +1,4 @@
-"""The agent's connection to the keeper outlives orders that nobody waits for any more."""
+"""The agent's connection to the keeper survives cancelled requests."""
 
 import asyncio
 from pathlib import Path
@@ -10,7 +10,7 @@ from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
 from support.wait import wait_until_async
 
 
-def test_an_answer_that_comes_just_as_the_agent_gives_up_is_ignored(tmp_path: Path) -> None:
+def test_a_response_to_a_cancelled_request_is_ignored(tmp_path: Path) -> None:
     async def main() -> None:
         asked = asyncio.Event()
         to_agent: list[asyncio.StreamWriter] = []

@@ -1,4 +1,4 @@
-"""No guest runs when others may start it: the guard by examples, and by whatever hypothesis thinks of."""
+"""The lease guard stops guests before another host may start them: examples and property tests."""
 
 import math
 
@@ -19,7 +19,7 @@ def guard_with(vm: str = "web") -> LeaseGuard:
     return guard
 
 
-def test_times_grow_with_the_lease() -> None:
+def test_pause_and_freeze_margins_are_derived_from_the_lease_ttl() -> None:
     assert GuardTimes.of(3.0) == GuardTimes(pause_before_s=0.75, freeze_before_s=0.2)
 
 
@@ -36,19 +36,19 @@ def test_guests_are_paused_before_the_lease_ends_and_frozen_when_they_do_not_ans
     assert guard.wake_at() == math.inf
 
 
-def test_a_paused_guest_lives() -> None:
+def test_a_paused_guest_is_not_frozen() -> None:
     guard = guard_with()
     guard.check(2.25, HeldLease(1, TTL_S))
     guard.set_stopped("web")
     assert guard.check(10.0, None) == FenceActions()
 
 
-def test_a_lease_that_the_store_has_ended_pauses_at_once() -> None:
+def test_a_revoked_lease_pauses_guests_at_once() -> None:
     guard = guard_with()
     assert guard.check(0.1, None) == FenceActions(pause=("web",))
 
 
-def test_another_lease_is_a_gap_even_if_nobody_saw_one() -> None:
+def test_an_unrelated_new_lease_counts_as_a_gap_and_pauses_guests() -> None:
     guard = guard_with()
     epoch = guard.epoch
     assert guard.check(0.5, HeldLease(2, 3.5)) == FenceActions(pause=("web",))
@@ -60,7 +60,7 @@ def test_another_lease_is_a_gap_even_if_nobody_saw_one() -> None:
     )
 
 
-def test_a_renewal_at_the_last_moment_spares_whoever_was_slow_to_pause() -> None:
+def test_a_late_renewal_cancels_the_freeze_of_a_guest_that_has_not_paused_yet() -> None:
     guard = guard_with()
     assert guard.check(2.3, HeldLease(1, TTL_S)) == FenceActions(pause=("web",))
     assert guard.check(2.4, HeldLease(1, 5.3)) == FenceActions()
@@ -75,13 +75,13 @@ def test_after_a_freeze_guests_are_paused_first_and_get_time_to_answer() -> None
     assert guard.check(60.55, None) == FenceActions(freeze=("web",))
 
 
-def test_a_guest_that_somebody_lets_run_without_the_lease_is_paused() -> None:
+def test_a_guest_that_is_resumed_without_a_lease_is_paused() -> None:
     guard = LeaseGuard(TIMES)
     guard.set_running("web")
     assert guard.check(1.0, None) == FenceActions(pause=("web",))
 
 
-def test_a_lease_that_follows_another_without_a_gap_pauses_nobody() -> None:
+def test_a_seamless_lease_change_pauses_no_guest() -> None:
     guard = guard_with()
     epoch = guard.epoch
     assert guard.check(2.2, HeldLease(2, 5.0, follows=1)) == FenceActions()
@@ -90,7 +90,7 @@ def test_a_lease_that_follows_another_without_a_gap_pauses_nobody() -> None:
     assert guard.check(4.1, HeldLease(4, 7.0, follows=3)) == FenceActions(pause=("web",))
 
 
-def test_a_guard_that_goes_on_for_another_has_its_deadlines() -> None:
+def test_a_guard_inherits_the_deadlines_of_its_predecessor() -> None:
     guard = LeaseGuard(TIMES)
     guard.inherit(HeldLease(1, TTL_S), epoch=7, since_s=-9.0, running=["web"])
     assert guard.check(2.2, HeldLease(1, TTL_S)) == FenceActions()
@@ -114,7 +114,7 @@ STEPS = st.lists(
 @settings(max_examples=400)
 @given(STEPS)
 def test_no_guest_runs_past_the_lease(steps: list[tuple[str, float]]) -> None:
-    """Whatever happens: who runs does so under a lease that lasts, or has just been told to stop."""
+    """Every running guest has a valid lease or has just been asked to stop."""
     guard = LeaseGuard(TIMES)
     now_s, woke_s, number = 0.0, 0.0, 0
     lease: HeldLease | None = None
