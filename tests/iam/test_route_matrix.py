@@ -17,7 +17,7 @@ from route_tables import MAKERS, applications, operations
 import plasmacloud
 from plasmacloud.common.authorization import records, secret_tokens
 from plasmacloud.common.authorization.decisions import NEEDED
-from plasmacloud.common.authorization.guard import actor_of, requirement_of, still_admitted
+from plasmacloud.common.authorization.guard import actor_of, require_no_gain, requirement_of, still_admitted
 from plasmacloud.common.authorization.records import ApiToken, Policy, Project, Role, User
 from plasmacloud.common.http_api.openapi import Operation
 from plasmacloud.common.http_api.problems import Problem
@@ -207,3 +207,12 @@ def test_a_console_outlives_its_access_token_but_not_the_account() -> None:
     assert [after(599), after(601), after(13 * 3600)] == [(True, True), (False, True), (False, False)]
     here.write({records.USERS + "ann": User(name="ann", epoch="e2")})
     assert after(601) == (False, False)
+
+
+def test_a_rename_is_refused_only_if_it_lifts_a_restriction(here, apps):
+    (route,) = (each for each in operations(apps["api"]) if each.path.endswith("/rename"))
+    _, scope = admit(route, here.token(sub="admin-shop"))
+    with denied("vm.console *"):
+        require_no_gain(scope, "web@shop", "new@shop")
+    with denied("vm.console web@shop"), pytest.raises(Problem, match=r"vm\.console"):
+        require_no_gain(scope, "web@shop", "new@shop")

@@ -2,6 +2,7 @@
 
 import itertools
 import re
+from unittest import mock
 
 import pytest
 from botocore.exceptions import ClientError
@@ -10,8 +11,9 @@ from ec2_requests import KEY, SMALL, SSH, add_router, add_snapshot, instances, r
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.decisions import NEEDED
 from plasmacloud.common.network_model import records as network
+from plasmacloud.vmc.ec2 import launch
 from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
-from plasmacloud.vmc.ec2.records import PREFIX
+from plasmacloud.vmc.ec2.records import PREFIX, Record
 from plasmacloud.vmc.model import records
 from support.permissions import DENIAL, denied
 
@@ -187,7 +189,9 @@ def test_a_user_of_two_projects_sees_only_the_resources_of_the_endpoint(cloud, p
 
 def test_lists_leave_out_a_single_object_that_the_user_may_not_read(cloud, project, ec2):
     requests = requests_for_all_actions(cloud, project)
+    cloud.put(f"{PREFIX}{project}/ami-1", Record(name="failed-image", problem="the disk is full"))
     for action, resource_id, permission in (
+        ("DescribeImages", "failed-image", "image.read failed-image@*"),
         ("DescribeInstances", requests["GetConsoleOutput"]["InstanceId"], "vm.read web@*"),
         ("DescribeImages", "own", "image.read own@*"),
         ("DescribeSubnets", requests["DeleteSubnet"]["SubnetId"], "network.read lan@*"),
@@ -195,3 +199,17 @@ def test_lists_leave_out_a_single_object_that_the_user_may_not_read(cloud, proje
         assert repr(resource_id) in str(send(ec2, action, {}))
         with denied(permission):
             assert repr(resource_id) not in str(send(ec2, action, {}))
+
+
+def test_a_launch_is_authorized_for_the_name_that_it_finally_uses(cloud, project, ec2):
+    group = ec2.create_security_group(GroupName="g", Description="")["GroupId"]
+    parameters = {"SubnetId": subnet(ec2), "SecurityGroupIds": [group], "ClientToken": "repeated"}
+    with mock.patch.object(launch._Launch, "join_and_start"):  # As if the server had crashed before this step.
+        run(ec2, "web", **parameters)
+    with denied("vm.start web@*"), refused("UnauthorizedOperation", DENIAL):
+        run(ec2, "web", **parameters)
+
+    name_conflict = mock.patch.object(launch._Launch, "propose_name", side_effect=[f"web@{project}", f"db@{project}"])
+    with name_conflict, denied("vm.put db@*"), refused("UnauthorizedOperation", DENIAL):
+        run(ec2)
+    assert list(specs(cloud, project)) == ["web"]
