@@ -13,8 +13,9 @@ from plasmacloud.common.authorization.decisions import NEEDED
 from plasmacloud.common.network_model import records as network
 from plasmacloud.vmc.ec2 import launch
 from plasmacloud.vmc.ec2.actions import ACTIONS, is_read_only
-from plasmacloud.vmc.ec2.records import PREFIX, Record
+from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.ec2_keys import PREFIX
 from support.permissions import DENIAL, denied
 
 pytestmark = [pytest.mark.slow]
