@@ -127,7 +127,7 @@ async def require(client: Client, feature: str) -> None:
         name = feature.rpartition(".")[2].replace("_", "-")
         raise LevelError(
             f"{name} needs release level {needed}, but {status.obstacle or f'the cluster has level {status.level}'}",
-            hint="finish the upgrade first; see `plasma upgrade --help`",
+            hint="finish the upgrade first; see `plasma cluster level`",
         )
 
 

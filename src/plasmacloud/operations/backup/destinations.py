@@ -8,14 +8,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Protocol
 
-import msgspec
-
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import expand_path
 from plasmacloud.client import Client
 from plasmacloud.client.errors import LockHeld
 from plasmacloud.common.s3_protocol.accounts import S3Account, S3Path, find_account, is_s3, parse_path
 from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.operations.backup.chunks.blobs import Blobs, BucketBlobs, FolderBlobs
 from plasmacloud.operations.backup.chunks.damage import with_damage
 from plasmacloud.operations.backup.chunks.object_locks import extend_locks
@@ -50,8 +49,8 @@ class BackupDestination(Protocol):
     async def finish(self, backup: Backup, draft: Path) -> None:
         """Commit a draft as a complete backup."""
 
-    async def describe(self, backup: Backup) -> None:
-        """Write or replace a backup's metadata."""
+    async def describe(self, backup: Backup, stored: bytes | None = None) -> None:
+        """Write a backup's metadata, or replace the version ``stored``."""
 
     async def remove(self, backup: Backup) -> None:
         """Delete a backup, metadata first."""
@@ -113,8 +112,8 @@ class FolderDestination:
     async def finish(self, backup: Backup, draft: Path) -> None:
         await asyncio.to_thread(self._folder.finish, backup, draft)
 
-    async def describe(self, backup: Backup) -> None:
-        self._folder.describe(backup)
+    async def describe(self, backup: Backup, stored: bytes | None = None) -> None:
+        self._folder.describe(backup, stored)
 
     async def remove(self, backup: Backup) -> None:
         self._folder.remove(backup)
@@ -180,9 +179,9 @@ class BucketDestination:
         await asyncio.to_thread(draft.unlink)
         await self.describe(backup)
 
-    async def describe(self, backup: Backup) -> None:
+    async def describe(self, backup: Backup, stored: bytes | None = None) -> None:
         async with self.blobs() as blobs:
-            await blobs.write(f"{backup.name}.json", msgspec.json.encode(backup))
+            await blobs.write(f"{backup.name}.json", rewrite(stored, backup))
 
     async def remove(self, backup: Backup) -> None:
         async with self.blobs() as blobs:

@@ -21,6 +21,7 @@ import msgspec
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory
 from plasmacloud.base.logging import get_logger
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.operations.backup.records import FORMAT, NAME, Backup, name_at
 
 _DATA: Final = ".backup"
@@ -71,12 +72,12 @@ class Folder:
             raise StorageError(f"cannot store the backup in {self.path}: {error.strerror}") from error
         self.describe(backup)
 
-    def describe(self, backup: Backup) -> None:
+    def describe(self, backup: Backup, stored: bytes | None = None) -> None:
         """Atomically write or replace a backup's metadata."""
         draft = self.path / f"{backup.name}.json{_DRAFT}"
         try:
             with open(draft, "wb", opener=private) as file:
-                file.write(msgspec.json.format(msgspec.json.encode(backup)) + b"\n")
+                file.write(msgspec.json.format(rewrite(stored, backup)) + b"\n")
                 file.flush()
                 os.fsync(file.fileno())
             draft.rename(self.path / f"{backup.name}.json")

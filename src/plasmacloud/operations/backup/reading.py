@@ -68,10 +68,10 @@ async def open_chunks(
 async def update_metadata(place: BackupDestination, backup: Backup) -> bool:
     """Replace a backup's metadata. Return False, and write nothing, if it has been pruned in the meantime."""
     async with place.blobs() as blobs:
-        exists = await blobs.read(f"{backup.name}.json") is not None
-    if exists:
-        await place.describe(backup)
-    return exists
+        stored = await blobs.read(f"{backup.name}.json")
+    if stored is not None:
+        await place.describe(backup, stored)
+    return stored is not None
 
 
 async def _read_file(place: BackupDestination, backup: Backup, key: bytes | None, output: BinaryIO) -> None:

@@ -16,6 +16,7 @@ from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.incarnations import Incarnations
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.records import Record, derived_id, network_id
 from plasmacloud.vmc.ec2.view import ProjectView, read_view
@@ -148,7 +149,9 @@ class Call:
             )
         return Txn().then(
             *(
-                delete(self.key(name)) if record is None else put(self.key(name), msgspec.json.encode(record))
+                delete(self.key(name))
+                if record is None
+                else put(self.key(name), rewrite(self.view.stored.get(self.key(name)), record))
                 for name, record in records.items()
             )
         )

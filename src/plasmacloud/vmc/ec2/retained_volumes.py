@@ -18,6 +18,7 @@ from msgspec.structs import asdict, replace
 
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Txn, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error
 from plasmacloud.vmc.ec2.records import Record
@@ -118,4 +119,8 @@ async def delete_empty_holders(call: Call) -> None:
 
 def _rewriting(call: Call, spec: records.VmSpec) -> Txn:
     key = records.VMS + spec.name
-    return Txn().when(mod_revision(key) == call.view.revision_of(key)).then(put(key, records.encode_record(spec)))
+    return (
+        Txn()
+        .when(mod_revision(key) == call.view.revision_of(key))
+        .then(put(key, rewrite(call.view.stored.get(key), spec)))
+    )

@@ -101,7 +101,7 @@ class ProjectView:
     """The objects of a project that an actor may see."""
 
     def __init__(self, stored: Mapping[str, KeyValue], project: str, actor: Actor) -> None:
-        self._stored, self._actor = stored, actor
+        self.stored, self._actor = stored, actor
         self.project = project
         self.inventory = InventoryReader().read(stored)
         self.network = NetworkState(stored)
@@ -110,15 +110,15 @@ class ProjectView:
 
     def revision_of(self, key: str) -> int:
         """Return the revision at which a key was last written, or 0 if it does not exist."""
-        return self._stored[key].mod_revision if key in self._stored else 0
+        return self.stored[key].mod_revision if key in self.stored else 0
 
     @cached_property
     def limits(self) -> ProjectLimits:
-        return limits_in(self._stored, self.project)
+        return limits_in(self.stored, self.project)
 
     @property
     def is_strict(self) -> bool:
-        return has_strict_defaults(self._stored, self.project)
+        return has_strict_defaults(self.stored, self.project)
 
     def id_of(self, kind: str, name: str) -> str:
         """Return the ID of a resource of the topology. It may be another project's network."""
@@ -133,7 +133,7 @@ class ProjectView:
         """Return the records whose network resources were deleted through another interface."""
         if self.project in self.network.trials:
             return []  # A rollback may bring them back.
-        whole = ProjectView(self._stored, self.project, UNRESTRICTED)
+        whole = ProjectView(self.stored, self.project, UNRESTRICTED)
         existing: dict[str, Mapping[str, object]] = {
             "subnet": whole.subnets,
             "sg": whole.groups,
@@ -150,26 +150,26 @@ class ProjectView:
 
     def published_s(self, image: Image) -> float:
         """Return when an image's current version was published, or 0 if that is not known."""
-        stored = None if image.pool is None else self._stored.get(f"{IMAGES}{image.pool.name}/{image.name}")
+        stored = None if image.pool is None else self.stored.get(f"{IMAGES}{image.pool.name}/{image.name}")
         return 0.0 if stored is None else msgspec.json.decode(stored.value, type=CatalogEntry).created_s
 
     def claim(self) -> Txn:
         """Return what a transaction needs so that it cannot add to a project that is being deleted."""
-        return claim(self._stored, self.project, exclusive=False)
+        return claim(self.stored, self.project, exclusive=False)
 
     @cached_property
     def records(self) -> dict[str, Record]:
         prefix = prefix_of(self.project)
         return {
             key.removeprefix(prefix): msgspec.json.decode(kv.value, type=Record)
-            for key, kv in self._stored.items()
+            for key, kv in self.stored.items()
             if key.startswith(prefix)
         }
 
     @cached_property
     def record_bytes(self) -> dict[str, int]:
         """The stored size of each record."""
-        return {name: len(self._stored[prefix_of(self.project) + name].value) for name in self.records}
+        return {name: len(self.stored[prefix_of(self.project) + name].value) for name in self.records}
 
     def record(self, resource_id: str) -> Record:
         """Return a resource's record, or the one that it gets when it is first changed."""
@@ -196,7 +196,7 @@ class ProjectView:
     @cached_property
     def copies(self) -> Mapping[str, Copies]:
         """The replica records by disk."""
-        return replica_status.replica_status_in(self._stored).copies
+        return replica_status.replica_status_in(self.stored).copies
 
     @cached_property
     def instances(self) -> dict[str, Instance]:
@@ -264,7 +264,7 @@ class ProjectView:
             for name, record in known.items()
             if record.vm in by_uuid and record.problem
         }
-        for it in decode_snapshots(kv for key, kv in self._stored.items() if key.startswith(SNAPSHOTS)):
+        for it in decode_snapshots(kv for key, kv in self.stored.items() if key.startswith(SNAPSHOTS)):
             if it.uuid in by_uuid and not it.deleted:
                 own = known.get(it.name)  # A snapshot that this API has taken is named by its ID.
                 name = it.name if own is not None and own.vm == it.uuid else derived_id("snap", it.uuid, it.id)

@@ -19,6 +19,7 @@ from plasmacloud.common.network_model.projects import check_size
 from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms.associations import end_associations, record_associations
@@ -55,7 +56,7 @@ def _release_followers(state: NetworkState, name: str, txn: Txn) -> Txn:
     followers = [spec for spec in specs if spec is not None and name in spec.after and spec.name != name]
     for follower in followers[:MAX_FOLLOWERS]:
         key = records.VMS + follower.name
-        record = records.encode_record(replace(follower, after=tuple(it for it in follower.after if it != name)))
+        record = rewrite(state.view[key], replace(follower, after=tuple(it for it in follower.after if it != name)))
         txn = txn.when(mod_revision(key) == state.written_at(key)).then(put(key, record))
     return txn
 
