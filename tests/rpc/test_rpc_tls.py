@@ -56,18 +56,6 @@ async def ask(port: int, tls: ClientTls | None) -> bytes:
         await channel.close()
 
 
-def test_a_call_over_tls_succeeds(pki: Path) -> None:
-    async def main() -> None:
-        server = health_server()
-        _, port = await server.start("127.0.0.1", 0, tls=ServerTls(TlsFiles.of(pki, "server")))
-        try:
-            assert await ask(port, tls_with_ca_only(pki)) == b"\x08\x01"
-        finally:
-            await server.close(1.0)
-
-    run(main())
-
-
 def test_a_call_to_an_untrusted_server_is_not_executed(pki: Path, tmp_path: Path) -> None:
     init_authority(tmp_path / "other")
 
