@@ -66,6 +66,6 @@ class Writers:
 @contextmanager
 def load(cluster: ChainFire) -> Iterator[Writers]:
     with Writers(cluster.endpoints) as writers:
-        writers.wait_for(DEADLINE_S)
+        writers.wait_for(100)
         yield writers
-        writers.wait_for(DEADLINE_S)
+        writers.wait_for(100)

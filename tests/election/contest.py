@@ -98,6 +98,23 @@ async def until_fetched(server: PostgresServer, sql: str, *arguments: object, wh
     return await wait_until_async(lambda: server.fetch(sql, *arguments), what)
 
 
+async def wait_for_lock_requests(server: PostgresServer, election: str, node_id: str, count: int) -> None:
+    """Wait until the candidate has been seen to request the lock ``count`` times."""
+    session = await connect(server)
+    start_times: set[object] = set()
+
+    async def has_requested_enough() -> bool:
+        rows = await session.fetch(
+            "SELECT query_start FROM pg_stat_activity WHERE query LIKE '%leadership_wait($1)%' "
+            "AND application_name = $1",
+            f"election lock {election} {node_id}",
+        )
+        start_times.update(row[0] for row in rows)
+        return len(start_times) >= count
+
+    await wait_until_async(has_requested_enough, f"{node_id} has requested the lock {count} times")
+
+
 _opened: list[Any] = []
 
 

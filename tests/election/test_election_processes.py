@@ -1,6 +1,5 @@
 """Candidate processes are killed, stopped and frozen, which exercises PostgreSQL's session timeouts."""
 
-import asyncio
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,7 +7,18 @@ from pathlib import Path
 import msgspec
 import pytest
 from candidate_processes import CandidateProcesses
-from contest import EXPIRING, STEADY, connect, contend, contest, new_election, run, until_fetched, url_of
+from contest import (
+    EXPIRING,
+    STEADY,
+    connect,
+    contend,
+    contest,
+    new_election,
+    run,
+    until_fetched,
+    url_of,
+    wait_for_lock_requests,
+)
 
 from plasmacloud.election.epochs import channel
 from plasmacloud.election.leadership import Epoch
@@ -151,20 +161,7 @@ def test_waiting_leaves_no_errors_in_the_servers_log(server: PostgresServer) -> 
         election = new_election()
         async with contest(url_of(server), "a", "b", election=election) as (_, b):
             before = server.process.log_path.read_text()
-            session = await connect(server)
-            seen: set[object] = set()
-
-            async def asked() -> int:
-                rows = await session.fetch(
-                    "SELECT query_start FROM pg_stat_activity WHERE query LIKE '%leadership_wait($1)%' "
-                    "AND application_name = $1",
-                    f"election lock {election} b",
-                )
-                seen.update(row[0] for row in rows)
-                return len(seen)
-
-            while await asked() < 4:
-                await asyncio.sleep(0.05)
+            await wait_for_lock_requests(server, election, "b", 4)
             assert not b.leads
             assert "ERROR" not in server.process.log_path.read_text().removeprefix(before)
 

@@ -131,6 +131,7 @@ def test_an_unreachable_server_is_reported_and_retried() -> None:
 
 def test_an_unsupported_postgresql_version_is_refused() -> None:
     """The fake server only completes the handshake, as PostgreSQL 13."""
+    disconnected = asyncio.Event()
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         (length, code) = struct.unpack("!II", await reader.readexactly(8))
@@ -142,17 +143,20 @@ def test_an_unsupported_postgresql_version_is_refused() -> None:
             writer.write(b"S" + struct.pack("!I", len(body) + 4) + body)
         writer.write(b"R" + struct.pack("!II", 8, 0) + b"K" + struct.pack("!III", 12, 1, 1))
         writer.write(b"Z" + struct.pack("!I", 5) + b"I")
-        await reader.read()
-        writer.close()
+        try:
+            await reader.read()
+        finally:
+            writer.close()
+            disconnected.set()
 
     async def main() -> None:
         fake = await asyncio.start_server(greet, "127.0.0.1", 0)
         port = fake.sockets[0].getsockname()[1]
         try:
             assert "13.14" in await _refused(f"postgres://x:y@127.0.0.1:{port}/z", ServerTooOld)
+            await wait_until_async(disconnected.is_set, "the candidate has disconnected")
         finally:
             fake.close()
-            await asyncio.sleep(0.05)
 
     run(main())
 

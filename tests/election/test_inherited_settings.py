@@ -1,11 +1,10 @@
 """Settings inherited from the server, database or role either do not affect an election or are refused by name."""
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
 import pytest
-from contest import connect, contend, contest, new_election, new_server, run, url_of
+from contest import connect, contend, contest, new_election, new_server, run, url_of, wait_for_lock_requests
 
 from plasmacloud.election.backend import open_backend
 from plasmacloud.election.errors import ElectionRefused, ReadOnly, StaleEpoch
@@ -78,7 +77,7 @@ def test_inherited_settings_do_not_disturb_an_election(server: PostgresServer) -
         url, election = await role_with(server, "contended", **INHERITED, **limit(server)), new_election()
         async with contest(url, "a", "b", election=election) as (a, b):
             await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
-            await asyncio.sleep(1.0)  # b leaves the queue and enters it again
+            await wait_for_lock_requests(server, election, "b", 3)  # b leaves the queue and enters it again
             assert await a.candidate.resign(60.0)
             await wait_until_async(lambda: b.leads, "b leads")
             assert b.candidate.leadership.epoch == Epoch(1, 2)

@@ -16,7 +16,7 @@ def test_a_killed_leader_is_replaced_and_nothing_acknowledged_is_lost(cluster: C
         for _ in range(2):
             old = cluster.leader()
             cluster.kill(old)
-            writers.wait_for(DEADLINE_S)
+            writers.wait_for(50)
             cluster.start(old)
     writers.check(cluster.wait_converged())
 
@@ -31,7 +31,7 @@ def test_a_terminated_leader_transfers_leadership_and_exits_with_zero(
         before = old.log.count("leadership handed over")
         assert cluster.terminate(old, signum) == 0
         assert old.log.count("leadership handed over") == before + 1
-        writers.wait_for(DEADLINE_S)
+        writers.wait_for(50)
         cluster.start(old)
     writers.check(cluster.wait_converged())
     assert not writers.unknown, "a planned stop must leave no write with an unknown outcome"

@@ -32,7 +32,7 @@ from plasmacloud.storage.snapshot import write_snapshot
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_errors import UnsupportedFormat
 from plasmacloud.storage.wal_format import Identity
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 ONE = found_cluster("n1=127.0.0.1:11", "old")
 WRITTEN_BY_0_1_0 = bytes.fromhex(
@@ -131,7 +131,8 @@ def test_a_single_member_raises_the_version_unless_hold_version_is_set(tmp_path:
         member, listener = await started(config, environment())
         running = asyncio.create_task(member.run(stop := asyncio.Event()))
         await listener.serving.wait()
-        for _ in range(10):
+        await wait_until_async(lambda: member.machine.cluster.version >= until, "the version has risen")
+        for _ in range(10):  # The version must not rise any further.
             await asyncio.sleep(member.replica.leader_tasks.beat_s)
             if member.machine.cluster.version > until:
                 break

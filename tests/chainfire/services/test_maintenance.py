@@ -1,7 +1,6 @@
 """Maintenance as clients see it: physical compaction, snapshots on a full disk, and log retention."""
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,7 +27,7 @@ from plasmacloud.rpc.proto import rpc_pb2
 from plasmacloud.rpc.server.server import Server
 from plasmacloud.rpc.server.service import ServiceTable
 from plasmacloud.storage.wal_errors import DiskFull, WriteFailed
-from support.wait import DEADLINE_S, wait_until_async
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 T = TypeVar("T")
 
@@ -55,8 +54,7 @@ def test_a_physical_compaction_replies_only_after_the_history_is_removed() -> No
         write(host, 50)
         store = host.machine.store
         future = compact(channel, 40, physical=True)
-        while store.compaction is None:
-            threading.Event().wait(0.001)
+        wait_until(lambda: store.compaction is not None, "the compaction has begun")
         with pytest.raises(grpc.FutureTimeoutError):
             future.result(0.2)  # The compaction has not run yet.
         while not store.compact_step(7):

@@ -74,14 +74,22 @@ def test_a_download_that_ends_early_fails():
 
 
 def test_a_persistent_connection_that_the_server_closed_is_opened_again():
+    closed_by_client = asyncio.Queue()
+
+    async def serve(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(OK)
+        writer.write_eof()
+        closed_by_client.put_nowait(await reader.read())
+        writer.close()
+
     async def run():
-        async with server(OK) as (url, heads):
-            link = HttpLink("127.0.0.1", parse_url(url).port)
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as listener:
+            link = HttpLink("127.0.0.1", listener.sockets[0].getsockname()[1])
             for _ in range(3):
                 assert (await link.request("GET", "/", timeout=DEADLINE_S)).body == b"ok"
-                await asyncio.sleep(0.05)  # The next iteration of the loop sees that the connection was closed.
+                assert await asyncio.wait_for(closed_by_client.get(), DEADLINE_S) == b""
             link.drop()
-            assert len(heads) == 3
 
     asyncio.run(run())
 

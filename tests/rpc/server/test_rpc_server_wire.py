@@ -11,7 +11,7 @@ from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.errors import ErrorCode
 from plasmacloud.rpc.h2.frames import DATA, END_STREAM, HEADERS
 from plasmacloud.rpc.status import StatusCode
-from support.wait import DEADLINE_S, wait_until_async
+from support.wait import wait_until_async
 
 UNARY = "/test.Echo/Unary"
 
@@ -227,9 +227,7 @@ def test_resets_and_deadlines_cancel_handlers_and_later_replies_are_ignored() ->
         assert await wire.settle() == []
         wire.send(request(5, "/test.Echo/Keep", b"", (b"grpc-timeout", b"1m")))
         assert service.kept[1].deadline is not None
-        async with asyncio.timeout(DEADLINE_S):
-            while not (found := wire.taken()):
-                await asyncio.sleep(0.001)
+        found = await wait_until_async(wire.taken, "the deadline has passed")
         assert status(wire, found, 5) is StatusCode.DEADLINE_EXCEEDED
         assert service.kept[1].done
 
