@@ -70,7 +70,7 @@ def lose_drive(cluster: Cluster) -> None:
     # systemd stops the mount unit of a device that disappears. The unmount itself fails while files are open.
     host.run(f"systemctl stop {POOL}", check=False)
     expect(host.run(_SERVICE) == service, "the loss of a drive has stopped the service")
-    host.run(f"cp /etc/fstab fstab; echo '/dev/gone {POOL} ext4 nofail,x-systemd.device-timeout=5' >/etc/fstab")
+    host.run(f"cp /etc/fstab fstab; echo '/drives/gone {POOL} ext4 nofail' >/etc/fstab")
     host.reboot()
     host.retry("journalctl -b -u plasma | grep -m 1 'is probably not mounted'")
     wait_for("db1 to return to the machine without a drive", lambda: cluster.host_of("db1") is host)
