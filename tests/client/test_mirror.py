@@ -100,3 +100,15 @@ def test_mirror_revisions_increase_monotonically(store: Store) -> None:
         assert all(before < after for before, after in pairwise(revisions))
 
     run_with_client(store, work)
+
+
+def test_the_age_of_a_mirror_counts_from_the_last_response(store: Store) -> None:
+    async def work(client: Client) -> None:
+        clock = asyncio.get_running_loop().time
+        async with client.mirror(["age/"]) as mirror:
+            written_at = clock()
+            assert await mirror.reached((await client.put("age/key", "")).header.revision, DEADLINE_S)
+            seen_at = clock()
+            assert clock() - seen_at <= mirror.age_s <= clock() - written_at
+
+    run_with_client(store, work)

@@ -29,6 +29,7 @@ def clean_up(server):
 def test_a_move_keeps_the_writes_before_and_after_its_switch(crashes, monkeypatch, source, target):
     server = server_with_volume(crashes.root, source)
     volume = server.volume
+    (crashes.root / "home" / "trash").rmdir()
     # The move asks this under the write lock, after its preliminary syncs.
     monkeypatch.setattr(server.files.staged, "is_sealed", lambda: volume.write(CHUNK_BYTES, 1, b"b"))
     with crashes.recording("a..."):
@@ -122,3 +123,16 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, name
     crashes.verify(recover)
     if not others:
         crashes.verify_restarts(recover)
+
+
+def test_a_drive_that_returns_with_older_data_loses_its_change_log_permanently(crashes):
+    server = server_with_volume(crashes.root, "a")
+    server.files.write_note(shared=True, serial=server.files.notes.serial + 1)
+    log = server.volume.path.with_suffix(".changes")
+    (crashes.root / "a").rename(crashes.root / "away")
+    files = open_files(crashes.root / "home")
+    (crashes.root / "away").rename(crashes.root / "a")
+    with crashes.recording(True):
+        assert files.reattach("")
+        crashes.acknowledge(False)
+    crashes.verify(log.exists)

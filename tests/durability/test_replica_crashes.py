@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
-from disk_rig import DiskServer, first_bytes, open_files
+from disk_rig import SIZE, DiskServer, first_bytes, open_files
 
+from plasmacloud.base.boot_id import boot_id
 from plasmacloud.vmc.storage.replication.state import Adopt
 
 
@@ -70,3 +71,19 @@ def test_the_metadata_says_that_nothing_is_unflushed_only_when_that_is_true(cras
 
     server = asyncio.run(record())
     crashes.verify(recover)
+
+
+def test_a_server_that_stops_also_syncs_the_writes_of_its_killed_predecessor(crashes):
+    async def start_and_stop():
+        async with DiskServer(crashes.root) as server:
+            await server.disk.stop()
+            assert not server.files.notes.unflushed
+
+    files = open_files(crashes.root)
+    volume = files.create("", SIZE)
+    files.write_note(unflushed=(boot_id(), 1))
+    with crashes.recording("...."):
+        volume.write(0, 1, b"a")
+        asyncio.run(start_and_stop())
+        crashes.acknowledge("a...")
+    crashes.verify(lambda: first_bytes(volume.path))

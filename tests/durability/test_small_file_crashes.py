@@ -1,6 +1,8 @@
 """Keys, identities and settings survive a power cut, together with the directory entries that lead to them."""
 
+import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -8,6 +10,7 @@ from plasmacloud.base.files.durable_file import durable_file
 from plasmacloud.base.files.identity import accept_replacement, claim, claim_locally
 from plasmacloud.base.files.machine_roster import write_roster
 from plasmacloud.base.pki import init_authority, request_certificate
+from plasmacloud.cli.cluster import from_backup
 from plasmacloud.cli.cluster.from_backup import write_files
 from plasmacloud.cli.common.named_file import private_file
 from plasmacloud.cli.iam.audit import _Memory
@@ -18,9 +21,13 @@ from plasmacloud.cluster.endpoint_list import write_endpoints
 from plasmacloud.cluster.links.service import _write_addresses
 from plasmacloud.cluster.machine_file import write_machine
 from plasmacloud.cluster.supervisor import releases
+from plasmacloud.cluster.supervisor.halt import Halt, write_halt
+from plasmacloud.cluster.supervisor.supervisor import Supervisor
+from plasmacloud.guests.linux import cache
 from plasmacloud.iam.client.credentials import write_credentials
 from plasmacloud.operations.backup.encryption import make_key
 from plasmacloud.operations.maintenance import installation
+from plasmacloud.prismnet import membership
 from plasmacloud.prismnet.credentials import Credentials
 from plasmacloud.vmc.storage.rbd.pool_files import write_config
 
@@ -35,7 +42,35 @@ def probe_flushes(root):
     probe.write(SimpleNamespace(id="id", number=1))
 
 
+def install_unit(root):
+    with patch.multiple(systemd, DIRECTORY=root, check_systemd=Mock(), control=Mock(), write_extras=Mock()):
+        systemd.install_unit("text", "")
+
+
+def begin_restore(root):
+    results = {
+        "open_for_reading": SimpleNamespace(backups=AsyncMock(return_value=[])),
+        "choose": SimpleNamespace(name="backup", identity="store"),
+        "read_owner": "cluster",
+        "restore": None,
+    }
+    machine = SimpleNamespace(directory=root, name="n1", address="10.0.0.1")
+    with patch.multiple(from_backup, **{name: AsyncMock(return_value=result) for name, result in results.items()}):
+        from_backup.ClusterBackup("", None, None).restore_store(machine, None)
+
+
+def learn_network_databases(root):
+    config = SimpleNamespace(directory=root, name="n1", address="10.0.0.1", tls=None)
+    state = SimpleNamespace(hosts={}, central=membership.Central(voters={"n1": membership.Voter("10.0.0.1", False)}))
+    with patch.object(membership, "read_state", AsyncMock(return_value=state)):
+        asyncio.run(membership.Membership(config, None, Mock(status={})).step())
+
+
 WRITERS = {
+    "unit": install_unit,
+    "origin of a restore": begin_restore,
+    "network databases": learn_network_databases,
+    "halt request": lambda root: write_halt(root, Halt(), 1),
     "keys": lambda root: init_authority(root / "etc" / "pki"),
     "machine key": lambda root: request_certificate(root / "etc" / "pki", "n1"),
     "restored keys": lambda root: write_files(root / "etc" / "server.toml", {"pki/ca.key": b"key"}, authority=True),
@@ -83,6 +118,21 @@ def test_an_installed_release_is_complete_once_it_has_its_marker(crashes):
     with crashes.recording("installed again"):
         crashes.acknowledge(install("installed once"))
     crashes.verify(lambda: install("installed again"))
+
+
+def test_a_cached_guest_image_is_whole_or_absent(crashes, monkeypatch):
+    monkeypatch.setattr(cache, "build", lambda _, work, output, progress: (output / cache.DISK_FILE).write_text("disk"))
+    with crashes.recording(False):
+        cache._build_entry(None, entry := crashes.root / "entry", None)
+        crashes.acknowledge("disk")
+    crashes.verify(lambda: entry.exists() and (entry / cache.DISK_FILE).read_text())
+
+
+def test_a_supervisor_creates_its_state_directory_durably(crashes):
+    supervisor = SimpleNamespace(_directory=crashes.root / "lib" / "plasma", _log_bytes=0)
+    with crashes.recording(False), Supervisor._take_directory(supervisor):
+        crashes.acknowledge(True)
+    crashes.verify(supervisor._directory.exists)
 
 
 def test_an_interrupted_write_leaves_only_the_old_file(tmp_path):

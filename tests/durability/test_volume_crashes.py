@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
-from replica_rig import OPEN, checksum, write
+from replica_rig import OPEN, checksum, flip, write
 
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
 from plasmacloud.vmc.storage.rollback import restore_volume
 
@@ -168,3 +168,48 @@ def test_a_server_keeps_the_name_under_which_it_registers(crashes, files):
     with crashes.recording(False):
         crashes.acknowledge(files.directory.server_name())
     crashes.verify(lambda: path.exists() and files.directory.server_name())
+
+
+def test_the_first_checkpoint_and_the_checksums_of_resting_data_survive(crashes, files):
+    volume = files.group.volumes[""]
+    volume.path.with_suffix(".sums").touch()
+    with crashes.recording((0, 0)):
+        write(files.group, 0, b"a")
+        files.group.checkpoint()
+        crashes.acknowledge((1, 0))
+        checksum(volume)
+        crashes.acknowledge((1, 4))
+
+    def recover():
+        volume = open_files(crashes.root).group.volumes[""]
+        return len(volume.checkpoints()), len(volume.valid_checksums(range(4), SIZE))
+
+    crashes.verify(recover)
+
+
+def test_checksums_stay_invalid_after_another_program_has_edited_the_volume(crashes, files):
+    volume = files.group.volumes[""]
+    volume.grow(2 * REGION_BYTES)
+    write(files.group, 0, b"a")
+    checksum(volume)
+    flip(volume.path, 0)
+    os.utime(volume.path, ns=(0, volume.path.stat().st_mtime_ns + 10**9))
+    with crashes.recording({}):
+        write(open_files(crashes.root).group, REGION_BYTES, b"b")
+
+    def recover():
+        (volume := open_files(crashes.root).group.volumes[""]).file()
+        return volume.valid_checksums(range(1), volume.size_bytes)
+
+    crashes.verify(recover)
+
+
+@pytest.mark.parametrize("in_batch", [True, False])
+def test_a_write_waits_for_a_sync_when_the_backlog_is_full(crashes, files, monkeypatch, in_batch):
+    volume = files.group.volumes[""]
+    monkeypatch.setattr("plasmacloud.vmc.storage.engine.volume.BACKLOG_BYTES", 0)
+    with crashes.recording("...."):
+        write(files.group, 0, b"a")
+        write(files.group, 1, b"b") if in_batch else volume.write(1, 1, b"b")
+        crashes.acknowledge("a...")
+    crashes.verify(lambda: first_bytes(volume.path))

@@ -93,3 +93,15 @@ def test_a_log_survives_its_move_to_another_drive(crashes):
         return recovered(directory)
 
     crashes.verify(start)
+
+
+def test_an_append_survives_in_a_segment_whose_name_the_killed_process_had_not_synced(crashes, monkeypatch):
+    (crashes.root / "wal").mkdir()
+    with crashes.recording(0):
+        with monkeypatch.context() as patch:
+            patch.setattr(disk.OsDisk, "sync_directory", lambda *_: None)
+            recovered(crashes.root)
+        with opened(crashes.root) as wal:
+            wal.append_blocking(*HISTORY[0])
+            crashes.acknowledge(2)
+    crashes.verify(lambda: recovered(crashes.root).last_index)

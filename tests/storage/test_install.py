@@ -172,6 +172,17 @@ def test_a_crash_during_an_installation_leaves_the_old_member_or_the_new_one(tmp
     crashes.verify_restarts(start)
 
 
+def test_a_finished_installation_is_not_pending_again_after_a_crash(tmp_path: Path) -> None:
+    """The member could not start with that plan once it has compacted its log."""
+    crashes = CrashHarness(tmp_path)
+    make_member(crashes.root, 30, 40)
+    begin_install(crashes.root, make_snapshot(tmp_path, 100), identity=IDENTITY)
+    with crashes.recording(pending_install(crashes.root)):
+        finish_pending(crashes.root, segment_bytes=SEGMENT_BYTES)
+        crashes.acknowledge(None)
+    crashes.verify(lambda: pending_install(crashes.root))
+
+
 def test_a_damaged_snapshot_changes_nothing(tmp_path: Path, member: Path) -> None:
     snapshot = make_snapshot(tmp_path, 100)
     data = bytearray(snapshot.read_bytes())

@@ -46,7 +46,8 @@ def try_mutants(copy: Path, sites: Sequence[Site], tests: Sequence[str]) -> Verd
     file = copy / "verdicts"
     file.unlink(missing_ok=True)
     pytest = [sys.executable, "-m", "pytest", "-xqq", "--tb=native", "-p", "tools.mutation.plugin"]
-    options = [f"--mutants={[site.number for site in sites]}", f"--verdicts={file}", f"--basetemp={copy / 't'}"]
+    mutants = json.dumps({site.name: site.number for site in sites})
+    options = [f"--mutants={mutants}", f"--verdicts={file}", f"--basetemp={copy / 't'}"]
     if not run(["env", f"PYTHONPATH={copy}", *pytest, *options, *tests], _MODULE_S):
         raise SystemExit(f"mutation: {tests[0]} could not be run")
     verdicts = json.loads(file.read_text())
@@ -89,8 +90,6 @@ def main() -> int:
             if alive := [site for site in sites if site.file.startswith(tuple(sources)) and not verdicts.get(site)]:
                 # The fork server can only serve the process that started it, and each run is a new process.
                 verdicts |= try_mutants(Path(copy), alive, [tests, "--real-starts"])
-                for site in filter(verdicts.get, alive):
-                    print(f"detected: {site.name} by {verdicts[site]}", flush=True)
     listed = {pattern: reason for pattern, reason in settings["survivors"].items() if pattern.startswith(prefixes)}
     found = problems(sites, verdicts, listed)
     detected = sum(map(bool, verdicts.values()))

@@ -30,7 +30,7 @@ _failures: list[str] = []
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--mutants", type=json.loads, help="the numbers of the sites to remove")
+    parser.addoption("--mutants", type=json.loads, help="the number of each site to remove, by name")
     parser.addoption("--verdicts", type=Path, help="gets the failed test, or null, for each site that was reached")
 
 
@@ -56,7 +56,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
     if survey and survey[-1].failure:
         pytest.exit(f"a test fails without any mutation: {survey[-1].failure}", returncode=1)
     verdicts = {}
-    for site in session.config.getoption("mutants"):
+    for name, site in session.config.getoption("mutants").items():
         tests = tuple(each.test for each in sorted(survey, key=lambda each: each.seconds) if site in each.reached)
         if not tests:
             continue
@@ -64,6 +64,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
         if outcomes[-1].failure and run(tests[: len(outcomes)], None)[-1].failure:
             outcomes = run(tuple(range(max(tests) + 1)), site)  # These tests depend on the ones before them.
         verdicts[site] = session.items[outcomes[-1].test].nodeid if outcomes[-1].failure else None
+        if verdicts[site]:
+            print(f"detected: {name} by {verdicts[site]}", flush=True)
     verdicts_file.write_text(json.dumps(verdicts))
     return True
 

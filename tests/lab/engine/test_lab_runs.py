@@ -104,13 +104,21 @@ def test_the_canary_is_caught(tmp_path: Path) -> None:
         assert rpo["verdict"] == "FAIL"
         assert rpo["findings"][0].startswith("lost lab/")
         assert run.checks(name)["fault-landed"]["verdict"] == "PASS"
-        # Whether a write to a contended key is among the lost is left to chance; it is looked for in any case.
-        assert run.checks(name)["linearizable"]["verdict"] in ("PASS", "FAIL")
     lonely = run.checks("canary/quorum-loss")["none-acknowledged"]
     assert lonely["verdict"] == "FAIL"
     assert "was acknowledged by" in lonely["findings"][0]
     assert "lost lab/" in run.output
     run.reevaluate()
+
+
+@pytest.mark.extended
+def test_chainfire_loses_nothing_when_all_members_lose_their_unsynced_writes(tmp_path: Path) -> None:
+    if problem := syncs_problem():
+        pytest.skip(problem)
+    run = run_lab(tmp_path / "evidence", "power-loss", "--target", "chainfire", "--trials", "1")
+    assert {run.verdicts()[check] for check in ("fault-landed", "rpo", "linearizable")} == {"PASS"}
+    assert run.result()["lost"] == 0
+    assert run.result()["acknowledged"] > 50
 
 
 def test_a_store_that_writes_but_never_syncs_fails_a_power_cut(tmp_path: Path) -> None:

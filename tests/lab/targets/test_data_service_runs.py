@@ -9,7 +9,8 @@ pytestmark = [pytest.mark.extended, lab_timeout]
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("scenario", "check"), [("s3-sigv4", "forged-refused"), ("flaredb-node-failure", "loss-noticed")]
+    ("scenario", "check"),
+    [("s3-sigv4", "forged-refused"), ("s3-node-failure", "loss-noticed"), ("flaredb-node-failure", "loss-noticed")],
 )
 def test_a_scenario_finds_its_target_and_passes(tmp_path, scenario, check):
     run = run_lab(tmp_path / "evidence", scenario, "--trials", 1, "--rate", 10)

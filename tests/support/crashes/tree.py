@@ -103,6 +103,7 @@ def _blocks(descriptor):
 
 
 def _write(path, content):
+    os.chmod(path, 0o600)
     with open(path, "wb"):  # ext4 writes a truncated file out when it is closed, so it is still empty then.
         pass
     with open(path, "r+b") as file:

@@ -61,7 +61,10 @@ def test_the_reference_vm_keeps_its_data_and_serves_its_client_again(tmp_path, s
 
 @pytest.mark.extended
 def test_the_lab_notices_a_flush_that_does_not_reach_the_secondary(tmp_path):
-    """The storage servers are broken on purpose. If this passed, the scenario would prove nothing about flushes."""
+    """The storage servers are broken on purpose. If this passed, the scenario would prove nothing about flushes.
+
+    With background syncs, a trial can miss this defect. `tests/durability/test_replica_crashes.py` always finds it.
+    """
     (tmp_path / "sitecustomize.py").write_text(NO_FLUSH_ON_THE_SECONDARY)
     run = run_lab(tmp_path / "evidence", "vm-power-cut-all", "--trials", 1, status=1, env={"PYTHONPATH": str(tmp_path)})
     assert run.result()["lost"] > 0
