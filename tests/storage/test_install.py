@@ -1,4 +1,4 @@
-"""Installing a snapshot: whatever moment the power goes, the next start has the old state and log or the new."""
+"""Snapshot installation is atomic: after a power loss, the member has either the old or the new state and log."""
 
 import shutil
 from pathlib import Path
@@ -110,7 +110,7 @@ def test_a_snapshot_far_ahead_replaces_state_and_log_and_the_vote_stays(tmp_path
     wal.close()
 
 
-def test_a_snapshot_inside_the_log_keeps_the_entries_behind_it(tmp_path: Path, member: Path) -> None:
+def test_a_snapshot_inside_the_log_keeps_later_entries(tmp_path: Path, member: Path) -> None:
     begin_install(member, make_snapshot(tmp_path, 35), identity=IDENTITY)
     finish_pending(member)
     assert look(member) == Member(35, 35, 35, 40, HardState(2, 5, 35))
@@ -195,7 +195,7 @@ def test_a_damaged_snapshot_changes_nothing(tmp_path: Path, member: Path) -> Non
     assert look(member) == OLD
 
 
-def test_a_second_installation_waits_for_the_first(tmp_path: Path, member: Path) -> None:
+def test_a_second_installation_is_refused_while_one_is_pending(tmp_path: Path, member: Path) -> None:
     snapshot = make_snapshot(tmp_path, 100)
     begin_install(member, snapshot, identity=IDENTITY)
     with pytest.raises(BadInstall, match="not finished"):
@@ -209,7 +209,7 @@ def test_the_mark_must_be_that_of_the_snapshot(tmp_path: Path, member: Path) -> 
         begin_install(member, make_snapshot(tmp_path, 100), identity=IDENTITY, mark=LogMark(99, 2, b""))
 
 
-def test_an_older_snapshot_than_the_log_begins_with_is_refused(tmp_path: Path, member: Path) -> None:
+def test_a_snapshot_older_than_the_start_of_the_log_is_refused(tmp_path: Path, member: Path) -> None:
     wal = open_log(member)
     wal.mark_blocking(30, 2, b"")
     wal.close()
@@ -230,13 +230,13 @@ def test_the_directory_of_another_member_is_refused(tmp_path: Path, member: Path
         finish_pending(member)
 
 
-def test_nothing_is_decided_without_the_new_parts(member: Path) -> None:
+def test_an_installation_cannot_commit_without_its_new_files(member: Path) -> None:
     with pytest.raises(BadInstall, match=r"wal\.new is missing"):
         decide(member, Pending("x", (replacement("wal"),)))
     assert pending_install(member) is None
 
 
-def test_what_is_kept_aside_stays_until_it_is_forgotten(member: Path) -> None:
+def test_replaced_files_are_kept_until_they_are_explicitly_deleted(member: Path) -> None:
     for number in (1, 2):
         aside = free_aside(member, ("wal", "member.json"))
         assert aside == {"wal": f"wal.before-{number}", "member.json": f"member.json.before-{number}"}
@@ -244,7 +244,7 @@ def test_what_is_kept_aside_stays_until_it_is_forgotten(member: Path) -> None:
         (member / "member.json.new").write_text(str(number))
         decide(member, Pending("x", tuple(replacement(name, aside=aside[name]) for name in aside)))
         with pytest.raises(BadInstall, match="started but not finished"):
-            finish_pending(member)  # who starts a member does not change whose it is
+            finish_pending(member)  # A normal start must not change the directory's identity.
         finish_pending(member, change_owner=True)
         finish_pending(member)
         assert (member / "member.json").read_text() == str(number)
@@ -256,7 +256,7 @@ def test_what_is_kept_aside_stays_until_it_is_forgotten(member: Path) -> None:
     assert {path.name for path in member.iterdir()} == {"wal", "state", "member.json"}
 
 
-def test_a_damaged_or_foreign_decision_is_refused(member: Path) -> None:
+def test_a_damaged_or_newer_pending_install_file_is_refused(member: Path) -> None:
     (member / PENDING_NAME).write_text("{")
     with pytest.raises(Exception, match="cannot be read"):
         finish_pending(member)
@@ -323,7 +323,7 @@ def test_damage_is_found_by_the_inspection(member: Path) -> None:
         pass
 
 
-def test_a_log_of_another_owner_begins_behind_a_mark(tmp_path: Path) -> None:
+def test_a_log_can_be_created_at_a_given_mark_and_identity(tmp_path: Path) -> None:
     mark = LogMark(77, 3, b"alone")
     create_log(tmp_path / "wal", identity=OTHER, mark=mark, hard_state=HardState(3, 0, 77))
     wal = Wal.open(tmp_path / "wal", identity=OTHER)
