@@ -10,6 +10,7 @@ from plasmacloud.base.memory.oom_score import own_oom_score
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.controller.placement import Demand, HostCapacity, place
 from plasmacloud.vmc.host.agent.local_vms import LocalVms
+from plasmacloud.vmc.host.keeper import priority
 from plasmacloud.vmc.host.keeper.priority import rank_as_guest
 from plasmacloud.vmc.host.memory_reserve import default_reserve, guest_memory
 from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_record
@@ -24,6 +25,17 @@ def test_a_guest_ranks_below_its_host(tmp_path):
         assert int(Path(f"/proc/{guest.pid}/oom_score_adj").read_text()) >= min(1000, own_oom_score() + 200)
         if (autogroup := Path(f"/proc/{guest.pid}/autogroup")).exists():
             wait_until(lambda: "nice 10" in autogroup.read_text())
+
+
+def test_an_emulated_guest_yields_the_cpu_only_during_a_boot_storm(tmp_path, monkeypatch):
+    written = []
+    monkeypatch.setattr(priority, "BOOT_S", 0)
+    monkeypatch.setattr(priority, "_set_autogroup", lambda _descriptor, niceness: written.append(niceness))
+    guest = ManagedProcess("guest", ["sleep", "600"], log_path=tmp_path / "log")
+    with running(guest):
+        rank_as_guest(guest.pid, "tcg", booting=2)
+        rank_as_guest(guest.pid, "tcg", booting=3)
+        wait_until(lambda: written == ([10, 0] if Path("/proc/self/autogroup").exists() else []))
 
 
 def test_the_reserve_grows_with_the_host_and_its_vms():

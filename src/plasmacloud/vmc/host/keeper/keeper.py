@@ -30,7 +30,7 @@ from plasmacloud.vmc.host.keeper.lease_guard import LeaseGuard, has_time
 from plasmacloud.vmc.host.keeper.lease_holder import LeaseHolder
 from plasmacloud.vmc.host.keeper.line_socket import Disconnected, LineSocket
 from plasmacloud.vmc.host.keeper.log_relay import LogRelay
-from plasmacloud.vmc.host.keeper.priority import rank_as_guest
+from plasmacloud.vmc.host.keeper.priority import BOOT_S, rank_as_guest
 from plasmacloud.vmc.host.keeper.stop_deadline import StopDeadline
 from plasmacloud.vmc.host.protocol import GuestState
 
@@ -400,7 +400,8 @@ class Keeper:
             guest = Guest.start(order, self._data_dir, self._initial.lock, self._logs)
         except ProcessError as error:
             return str(error)
-        rank_as_guest(guest.process.pid, self._initial.accelerator)
+        booting = sum(it.state is GuestState.STARTING or boottime_s() < it.changed_s + BOOT_S for it in self._alive())
+        rank_as_guest(guest.process.pid, self._initial.accelerator, booting)
         if there is not None:
             there.forget()
         self._follow(guest)

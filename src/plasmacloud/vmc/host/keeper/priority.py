@@ -20,6 +20,9 @@ _GUEST_NICENESS = 10
 _EMULATED_NICENESS = 3
 """Emulated guests usually share a workstation with other work, and need the CPU even to keep their timers."""
 _GUEST_OOM_MARGIN = 200
+BOOT_S = 8.0
+"""How long the start of an emulated guest counts towards a boot storm, and how long it yields the CPU in one."""
+_BOOT_STORM_GUESTS = 3
 _AUTOGROUP_RETRY_S = 0.1
 _AUTOGROUP_ATTEMPTS = 600
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -44,26 +47,39 @@ def rank_as_agent(pid: int) -> None:
         os.setpriority(os.PRIO_PGRP, pid, 0)
 
 
-def rank_as_guest(pid: int, accelerator: str) -> None:
-    """Rank all threads of a new child, which leads its own session, below the roles."""
+def rank_as_guest(pid: int, accelerator: str, booting: int = 0) -> None:
+    """Rank all threads of a new child, which leads its own session, below the roles.
+
+    ``booting`` is the number of other guests that have just started. Emulating many firmwares at once would starve the
+    roles until their leases expire, so an emulated guest then yields for a while as much as a KVM guest always does.
+    """
     score = own_oom_score()
     set_oom_score(pid, 0 if score <= PROTECTED else min(1000, max(0, score) + _GUEST_OOM_MARGIN))
     niceness = _GUEST_NICENESS if accelerator == "kvm" else _EMULATED_NICENESS
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PGRP, pid, max(0, os.nice(0)) + niceness)
-    if accelerator == "kvm":
+    if accelerator == "kvm" or booting >= _BOOT_STORM_GUESTS:
         # Outside a CPU cgroup, Linux first divides the time among sessions; see "autogroup" in sched(7).
         with contextlib.suppress(OSError, RuntimeError):
             autogroup = os.open(f"/proc/{pid}/autogroup", os.O_WRONLY)
-            threading.Thread(target=_lower_autogroup, args=(autogroup,), name="autogroup", daemon=True).start()
+            threading.Thread(
+                target=_lower_autogroup, args=(autogroup, accelerator != "kvm"), name="autogroup", daemon=True
+            ).start()
 
 
-def _lower_autogroup(descriptor: int) -> None:
+def _lower_autogroup(descriptor: int, temporarily: bool) -> None:
     with contextlib.suppress(OSError):
-        for _ in range(_AUTOGROUP_ATTEMPTS):
-            try:
-                os.write(descriptor, b"%d" % _GUEST_NICENESS)
-                break
-            except BlockingIOError:  # Without root, the kernel accepts ten changes per second on the whole machine.
-                time.sleep(_AUTOGROUP_RETRY_S)
+        _set_autogroup(descriptor, _GUEST_NICENESS)
+        if temporarily:
+            time.sleep(BOOT_S)
+            _set_autogroup(descriptor, 0)
     os.close(descriptor)
+
+
+def _set_autogroup(descriptor: int, niceness: int) -> None:
+    for _ in range(_AUTOGROUP_ATTEMPTS):
+        try:
+            os.write(descriptor, b"%d" % niceness)
+            return
+        except BlockingIOError:  # Without root, the kernel accepts ten changes per second on the whole machine.
+            time.sleep(_AUTOGROUP_RETRY_S)
