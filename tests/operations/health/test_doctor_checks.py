@@ -91,3 +91,9 @@ def test_migration_at_a_host_stop_is_suggested_until_the_operator_has_chosen(hos
     host = msgspec.structs.replace(MACHINE, roles=(RoleReport(name="host", state="ready"),))
     facts = msgspec.structs.replace(WELL, machines=(host,) * hosts, lacks_host_stop_setting=is_unset)
     assert sum("--on-host-stop migrate" in advice.command for advice in run_checks(facts)) == findings
+
+
+def test_old_restarts_of_a_stable_role_are_not_reported() -> None:
+    machine = changed(MACHINE, roles=(RoleReport(name="host", state="ready", restarts=6, is_stable=True),))
+    advice = run_checks(DoctorInputs(now_s=0.0, machines=(machine,)))
+    assert "plasmarolerestarts" not in [each.runbook for each in advice]

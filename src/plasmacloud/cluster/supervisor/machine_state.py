@@ -28,6 +28,8 @@ class RoleReport(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     metrics: str = ""
     """The URL of the role's metrics page, or empty if it has none."""
+    is_stable: bool = False
+    """Whether the role has run for a day, so that its earlier ``restarts`` no longer indicate a problem."""
 
 
 class MachineState(msgspec.Struct, frozen=True, kw_only=True):

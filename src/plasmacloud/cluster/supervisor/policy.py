@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from plasmacloud.base.restart_policy import Ending, Restarts
 
+STABLE_S = 86_400.0
 START_WAIT_S = 60.0
 REFUSED_S = 60.0
 _STOPS_FIRST = "host"
@@ -117,6 +118,10 @@ class Supervision:
     def restarts(self, name: str) -> int:
         """Return how often a role was restarted after exiting unexpectedly."""
         return self._roles[name].count
+
+    def is_stable(self, name: str, now: float) -> bool:
+        """Return whether a role's current process has run for `STABLE_S`."""
+        return self._roles[name].running and now - self._roles[name].began_at >= STABLE_S
 
     # -- events -------------------------------------------------------------------------------------------------------
 

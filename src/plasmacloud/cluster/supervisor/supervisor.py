@@ -447,6 +447,7 @@ class Supervisor:
                     restarts=self._supervision.restarts(name),
                     problem=self._supervision.problem(name),
                     metrics=role.metrics,
+                    is_stable=self._supervision.is_stable(name, _now()),
                 )
                 for name, role in self._roles.items()
             ),

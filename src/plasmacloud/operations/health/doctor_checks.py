@@ -176,7 +176,7 @@ def _of_machines(facts: DoctorInputs) -> Iterator[Advice]:
         yield Advice(subject=name, says=says, command=f"plasma cluster leave {name}", runbook="machine-not-reporting")
     for machine in facts.machines:
         for role in machine.roles:
-            if role.restarts >= RESTARTS:
+            if role.restarts >= RESTARTS and not role.is_stable:
                 says = f"has restarted its {role.name} role {role.restarts} times: check its log"
                 yield Advice(
                     subject=machine.name, says=says, command="plasma cluster members", runbook="plasmarolerestarts"
