@@ -1,0 +1,27 @@
+"""A real store that has reached its quota is reported by `plasma status` and `plasma doctor`."""
+
+import asyncio
+
+from plasmacloud.client import Client
+from plasmacloud.cluster import records
+from plasmacloud.operations.api.examination import examine
+from plasmacloud.operations.health.overview import build_overview
+from plasmacloud.operations.health.snapshot_watcher import read_snapshot
+from support.store import ChainFire
+from support.wait import DEADLINE_S, wait_until
+
+
+def test_a_full_store_fails_the_verdict_and_no_machine_is_blamed_for_it(tmp_path):
+    async def judge(endpoints):
+        async with Client(endpoints, timeout=DEADLINE_S) as client:
+            return build_overview(await read_snapshot(client)).verdict, await examine(client, None)
+
+    with ChainFire(tmp_path, flags=["--quota-backend-bytes", "1MiB"]) as store, store.client() as client:
+        machine = records.MachineRecord(name="m", address="127.0.0.1", key="", roles=())
+        client.put(records.MACHINES + "m", records.encode(machine))
+        client.put("large", bytes(1_300_000))
+        wait_until(client.alarms, "the alarm")
+        verdict, advice = asyncio.run(judge(store.endpoints))
+    assert (verdict.level.value, verdict.why) == ("fail", f"the store is full on {store.nodes[0].name}")
+    assert any(each.down and each.runbook == "plasmastorefull" for each in advice)
+    assert not any("cluster leave" in each.command for each in advice)
