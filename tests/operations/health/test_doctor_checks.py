@@ -1,8 +1,12 @@
 """The doctor reports each upcoming problem with a remedy, and nothing on a healthy cluster."""
 
+import inspect
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
+from plasmacloud.cli.status.doctor import doctor
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.cluster.supervisor.machine_state import RoleReport
 from plasmacloud.operations.backup.records import Report
@@ -91,6 +95,15 @@ def test_migration_at_a_host_stop_is_suggested_until_the_operator_has_chosen(hos
     host = msgspec.structs.replace(MACHINE, roles=(RoleReport(name="host", state="ready"),))
     facts = msgspec.structs.replace(WELL, machines=(host,) * hosts, lacks_host_stop_setting=is_unset)
     assert sum("--on-host-stop migrate" in advice.command for advice in run_checks(facts)) == findings
+
+
+@pytest.mark.parametrize(("without_kvm", "exit_code"), [((), 0), (("h2",), 1)])
+def test_a_suggestion_is_printed_but_does_not_change_the_exit_code(without_kvm, exit_code, capsys):
+    host = changed(MACHINE, roles=(RoleReport(name="host", state="ready"),))
+    facts = changed(WELL, machines=(host, host), lacks_host_stop_setting=True, hosts_without_kvm=without_kvm)
+    settings = SimpleNamespace(output="table", run=lambda _: run_checks(facts))
+    assert inspect.unwrap(doctor.callback)(settings) == exit_code
+    assert "--on-host-stop migrate" in capsys.readouterr().out
 
 
 def test_old_restarts_of_a_stable_role_are_not_reported() -> None:

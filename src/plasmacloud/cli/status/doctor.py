@@ -25,7 +25,7 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
 
     Checks for ports that need no credentials, old or unverified backups, disks that are filling up, clock skew,
     certificates that are not being renewed, unfinished upgrades and crash-looping roles. It also includes the current
-    advice of `plasma status`. The exit code is 0 only if nothing is found.
+    advice of `plasma status`. The exit code is 0 only if no problem is found; a suggested setting is not a problem.
     """
     if bundle is not None:
         from plasmacloud.cli.status.bundle import write_bundle
@@ -43,4 +43,4 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
         click.echo("\n".join(advice_lines(found, runbooks=True)))
     else:
         click.echo("✓ Nothing to do")
-    return ExitCode.FAILED if found else ExitCode.OK
+    return ExitCode.OK if all(each.optional for each in found) else ExitCode.FAILED

@@ -102,7 +102,7 @@ def _memory(line: HostLine) -> str:
 def advice_lines(advice: Iterable[Advice], *, runbooks: bool = False) -> Iterator[str]:
     """Render each piece of advice, followed by its command and optionally its runbook."""
     for each in advice:
-        sign, colour = ("✕", "red") if each.down else ("!", "yellow")
+        sign, colour = ("✕", "red") if each.down else ("i", "cyan") if each.optional else ("!", "yellow")
         first, *rest = _wrapped(f"{sign} {safe(each.subject)} {safe(each.says)}", indent="  ")
         yield _styled(first[:1], colour) + first[1:]
         yield from rest

@@ -50,6 +50,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
 
     ``down``: something has already failed, rather than being at risk. ``cures``: the command fixes the problem, rather
     than showing details. ``runbook``: the anchor of the problem's section in docs/protect/monitoring-and-runbooks.md.
+    ``optional``: it is only a suggestion, which changes no exit code and sends no notification.
     """
 
     subject: str
@@ -58,6 +59,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True):
     down: bool = False
     cures: bool = False
     runbook: str = ""
+    optional: bool = False
 
 
 def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -> list[Advice]:

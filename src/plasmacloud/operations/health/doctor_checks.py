@@ -88,6 +88,7 @@ def _of_host_stops(facts: DoctorInputs) -> Iterator[Advice]:
             command="plasma cluster migration set --on-host-stop migrate",
             cures=True,
             runbook="reboots-shut-guests-down",
+            optional=True,
         )
 
 

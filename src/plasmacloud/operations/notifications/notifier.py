@@ -151,7 +151,8 @@ async def _notify(
     while not leadership.lost.is_set():
         now_s = time.monotonic()
         if now_s - examined_s >= _EXAMINE_S:
-            troubles, examined_s = run_checks(await gather_inputs(client, tls)), now_s
+            findings = run_checks(await gather_inputs(client, tls))
+            troubles, examined_s = [each for each in findings if not each.optional], now_s
         before = rules.told
         notices = rules.look(build_overview(follower.current()), troubles, now_s)
         if rules.told != before:
