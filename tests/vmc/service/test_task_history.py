@@ -30,6 +30,7 @@ from plasmacloud.common.tasks.records import (
     sanitize,
 )
 from plasmacloud.console.web.task_pages import tasks_panel
+from plasmacloud.vmc.controller.drain import lapse_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove, drain_key
 from plasmacloud.vmc.model.replica_status import REBALANCES
@@ -157,6 +158,19 @@ def test_a_drain_warns_if_it_restarted_a_guest(alike, state):
     cluster.drain("h1")
     cluster.record("drain", "h1", goals.DrainGoal(0, ("web",)))
     assert cluster.results() == [f"drain {state}", "evacuate succeeded"]
+
+
+def test_a_drain_fails_if_the_other_hosts_stay_away():
+    cluster = TrackedCluster()
+    for host in ("h2", "h3"):
+        cluster.lose(host)
+    cluster.drain("h1")
+    cluster.record("drain", "h1", goals.DrainGoal(0, ("web",)))
+    assert cluster.results() == []
+    assert cluster.tracker.has_deadlines
+    cluster.tracker.update(cluster.store.view, (), 10**18 + int(2 * lapse_s() * 1e9))
+    assert cluster.results() == ["drain failed"]
+    assert not cluster.tracker.has_deadlines
 
 
 def test_a_rebalance_ends_with_its_replica_sync():

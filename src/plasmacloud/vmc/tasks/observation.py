@@ -10,11 +10,15 @@ from plasmacloud.vmc.model.records import Record, decode_record
 
 
 class Observation(NamedTuple):
-    """A task's step or result. ``text`` goes into its log, whereas ``progress`` changes too often to be stored."""
+    """A task's step or result. ``text`` goes into its log, whereas ``progress`` changes too often to be stored.
+
+    ``is_stalled`` means that the task fails with ``text`` unless a lapsed lease returns soon.
+    """
 
     text: str = ""
     state: TaskState = TaskState.RUNNING
     progress: str = ""
+    is_stalled: bool = False
 
 
 def record_at(view: View, key: str, kind: type[Record]) -> Record | None:

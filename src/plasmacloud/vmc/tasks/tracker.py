@@ -13,6 +13,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import ClientError, Leadership, Txn
 from plasmacloud.common.tasks.records import OPEN, OpenTask, TaskRecord, TaskState
 from plasmacloud.common.tasks.store import commit, decode_all, saving
+from plasmacloud.vmc.controller.drain import lapse_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader, View
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
@@ -66,9 +67,15 @@ class Tracker:
         self._open: dict[str, OpenTask] = {}
         self._goals: dict[str, Goal] = {}
         self._finished: set[str] = set()  # Their open records may still be in the view.
+        self._stalled_since_ns: dict[str, int] = {}
         self._reader = InventoryReader()
         self._revision = revision
         self._is_following = False
+
+    @property
+    def has_deadlines(self) -> bool:
+        """Whether `update` must be called regularly, even if no key changes."""
+        return bool(self._stalled_since_ns)
 
     def update(self, view: View, keys: Sequence[str], now_ns: int) -> None:
         """Process a change of ``keys``. The first call passes all keys."""
@@ -109,6 +116,10 @@ class Tracker:
 
     def _advance(self, task_id: str, seen: Observation, now_ns: int) -> None:
         entry = self._open[task_id]
+        if not seen.is_stalled:
+            self._stalled_since_ns.pop(task_id, None)
+        elif now_ns - self._stalled_since_ns.setdefault(task_id, now_ns) >= 2 * lapse_s() * 1e9:
+            seen = Observation(seen.text, TaskState.FAILED)
         if seen.state is TaskState.RUNNING:
             if (logged := entry.with_line(seen.text, now_ns)) != entry:
                 self._open[task_id] = self.unsaved[task_id] = logged
@@ -122,6 +133,7 @@ class Tracker:
     def _forget(self, task_id: str) -> None:
         self._open.pop(task_id, None)
         self._goals.pop(task_id, None)
+        self._stalled_since_ns.pop(task_id, None)
 
     def mark_saved(self, view: View, entries: Sequence[OpenTask]) -> None:
         """Note that these versions of the tasks are in the store."""
@@ -151,18 +163,20 @@ async def _track(client: "Client", leadership: Leadership) -> None:
                 tracker.update(mirror.current, keys, time.time_ns())
             except Exception:  # A mirror's subscriber must not raise.
                 log.error("internal error while tracking tasks", exc_info=True)
-            if tracker.unsaved:
+            if tracker.unsaved or tracker.has_deadlines:
                 has_changes.set()
 
         mirror.subscribe(on_change)
         while True:
             await has_changes.wait()
             await asyncio.sleep(_PAUSE_S)
+            if tracker.has_deadlines:
+                on_change(())
             entries = list(tracker.unsaved.values())
             for first in range(0, len(entries), _TASKS_PER_TXN):
                 batch = entries[first : first + _TASKS_PER_TXN]
                 writes = (saving(entry, mirror.current.get(OPEN + entry.task.id)) for entry in batch)
                 if await commit(client, Txn().when(leadership.fence).then(*writes)):
                     tracker.mark_saved(mirror.current, batch)
-            if not tracker.unsaved:
+            if not (tracker.unsaved or tracker.has_deadlines):
                 has_changes.clear()

@@ -153,7 +153,8 @@ def observe_drain(view: View, inventory: Inventory, host: str, goal: DrainGoal) 
     problems = [f"{vm} keeps running on {host}: {reason}" for vm, reason in vms.staying.items()]
     problems += [f"{vm} is not running: {reason}" for vm, reason in vms.down.items()]
     if problems:
-        return Observation("; ".join(problems), TaskState.RUNNING if vms.unsettled else TaskState.FAILED)
+        text = "; ".join(problems)
+        return Observation(text, is_stalled=True) if vms.unsettled else Observation(text, TaskState.FAILED)
     placement = Placement(inventory, replica_status_in(view))
     disks = list(placement.on_host(host).values()) if drain.disks else []
     if moving := sorted(copies.vm for copies in disks if placement.is_misplaced(copies)):
