@@ -52,3 +52,19 @@ def test_a_stop_waits_until_its_guests_run_elsewhere_and_their_disks_have_anothe
     cluster.put(COPIES + copies.disk, copies)
     view = cluster.store.view
     assert remaining_work("h1", InventoryReader().read(view), replica_status_in(view), ["db"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("host", "phase", "exited", "expected"),
+    [
+        ("h1", Phase.STOPPING, [], Remaining(["db"], [], is_busy=True)),
+        ("h1", Phase.STOPPING, ["db"], Remaining(["db"], [], is_busy=False)),
+        ("h2", Phase.STOPPING, [], Remaining([], [], is_busy=False)),
+        ("h2", Phase.MIGRATING, [], Remaining(["db"], [], is_busy=True)),
+    ],
+)
+def test_a_shutdown_that_is_over_or_on_another_host_does_not_postpone_a_stop(host, phase, exited, expected):
+    cluster = Cluster(2)
+    cluster.put(OWNERS + "db", Owner(uuid="u", generation=2, phase=phase, host=host, next_host="h1"))
+    view = cluster.store.view
+    assert remaining_work("h1", InventoryReader().read(view), replica_status_in(view), [], exited) == expected

@@ -26,17 +26,22 @@ class Remaining(NamedTuple):
     is_busy: bool
 
 
-def remaining_work(host: str, inventory: Inventory, replicas: ReplicaStatus, earlier: Collection[str]) -> Remaining:
+def remaining_work(
+    host: str, inventory: Inventory, replicas: ReplicaStatus, earlier: Collection[str], exited: Collection[str] = ()
+) -> Remaining:
     """Return what keeps a host from stopping. ``earlier`` has the guests of the previous result.
 
     A guest counts until it runs on its next host. A disk in use counts while this machine has its only current replica
-    and another is catching up, as it does after the previous machine's reboot.
+    and another is catching up, as it does after the previous machine's reboot. A guest that has ``exited`` only waits
+    for the controller, which is not progress.
     """
     owners = {name: vm.owner for name, vm in inventory.vms.items() if vm.owner is not None and vm.owner.host}
     guests = [
         name
         for name, owner in owners.items()
-        if host in (owner.host, owner.next_host) or (name in earlier and owner.phase in (Phase.FENCING, Phase.STARTING))
+        if owner.host == host
+        or (owner.next_host == host and owner.phase is Phase.MIGRATING)
+        or (name in earlier and owner.phase in (Phase.FENCING, Phase.STARTING))
     ]
     stopping = {host, *(name for name, each in inventory.hosts.items() if each.stopping)}
     staying = {name for name, server in replicas.servers.items() if server.host not in stopping}
@@ -47,7 +52,7 @@ def remaining_work(host: str, inventory: Inventory, replicas: ReplicaStatus, ear
         if copies.vm in owners and copies.server in local and not (copies.backend or copies.deleted)
         if staying.isdisjoint(copies.complete) and not staying.isdisjoint(copies.holders)
     ]
-    is_busy = any(owners[name].phase in (Phase.MIGRATING, Phase.STOPPING) for name in guests)
+    is_busy = any(owners[name].phase in (Phase.MIGRATING, Phase.STOPPING) for name in guests if name not in exited)
     return Remaining(guests, [it.vm for it in disks], is_busy or any(it.joining in staying for it in disks))
 
 
@@ -61,7 +66,8 @@ async def follow_stop(host: str, client: Client, keeper: KeeperClient, registrat
     reader, before = InventoryReader(), Remaining([], [], is_busy=False)
     async with client.mirror([COPIES, HOSTS, OWNERS, SERVERS]) as mirror:
         while True:
-            left = remaining_work(host, reader.read(mirror.view), replica_status_in(mirror.view), before.guests)
+            exited = {guest.vm for guest in keeper.view.guests if guest.state is protocol.GuestState.ENDED}
+            left = remaining_work(host, reader.read(mirror.view), replica_status_in(mirror.view), before.guests, exited)
             if not (left.guests or left.disks):
                 break
             if (left.guests, left.disks) != (before.guests, before.disks):
