@@ -31,7 +31,7 @@ class Workload:
         await rig.plasma(_CLIENT, "image", "import", image, "--as", "guest")
         for vm, host in VMS.items():
             await rig.plasma(_CLIENT, "vm", "launch", "guest", vm, "--memory", "128MiB", "--within", "3m")
-            if vm not in await self.guests_on(host):
+            if (await rig.ask(_CLIENT, "vm", "show", vm))["host"] != host:
                 await rig.plasma(_CLIENT, "vm", "migrate", vm, "--to", host, "--within", "3m")
         output = await rig.plasma(_CLIENT, "s3", "user", "add", "ann", "-o", "json")
         keys = msgspec.json.decode(output[output.index("{") : output.rindex("}") + 1])
