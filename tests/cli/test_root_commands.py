@@ -103,7 +103,7 @@ def test_the_version_flag_prints_the_version_and_ignores_the_environment(
     plasma: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert plasma("--version").stdout == f"plasma {__version__}\n"
-    monkeypatch.setenv("PLASMA_VERSION", "1")  # somebody's own variable
+    monkeypatch.setenv("PLASMA_VERSION", "1")  # An unrelated variable must not act as --version.
     assert "Commands:" in plasma("--help").stdout
 
 

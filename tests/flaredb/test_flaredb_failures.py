@@ -90,7 +90,7 @@ def test_samples_survive_splits_merges_disk_loss_corruption_and_salvage(tmp_path
         cluster.servers["n4"].kill()
         assert cluster.write([({"__name__": "alone"}, 1, 1)])[0] == 503
 
-        cluster.servers["n1"].kill()  # and the others are lost for good
+        cluster.servers["n1"].kill()  # The other servers are permanently lost.
         cluster.store.start()
         cluster.run("flaredb", "salvage", tmp_path / "n1", tmp_path / "saved")
         cluster.run("flaredb", "tenant", "delete", "default", "--yes")

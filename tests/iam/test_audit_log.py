@@ -107,7 +107,7 @@ def test_changes_and_refusals_are_logged_with_user_action_and_address(site: Site
         "log in",
         "make bob operator of default",
     }
-    assert "make bob operator of default" in site.ann.does("iam", "log"), "that command goes on as ever"
+    assert "make bob operator of default" in site.ann.does("iam", "log"), "the change log still works"
 
 
 def test_the_audit_log_contains_no_secrets(site: Site) -> None:

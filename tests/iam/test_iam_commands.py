@@ -229,14 +229,14 @@ def test_replacing_the_signing_keys_revokes_tokens_but_keeps_sessions(ann: User,
     assert bob.plasma("token", "replace-keys").exit_code == ExitCode.NOT_EXECUTED
     ann.does("token", "replace-keys")
     wait_until(lambda: bob.call("GET", "/v1/whoami") == 401, "the old token is refused")
-    assert bob.does("whoami") == "bob\n", "his login goes on, with a new token"
+    assert bob.does("whoami") == "bob\n", "the session continues with a new token"
     assert bob.does("token", "show") != before
 
 
 def test_a_reused_refresh_token_ends_the_session(ann: User, bob: User, server: IamServer) -> None:
     path = bob.directory / "plasma" / "credentials.json"
     stolen = json.loads(path.read_text()) | {"expires_s": 0}
-    for _ in range(2):  # he goes on: what was stolen is two tokens old
+    for _ in range(2):  # After two renewals, the stolen token is too old for a retry.
         path.write_text(json.dumps(json.loads(path.read_text()) | {"expires_s": 0}))
         bob.does("whoami")
     renewed = json.loads(path.read_text())

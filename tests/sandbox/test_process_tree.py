@@ -12,7 +12,7 @@ def start_orphan():
     return int(subprocess.check_output(["sh", "-c", "sleep 60 >&- & echo $!"], timeout=DEADLINE_S))
 
 
-def test_orphans_are_adopted_only_until_the_end():
+def test_ending_the_subreaper_removes_its_orphans_and_adopts_no_more():
     orphans = Orphans(set())
     running, exited = start_orphan(), start_orphan()
     os.kill(exited, signal.SIGKILL)

@@ -75,7 +75,7 @@ def test_a_quiet_disk_is_stalled_only_while_a_request_is_pending(connection, que
     assert tracker.stall == ""
 
 
-def test_the_kernel_shows_a_request_without_a_reply():
+def test_socket_statistics_reveal_an_unanswered_disk_request():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
 
         def connection():

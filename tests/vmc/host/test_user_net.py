@@ -53,7 +53,7 @@ def test_loopback_destinations_are_blocked_in_every_notation(protocol):
     assert not passes(frame("10.0.5.2", 7360, protocol), "10.0.5.0/24")
 
 
-def test_a_port_cannot_be_disguised():
+def test_ip_options_and_fragments_do_not_bypass_the_port_filter():
     assert not passes(frame("10.0.2.2", 7360, options=struct.pack(">HH", 0, 67)))
     assert not passes(frame("10.0.2.2", 67, fragment=1))
     assert not passes(frame("10.0.2.2", 67, fragment=0x2000))

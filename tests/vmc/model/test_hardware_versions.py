@@ -34,7 +34,7 @@ def protection(cluster: Cluster) -> tuple[bool, str]:
     return found.protected, found.why
 
 
-def test_a_record_of_0_2_means_version_1() -> None:
+def test_a_record_of_release_0_2_has_hardware_version_1() -> None:
     assert decode_record(b'{"name":"a","uuid":"u","image":"ticker"}', VmSpec).hardware == 1
 
 

@@ -131,6 +131,8 @@ async def test_a_user_of_two_projects_sees_both_in_every_list_unless_one_is_sele
     await cloud.ok("root", "PUT", "/v1/vms/hidden-db?wait=50s", VM)
     await cloud.ok("root", "PUT", "/v1/vms/hidden-big", VM | {"memory_mib": 5000})
     await cloud.client.put(iam.PROJECTS + "hidden", msgspec.json.encode(iam.Project(name="hidden")))
+    with mock.patch.dict(IMAGES, {"hidden@third": 1}):
+        await cloud.advertise()
     binding = iam.Binding(project="zebra", subject="ann", role=iam.Role.VIEWER)
     await cloud.client.put(binding.key, msgspec.json.encode(binding))
     await cloud.client.put(iam.CHANGES, b"0")

@@ -49,7 +49,7 @@ async def stopped_vm(client):
 
 
 @pytest.mark.parametrize("lost_answers", [0, 1])
-def test_every_record_and_reference_follows_the_name(vm_store, lost_answers):
+def test_a_rename_updates_every_record_and_reference(vm_store, lost_answers):
     async def work(client):
         before = await stopped_vm(client)
         await vms.launch(client, "ticker", "proxy", after=["web"])

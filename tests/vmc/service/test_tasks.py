@@ -31,7 +31,7 @@ def test_a_migration_is_one_task_to_its_end_and_cannot_be_cancelled_once_it_is_c
     assert seen == [{"drain/h1": True}, {"drain/h1": True, "migrate/a": True}, {"migrate/a": False}, {}]
 
 
-def test_a_start_that_finds_no_room_is_listed_watched_and_cancelled(plane, vm_store) -> None:
+def test_a_start_without_capacity_is_listed_watched_and_cancelled(plane, vm_store) -> None:
     def plasma(*words):
         return invoke("--endpoints", vm_store.address, *words)
 

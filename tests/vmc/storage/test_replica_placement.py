@@ -103,7 +103,7 @@ def test_a_clone_is_created_on_a_replica_of_the_original():
     assert pool.best("clone")[0] == "c"
 
 
-def test_without_the_image_the_holder_of_the_pool_record_reports_it():
+def test_a_disk_whose_image_no_server_has_goes_to_the_server_that_advertises_the_pool():
     pool = Pool("")
     for name in "abc":
         pool.server(name, images=())
