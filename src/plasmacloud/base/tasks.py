@@ -16,6 +16,15 @@ async def run_until_first_ends(*work: Coroutine[Any, Any, object]) -> None:
         task.result()
 
 
+async def run_all(*work: Coroutine[Any, Any, object]) -> None:
+    """Run the coroutines concurrently. If one raises, cancel the others and propagate its exception unwrapped."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        await cancel_all(*tasks)
+
+
 async def cancel_all(*tasks: asyncio.Future[Any]) -> None:
     """Cancel the tasks and wait for them to finish, ignoring their exceptions."""
     for task in tasks:

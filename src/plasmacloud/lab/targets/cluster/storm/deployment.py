@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import shutil
-import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 from enum import Flag, auto
@@ -73,6 +72,9 @@ def unavailable_equipment() -> dict[Equipment, str]:
 class Deployment:
     """Three or four machines in namespaces, whose `plasma` runs on the interpreter ``python``."""
 
+    storage_workers = 2
+    """Two workers also exercise the relay between them."""
+
     def __init__(
         self,
         directory: Path,
@@ -121,8 +123,7 @@ class Deployment:
         plans = []
         for name in self.names:
             tables = roles(*self._roles[name])
-            if python == sys.executable:  # Earlier releases lack the key. Two workers also exercise the relay.
-                tables["pool"] = {"workers": 2}
+            tables["pool"] = {"workers": self.storage_workers}
             if "backup" in tables:
                 tables["backup"] = {"to": self.backups}
             drives = {"PLASMA_POOL_SERVE_DRIVE": f"ssd:{self.pool(name)},hdd:{self.hdd(name)}"}

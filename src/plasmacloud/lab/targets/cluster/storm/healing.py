@@ -26,13 +26,16 @@ async def machines_return(storm: Storm) -> None:
         return "; ".join(storm.deployment.problems())
 
     await storm.faults_end()
-    await storm.require("healing/role-down", problem, BOOT_S)
+    await storm.require("healing/role-down", problem, BOOT_S, local=True)
 
 
-async def heal(storm: Storm) -> None:
-    """Wait until the cluster is whole, and run the commands that it recommends. Raises `RoundFailed`."""
+async def heal(storm: Storm, since_s: float | None = None) -> None:
+    """Wait until the cluster is whole, and run the commands that it recommends. Raises `RoundFailed`.
+
+    Every running guest must have written after ``since_s``, by default after the machines have returned.
+    """
     await machines_return(storm)
-    healing = _Healing(storm)
+    healing = _Healing(storm, since_s)
     problem = await storm.persisting(healing.problem)
     if problem and healing.applied:
         problem = await storm.persisting(healing.problem)
@@ -45,9 +48,10 @@ async def heal(storm: Storm) -> None:
 class _Healing:
     """One wait for the cluster. ``rule`` classifies the latest problem."""
 
-    def __init__(self, storm: Storm) -> None:
+    def __init__(self, storm: Storm, since_s: float | None) -> None:
         self.rule = ""
         self.began_s = storm.now_s()
+        self._since_s = since_s or self.began_s
         self.applied: set[str] = set()
         self._storm = storm
         self._recommended_s: dict[str, float] = {}
@@ -82,7 +86,7 @@ class _Healing:
         reason = f" ({status['reason']})" if status["reason"] else ""
         if status["state"] != wanted_state(vm):
             return f"healing/vm-{status['state']}", f"is {status['state']}{reason}"
-        if status["state"] == RUNNING and not self._storm.has_written(vm["uuid"], self.began_s):
+        if status["state"] == RUNNING and not self._storm.has_written(vm["uuid"], self._since_s):
             return "healing/vm-stalled" if reason else "truth/no-progress", f"is running, but writes nothing{reason}"
         if replicas is None:  # A VM that has never run may have no disk yet.
             return None

@@ -119,8 +119,13 @@ class Storm:
         await asyncio.gather(*self.faults)
         self.faults.clear()
 
-    async def persisting(self, problem: Callable[[], Awaitable[str]], seconds: float | None = None) -> str:
-        """Poll until there is no problem. Return an empty string, or the problem that remains at the deadline."""
+    async def persisting(
+        self, problem: Callable[[], Awaitable[str]], seconds: float | None = None, *, local: bool = False
+    ) -> str:
+        """Poll until there is no problem. Return an empty string, or the problem that remains at the deadline.
+
+        The pauses grow to spare the cluster, unless the test is ``local`` and sends no request.
+        """
         left_s, pause_s = seconds or self.deadline_s, _POLL_S
         while True:
             is_last, began_s = left_s < 0, time.monotonic()
@@ -132,11 +137,13 @@ class Storm:
                 return text
             await asyncio.sleep(pause_s)
             left_s -= (time.monotonic() - began_s) / _slowdown()
-            pause_s = min(pause_s * 1.3, _SLOWEST_POLL_S)
+            pause_s = _POLL_S if local else min(pause_s * 1.3, _SLOWEST_POLL_S)
 
-    async def require(self, rule: str, problem: Callable[[], Awaitable[str]], seconds: float | None = None) -> None:
+    async def require(
+        self, rule: str, problem: Callable[[], Awaitable[str]], seconds: float | None = None, *, local: bool = False
+    ) -> None:
         """Wait until there is no problem, or record a finding and raise `RoundFailed`."""
-        self.journal.check(rule, text := await self.persisting(problem, seconds))
+        self.journal.check(rule, text := await self.persisting(problem, seconds, local=local))
         if text:
             raise RoundFailed
 

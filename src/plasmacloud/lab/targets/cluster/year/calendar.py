@@ -6,6 +6,7 @@ from typing import Final
 
 MONTHS: Final = 12
 PATCH_DAY, TURNOVER, SNAPSHOTS, TRIM, BACKUPS = MONTHLY = "patch-day", "turnover", "snapshots", "trim", "backups"
+_STAGES: Final = ((PATCH_DAY,), (SNAPSHOTS, TRIM), (TURNOVER, BACKUPS))
 """The patch day precedes the others, so that the processes have done a month's work when they are measured."""
 YEARLY: Final = {"replace-machine": 2, "replace-drive": 4, "restore-vm": 7, "ups-shutdown": 10}
 """The month of each event. Replacements come early, because they would erase what has accumulated on a machine."""
@@ -15,7 +16,12 @@ PARTS: Final = (*MONTHLY, *YEARLY, POWER_CUT, REFERENCE_VM)
 """What ``--only`` can select."""
 
 
+def stages_of(month: int, months: int, parts: Collection[str]) -> list[list[str]]:
+    """Return a month's events in groups that happen at the same time. A run of any length has each yearly one once."""
+    yearly = ((event,) for event, due in YEARLY.items() if math.ceil(due * months / MONTHS) == month)
+    return [events for stage in (*yearly, *_STAGES) if (events := [event for event in stage if event in parts])]
+
+
 def events_of(month: int, months: int, parts: Collection[str]) -> list[str]:
-    """Return a month's events, without the final power cut. A run of any length has each yearly event once."""
-    yearly = (event for event, due in YEARLY.items() if math.ceil(due * months / MONTHS) == month)
-    return [event for event in (*yearly, *MONTHLY) if event in parts]
+    """Return a month's events, without the final power cut."""
+    return [event for stage in stages_of(month, months, parts) for event in stage]

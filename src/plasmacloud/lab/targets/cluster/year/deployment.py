@@ -19,7 +19,6 @@ _SETTINGS: Final = {
     # This exceeds the changes of one month, so no store member lives long enough to see a whole history.
     "PLASMA_CHAINFIRE_SERVE_HISTORY_LIMIT": "2MiB",
     "PLASMA_POOL_SERVE_OVERCOMMIT": "10000",  # The reference VM has a thin volume of 1 TiB.
-    "PLASMA_POOL_SERVE_WORKERS": "auto",
     "PLASMA_HOST_RUN_CPUS": "32",
     "PLASMA_HOST_RUN_STOP_TIMEOUT": "60s",
 }
@@ -37,6 +36,8 @@ def next_bug_fix_release(program: bytes) -> tuple[bytes, str]:
 
 class YearDeployment(Deployment):
     """Three machines, each of which has its pool on an in-memory drive of ``drive_bytes``."""
+
+    storage_workers = 1
 
     def __init__(self, directory: Path, drive_bytes: int, lease_s: int, *, has_backups: bool) -> None:
         unused_roles = ("objects", "metrics", *(() if has_backups else ("backup",)))

@@ -46,15 +46,18 @@ async def patch_day(year: Year) -> None:
             storm.journal.check("truth/qemu-version", await storm.persisting(outdated))
         guests, began_s = [vm for vm in storm.disks if year.host_of(vm) == machine], time.monotonic()
         await reboot(storm, machine)
-        await storm.require("healing/return", partial(_absent, year, machine, guests))
-        await heal(storm)
+        booted_s = storm.now_s()
+        await storm.require("healing/return", partial(_absent, year, machine, guests), local=True)
+        await heal(storm, booted_s)
         year.observations.reboots_ms.append((time.monotonic() - began_s) * 1000)
     await storm.require("healing/certificate", unrenewed)
     year.observations.reach(CERTIFICATE)
 
 
 async def _absent(year: Year, machine: str, guests: list[str]) -> str:
-    absent = ", ".join(vm for vm in guests if year.host_of(vm) != machine)
+    """Name the guests that have not returned. Of each anti-affinity group, only one has to."""
+    groups = {year.group_of(vm) for vm in guests if year.host_of(vm) == machine}
+    absent = ", ".join(vm for vm in guests if year.group_of(vm) not in groups)
     return absent and f"these guests have not returned to {machine} after its reboot: {absent}"
 
 

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from plasmacloud.base.tasks import run_all
 from plasmacloud.guests.scribe import SLOW_BOOT_SECTOR
 from plasmacloud.lab.targets.cluster.storm.api import Api, Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
@@ -88,30 +89,30 @@ class YearRig(DeploymentRig):
         await restraint.judge()
         for month in range(1, self.plan.trials + 1):
             self._journal.round = self.progress.trial = month
-            for event in calendar.events_of(month, self.plan.trials, parts):
-                await self._run_event(year, event, restraint)
+            for events in calendar.stages_of(month, self.plan.trials, parts):
+                await self._run_stage(year, events, restraint)
             self._begin("audit")
             await audit_contents(year.storm)
             await measure_usage(year, store)
             await restraint.judge()
             self.workload.rounds += 1
         if calendar.POWER_CUT in parts:
-            await self._run_event(year, calendar.POWER_CUT, restraint)
+            await self._run_stage(year, [calendar.POWER_CUT], restraint)
         self._begin("final audit")
         await audit_contents(year.storm)
         if year.reference is not None:
             await year.reference.audit()
         await delete_everything(year.storm)
 
-    async def _run_event(self, year: Year, event: str, restraint: Restraint) -> None:
-        self._begin(event)
+    async def _run_stage(self, year: Year, events: list[str], restraint: Restraint) -> None:
+        self._begin(" and ".join(events))
         began_s = time.monotonic()
-        await _EVENTS[event](year)
+        await run_all(*(_EVENTS[event](year) for event in events))
         await heal(year.storm)
         await restraint.judge()
         if year.reference is not None:
             await year.reference.slow_down()
-        year.observations.events.append(Event(year.month, event, round(time.monotonic() - began_s, 1)))
+        year.observations.events += [Event(year.month, it, round(time.monotonic() - began_s, 1)) for it in events]
 
     def _begin(self, activity: str) -> None:
         self.progress.doing = activity

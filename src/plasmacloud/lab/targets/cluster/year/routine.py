@@ -3,6 +3,7 @@
 import asyncio
 from typing import Final
 
+from plasmacloud.base.tasks import run_all
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import IMAGE
 from plasmacloud.lab.targets.cluster.storm.operations.backups import define_job, restore, run_job
@@ -17,7 +18,6 @@ from plasmacloud.lab.targets.cluster.year.state import Year
 
 _TAG: Final = "important"
 _KEPT_BACKUPS: Final = 2
-_GROUP_SIZE: Final = 3
 _ONE_VOLUME, _TWO_VOLUMES, _THREE_REPLICAS = 200, 0, 210
 """Variants of `launch_vm`."""
 _FIRST_SNAPSHOT, _SECOND_SNAPSHOT = 0, 20
@@ -30,13 +30,7 @@ async def populate(year: Year) -> None:
     await create_project(storm)
     quota = len(year.visitors(0)) + (year.reference is not None)
     await change(storm, f"PATCH /v1/quotas/{PROJECT}", {"vms": quota}, {f"project/{PROJECT}/quota": quota})
-    if year.reference is not None:
-        await year.reference.launch(_TAG)
-    for number, vm in enumerate(year.residents):
-        is_important = vm in year.important
-        variant = _TWO_VOLUMES if is_important else _THREE_REPLICAS if number % 5 == 2 else _ONE_VOLUME
-        labels = {"spread": f"tier{number // _GROUP_SIZE}", "tags": [_TAG] if is_important else []}
-        await launch_vm(storm, Step(1, "launch", vm, variant=variant), labels=labels)
+    await run_all(_launch_residents(year), *([year.reference.launch(_TAG)] if year.reference else []))
     await _launch_visitors(year, 0)
     await heal(storm)
     if year.reference is not None:
@@ -45,6 +39,14 @@ async def populate(year: Year) -> None:
         await heal(storm)
     for machine in year.deployment.names:
         await asyncio.to_thread(year.deployment.fill_drive, machine)
+
+
+async def _launch_residents(year: Year) -> None:
+    for number, vm in enumerate(year.residents):
+        is_important = vm in year.important
+        variant = _TWO_VOLUMES if is_important else _THREE_REPLICAS if number % 5 == 2 else _ONE_VOLUME
+        labels = {"spread": year.group_of(vm), "tags": [_TAG] if is_important else []}
+        await launch_vm(year.storm, Step(1, "launch", vm, variant=variant), labels=labels)
 
 
 async def _launch_visitors(year: Year, month: int) -> None:

@@ -39,6 +39,10 @@ class Year:
         """Return the guests that live for one month. Their names never return, so whatever they leave accumulates."""
         return [f"job{month}x{number}@{PROJECT}" for number in range(max(1, self.storm.plan.clients // 10))]
 
+    def group_of(self, vm: str) -> str:
+        """Return a resident's anti-affinity group, which has one VM for each host. Any other VM is on its own."""
+        return f"tier{self.residents.index(vm) // len(self.deployment.names)}" if vm in self.residents else vm
+
     def host_of(self, vm: str) -> str:
         """Return the host on whose console a guest has last reported a write."""
         return self.storm.consoles.guest(self.storm.disks[vm].uuid).host

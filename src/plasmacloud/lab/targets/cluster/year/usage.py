@@ -13,7 +13,7 @@ from plasmacloud.lab.targets.cluster.year.deployment import BALLAST, YearDeploym
 from plasmacloud.lab.targets.cluster.year.state import Year
 from plasmacloud.lab.targets.cluster.year.store_usage import StoreMeter
 
-_IDLE_S: Final = 5.0
+_IDLE_S: Final = 4.0
 
 
 class _Process(NamedTuple):

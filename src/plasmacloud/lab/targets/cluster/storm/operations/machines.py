@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
+from plasmacloud.base.tasks import run_all
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     PAUSED,
@@ -96,7 +97,7 @@ async def switch_off(storm: Storm, *machines: str) -> None:
         await storm.deployment.power_off([machine])
 
     storm.journal.write(f"    stopping {', '.join(machines)}")
-    await asyncio.gather(*map(stop, machines))
+    await run_all(*map(stop, machines))
 
 
 async def _resume_guests(storm: Storm) -> None:
@@ -154,7 +155,7 @@ async def dead(storm: Storm, machine: str) -> AsyncIterator[Outage]:
         outage = Outage(time.monotonic(), await storm.deployment.power_off([machine]), {})
         storm.journal.write(f"    {outage.proof}")
         since_s = storm.now_s() + 1
-        await storm.require("truth/may-die", stalled)
+        await storm.require("truth/may-die", stalled, local=True)
         yield outage
 
 

@@ -197,9 +197,7 @@ async def _accept_restored_settings(storm: Storm, latest: dict[str, Replicas], n
 
 
 async def _adopt_orphans(storm: Storm, disks: list[Disk]) -> None:
-    """Adopt the VMs that were created after the backup. Release 0.3.0 cannot do that."""
-    if not (await insist(storm, "GET /v1/orphaned-disks")).is_complete:
-        return
+    """Adopt the VMs that were created after the backup."""
 
     async def adopt(disk: Disk) -> str:
         for orphan in await storm.api.get("/v1/orphaned-disks"):
