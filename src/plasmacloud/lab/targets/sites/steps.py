@@ -4,10 +4,10 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
-from typing import Any, Final
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Final
 
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import cancel_all, run_all
 from plasmacloud.lab.targets.sites.load import SiteLoad
 from plasmacloud.lab.targets.sites.rig import DELAY, Site, SitesRig
 from plasmacloud.lab.targets.sites.service import SiteService
@@ -19,27 +19,27 @@ _NEWER, _OUTDATED = 1_000_001, 1_000_002
 async def drive_site_loss(rig: SitesRig, services: Sequence[SiteService]) -> None:
     first, second, loads = rig.first, rig.second, [SiteLoad(service) for service in services]
     rig.progress.doing = "starting both sites"
-    await _together([first.start(), second.start()])
+    await run_all(first.start(), second.start())
     await rig.delay_links()
-    await _together(service.prepare(site) for service in services for site in (first, second))
+    await run_all(*(service.prepare(site) for service in services for site in (first, second)))
     async with _writing(loads, first):
-        await _together(_start_replication(rig, load) for load in loads)
-        await _together(load.wait_for_writes(_WRITES) for load in loads)
+        await run_all(*(_start_replication(rig, load) for load in loads))
+        await run_all(*(load.wait_for_writes(_WRITES) for load in loads))
         lost_s = await _power_off(rig, first)
 
     rig.progress.doing = "promoting the second site"
-    await _together(_fail_over(rig, load, lost_s) for load in loads)
+    await run_all(*(_fail_over(rig, load, lost_s) for load in loads))
 
     rig.progress.doing = "starting the first site with its old data"
     await first.start()
-    await _together(_check_fence(rig, load) for load in loads)
+    await run_all(*(_check_fence(rig, load) for load in loads))
 
     rig.progress.doing = "replacing the first site"
     await _power_off(rig, first)
     await first.wipe()
     await first.start()
-    await _together(_fail_back(rig, load) for load in loads)
-    await _together(_check_equality(rig, load) for load in loads)
+    await run_all(*(_fail_back(rig, load) for load in loads))
+    await run_all(*(_check_equality(rig, load) for load in loads))
 
 
 async def _start_replication(rig: SitesRig, load: SiteLoad) -> None:
@@ -126,13 +126,5 @@ async def _writing(loads: Iterable[SiteLoad], *sites: Site) -> AsyncIterator[Non
     tasks = [asyncio.create_task(load.run(*sites)) for load in loads]
     try:
         yield
-    finally:
-        await cancel_all(*tasks)
-
-
-async def _together(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
-    tasks = [asyncio.create_task(step) for step in steps]
-    try:
-        await asyncio.gather(*tasks)
     finally:
         await cancel_all(*tasks)

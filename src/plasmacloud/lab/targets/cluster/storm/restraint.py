@@ -6,7 +6,7 @@ from typing import Final
 
 from plasmacloud.base.units import parse_size
 from plasmacloud.guests.scribe import COLD_BYTES
-from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING, machine_of, read_replicas
+from plasmacloud.lab.targets.cluster.storm.inventory import RUNNING, machine_of, read_replicas, wanted_state
 from plasmacloud.lab.targets.cluster.storm.model.causes import Causes
 from plasmacloud.lab.targets.cluster.storm.state import Storm
 
@@ -35,7 +35,7 @@ class Restraint:
         for line in sorted(resyncs - self._resyncs):
             self._judge_resync(dict(word.split("=", 1) for word in shlex.split(line)))
         self._resyncs = resyncs
-        running = {vm["uuid"]: vm["status"] for vm in vms if vm["status"]["state"] == RUNNING}
+        running = {vm["uuid"]: vm["status"] for vm in vms if wanted_state(vm) == RUNNING}
         self._boots = {uuid: len(storm.consoles.guest(uuid).boots) for uuid in running}
         self._generations = {uuid: status["generation"] for uuid, status in running.items()}
         self._hosts = {uuid: storm.consoles.guest(uuid).host for uuid in running}

@@ -73,7 +73,7 @@ async def replace_machine(year: Year) -> None:
 async def _replace(year: Year, machine: str, boot: Callable[[Storm, str], Awaitable[None]]) -> None:
     """Switch a machine off, boot it without its data, and give it its share again. No guest may restart."""
     storm = year.storm
-    storm.causes.moved |= storm.uuids
+    storm.causes.moved |= storm.uuids  # The rebalance may move any disk.
     async with year.deployment.in_use[machine]:
         await switch_off(storm, machine)
         await boot(storm, machine)
@@ -86,12 +86,17 @@ async def _replace(year: Year, machine: str, boot: Callable[[Storm, str], Awaita
 
 
 async def shut_down_on_ups_signal(year: Year) -> None:
-    """Stop all machines at once, and boot them again. The guests restart, but no disk may be copied."""
+    """Stop all machines at once, and boot them again. The guests boot once, but no disk may be copied."""
     storm = year.storm
     storm.causes.started |= storm.uuids
+    boots = {vm: len(storm.consoles.guest(disk.uuid).boots) for vm, disk in storm.disks.items()}
     await switch_off(storm, *year.deployment.names)
     for machine in year.deployment.names:
         await year.deployment.power_on(machine)
+    await heal(storm)
+    for vm, disk in storm.disks.items():
+        count = len(storm.consoles.guest(disk.uuid).boots) - boots[vm]
+        storm.journal.check("restraint/restart", "" if count == 1 else f"{vm} booted {count} times after the shutdown")
 
 
 async def cut_power(year: Year) -> None:

@@ -25,6 +25,7 @@ from plasmacloud.lab.targets.cluster.year.reference_vm import ReferenceVm
 from plasmacloud.lab.targets.cluster.year.state import Year
 from plasmacloud.lab.targets.cluster.year.store_usage import StoreMeter
 from plasmacloud.lab.targets.cluster.year.usage import measure_usage
+from plasmacloud.verify.events import Note
 
 _EVENTS: Final = {
     calendar.PATCH_DAY: maintenance.patch_day,
@@ -57,6 +58,7 @@ class YearRig(DeploymentRig):
             self._data / "year", drive_bytes, self._lease_s, has_backups=calendar.BACKUPS in parts
         )
         await self._form_cluster(deployment)
+        self.record(Note, text=f"the hosts' lease and the failure timeouts are {self._lease_s} s")
         storm = self._new_state(())
         year = Year(storm, deployment, YearObservations(), self.record, ReferenceVm(storm) if has_reference else None)
         try:

@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -12,11 +13,13 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import MIB
 from plasmacloud.lab.targets.cluster.year.deployment import BALLAST, YearDeployment
 from plasmacloud.lab.targets.cluster.year.state import Year
 from plasmacloud.lab.targets.cluster.year.store_usage import StoreMeter
+from plasmacloud.sandbox.network.processes import command_line
 
 _IDLE_S: Final = 4.0
 
 
 class _Process(NamedTuple):
+    command: str
     cpu_s: float
     anonymous_bytes: int
     descriptors: int
@@ -24,14 +27,15 @@ class _Process(NamedTuple):
 
 async def measure_usage(year: Year, store: StoreMeter) -> None:
     """Add a value to each gauge, and write the details that locate a leak to the transcript."""
-    values = await _measure_processes(year.deployment)
-    values["pool-size"], files = _measure_files(year.deployment)
-    values["store-size"], keys = await year.storm.read(store.measure)
-    values |= {"files": files.total(), "store-keys": keys.total()}
+    details = await _measure_processes(year.deployment)
+    pool_mib, details["files"] = _measure_files(year.deployment)
+    store_mib, details["store-keys"] = await year.storm.read(store.measure)
+    values = {name: sum(amounts.values()) for name, amounts in details.items()}
+    values |= {"pool-size": pool_mib, "store-size": store_mib}
     for name, value in values.items():
         year.observations.usage.setdefault(name, []).append(round(value, 2))
-    for title, amounts in (("files", files), ("keys", keys), ("usage", values)):
-        year.storm.journal.write(f"    {title}: {', '.join(f'{it} {amounts[it]:.5g}' for it in sorted(amounts))}")
+    for title, amounts in (details | {"usage": values}).items():
+        year.storm.journal.write(f"    {title}: {', '.join(f'{it} {amounts[it]:.4g}' for it in sorted(amounts))}")
 
 
 def _measure_files(deployment: YearDeployment) -> tuple[float, Counter[str]]:
@@ -49,16 +53,18 @@ def _measure_files(deployment: YearDeployment) -> tuple[float, Counter[str]]:
     return pool_bytes / MIB, counts
 
 
-async def _measure_processes(deployment: YearDeployment) -> dict[str, float]:
+async def _measure_processes(deployment: YearDeployment) -> dict[str, Mapping[str, float]]:
+    """Return each gauge by the processes' command, such as ``pool serve``."""
     before, began_s = _read_processes(deployment), time.monotonic()
     await asyncio.sleep(_IDLE_S)
     after = _read_processes(deployment)
-    cpu_s = sum(process.cpu_s - (before[pid].cpu_s if pid in before else 0) for pid, process in after.items())
-    return {
-        "memory": sum(process.anonymous_bytes for process in after.values()) / MIB,
-        "descriptors": sum(process.descriptors for process in after.values()),
-        "idle-cpu": 100 * cpu_s / (time.monotonic() - began_s),
-    }
+    seconds = time.monotonic() - began_s
+    memory, descriptors, cpu = (defaultdict[str, float](float) for _ in range(3))
+    for pid, process in after.items():
+        memory[process.command] += process.anonymous_bytes / MIB
+        descriptors[process.command] += process.descriptors
+        cpu[process.command] += 100 * (process.cpu_s - (before[pid].cpu_s if pid in before else 0)) / seconds
+    return {"memory": memory, "descriptors": descriptors, "idle-cpu": cpu}
 
 
 def _read_processes(deployment: YearDeployment) -> dict[int, _Process]:
@@ -70,6 +76,7 @@ def _read_processes(deployment: YearDeployment) -> dict[int, _Process]:
                 user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
                 resident, shared = Path(f"/proc/{pid}/statm").read_text().split()[1:3]
                 processes[pid] = _Process(
+                    " ".join(" ".join(command_line(pid)).partition(" -m plasmacloud ")[2].split()[:2]) or "other",
                     (int(user) + int(system)) / os.sysconf("SC_CLK_TCK"),
                     (int(resident) - int(shared)) * os.sysconf("SC_PAGE_SIZE"),
                     len(os.listdir(f"/proc/{pid}/fd")),

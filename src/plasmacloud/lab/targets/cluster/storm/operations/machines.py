@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import signal
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -90,10 +89,11 @@ async def switch_off(storm: Storm, *machines: str) -> None:
 
     async def stop(machine: str) -> None:
         process = storm.deployment.servers[machine].process
+        was_ready = not storm.deployment.servers[machine].problems()  # A fault may have just restarted it.
         await process.stop_async(BOOT_S)
-        problem = f"{process.name} did not stop within {BOOT_S:g} s" if process.returncode == -signal.SIGKILL else ""
-        storm.journal.check("healing/stop", problem)
-        storm.journal.write(f"    {machine} has stopped with status {process.returncode}")
+        outcome = f"{process.name} has stopped with status {process.returncode}"
+        storm.journal.write(f"    {outcome}")
+        storm.journal.check("healing/stop", outcome if process.returncode and was_ready else "")
         await storm.deployment.power_off([machine])
 
     storm.journal.write(f"    stopping {', '.join(machines)}")
