@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.records import TokenRecord
+from plasmacloud.cluster.registration import Machine
 from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
 from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
 from plasmacloud.cluster.supervisor.releases import Release, accept, previous_release
@@ -110,3 +112,15 @@ def test_an_old_supervisor_is_killed_after_the_trial_only_if_systemd_restarts_it
         supervisor.terminate()
     assert supervisor.returncode == -ending
     assert Path(previous_release(tmp_path).environment).samefile(old.environment)
+
+
+def test_a_machine_accepts_no_new_level_while_its_first_upgrade_rolls_back(tmp_path):
+    machine = Machine(name="n1", url="", run_dir=tmp_path, pki=None)
+    write_state(tmp_path, MachineState(name="n1", supervisor=1))
+    assert machine.accepted_level() == LEVEL
+    with hold(tmp_path, TRIAL, sys.prefix):
+        write_state(tmp_path, MachineState(name="n1", supervisor=1, release=Release(sys.prefix, on_trial=True)))
+        assert machine.accepted_level() == PREVIOUS_LEVEL
+    assert machine.accepted_level() == PREVIOUS_LEVEL
+    accept(tmp_path, Release(sys.prefix))
+    assert machine.accepted_level() == LEVEL

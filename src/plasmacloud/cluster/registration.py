@@ -63,7 +63,9 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
     def accepted_level(self) -> int:
         """Return this release's level, unless the release is on trial or the machine is about to leave it."""
-        release = release_in_force(self.run_dir)
+        release, state = release_in_force(self.run_dir), read_state(self.run_dir)
+        if state is not None and state.release.environment != release.environment:
+            return PREVIOUS_LEVEL  # A rollback may lead to the original installation, whose path is not recorded.
         is_in_force = Path(release.environment or sys.prefix).resolve() == Path(sys.prefix).resolve()
         return LEVEL if is_in_force and not release.on_trial else PREVIOUS_LEVEL
 
