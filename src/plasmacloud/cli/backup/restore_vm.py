@@ -75,7 +75,7 @@ def restore_vm(
     from plasmacloud.common.authorization.projects import project_of, qualify
     from plasmacloud.operations.backup.reading import open_chunks
     from plasmacloud.operations.backup.services.disk_restore import restore_in_place
-    from plasmacloud.operations.backup.services.restore_images import restore_images_of
+    from plasmacloud.operations.backup.services.old_formats import restore_images_of
     from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
     from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
     from plasmacloud.vmc.service.vms import check_name

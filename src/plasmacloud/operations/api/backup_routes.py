@@ -24,7 +24,7 @@ from plasmacloud.operations.backup.inventory import project_created_ns, read_nam
 from plasmacloud.operations.backup.ownership import claim_home, find_home, read_identity
 from plasmacloud.operations.backup.quota import admit_backup
 from plasmacloud.operations.backup.records import BY_USER, LOST, Backup
-from plasmacloud.operations.backup.services.restore_images import restore_images_of
+from plasmacloud.operations.backup.services.old_formats import restore_images_of
 from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
 from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess

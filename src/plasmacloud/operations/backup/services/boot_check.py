@@ -16,7 +16,6 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of, qualify
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.coverage import BOOT_CHECK_PREFIX
-from plasmacloud.operations.backup.services.restore_images import delete_images
 from plasmacloud.operations.backup.services.vm_restore import isolated
 from plasmacloud.operations.backup.services.vms import SavedVm, VmSource
 from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
@@ -54,7 +53,6 @@ class BootedVmSource(VmSource):
                 raise StorageError(what) from None
             finally:
                 await _remove(client, name)
-                await delete_images(client, spec, self._tls)
 
     async def _watch_console(self, client: Client, name: str) -> None:
         pattern = re.compile(self._expect.encode())

@@ -19,8 +19,8 @@ from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup
-from plasmacloud.operations.backup.services.restore_images import delete_images, file_parts, image_name, import_image
-from plasmacloud.operations.backup.services.vms import SavedVm, take_settings
+from plasmacloud.operations.backup.services.old_formats import delete_images, image_name, import_disk, take_settings
+from plasmacloud.operations.backup.services.vms import SavedVm
 from plasmacloud.operations.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
 from plasmacloud.operations.backup.waiting import wait_for
 from plasmacloud.vmc.model import records
@@ -34,7 +34,6 @@ from plasmacloud.vmc.model.references import moved_to
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans
-from plasmacloud.vmc.storage.images.protocol import ImportImage
 
 _OLD_DISK_S: Final = 15.0
 
@@ -98,13 +97,12 @@ class VmRestore:
                     )
         else:
             async with fetched(place, backup, key) as file:
-                saved = take_settings(file)
+                saved = take_settings(file, SavedVm)
                 if saved.spec.name != vm:
                     raise ConfigError(f"{backup.name} is a backup of {saved.spec.name}, not of {vm}")
                 spec = replace(await self._new_spec(saved, name, start=start), image=image_name(name))
                 await self._check_limits(spec, {ROOT: spec.disk_bytes})
-                request = ImportImage(name=spec.image, must_boot=False, temporary=True)
-                await import_image(self._client, spec.pool, self._tls, request, file_parts(file), self._progress)
+                await import_disk(self._client, spec, self._tls, file, self._progress)
         try:
             await self._join_groups(saved, name)
             return await vm_service.create(self._client, spec, saved.seed, exempt=self._exempt)

@@ -1,12 +1,7 @@
-"""VM backups: all volumes at one point in time, with the VM's settings, cloud-init data and security groups.
-
-They are incremental. A backup of release 0.2.0 is one file instead: the root volume as qcow2, then the settings as
-JSON, then the JSON's length (8 bytes).
-"""
+"""Incremental VM backups: all volumes at one point in time, with the settings, cloud-init data and security groups."""
 
 import asyncio
 import itertools
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
@@ -25,16 +20,15 @@ from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
 from plasmacloud.operations.backup.coverage import vms_with_disks
 from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.services.old_formats import take_settings, verify_disk
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import CloudInit, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.disk_reader import OpenDisk, find_copies, open_disk
 from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.images.provisioning import make_disk
 
 _RETRY_PAUSES_S: Final = (1.0, 5.0)
 
@@ -106,19 +100,8 @@ class VmSource:
         SavedVm.of(reader.manifest)
 
     async def try_restore(self, backup: Backup, file: Path) -> None:
-        take_settings(file)
-        image = await asyncio.to_thread(file.rename, file.with_name("saved.qcow2"))
-        with image.open("rb") as lock:
-            await make_disk(
-                find_qemu(),
-                file.parent,
-                "saved",
-                0,
-                file.with_name("disk"),
-                progress=lambda _: None,
-                lock=lock.fileno(),
-                must_boot=False,
-            )
+        take_settings(file, SavedVm)
+        await verify_disk(file)
 
     async def _settings(self, client: Client) -> SavedVm:
         found, seed = [(await client.get(prefix + self._name)).first for prefix in (records.VMS, records.SEEDS)]
@@ -175,17 +158,3 @@ async def save_volume(disk: OpenDisk, volume: str, writer: ChunkWriter, base: Ma
 async def names_with_disks(client: Client) -> list[str]:
     """Return the VMs that have a disk: clones, restored VMs, and those that have been started."""
     return list(vms_with_disks(await vm_service.read_inventory(client)))
-
-
-def take_settings(path: Path) -> SavedVm:
-    """Read the settings from the end of a single-file backup and truncate them, leaving only the disk."""
-    try:
-        with path.open("rb+") as file:
-            file.seek(-8, os.SEEK_END)
-            length = int.from_bytes(file.read())
-            end = file.seek(-8 - length, os.SEEK_END)
-            saved = msgspec.json.decode(file.read(length), type=SavedVm)
-            file.truncate(end)
-    except (OSError, ValueError, OverflowError) as error:
-        raise StorageError(f"the file is not a VM backup: {error}") from None
-    return saved
