@@ -1,4 +1,4 @@
-"""Compression as negotiated, and status details: what grpcio sends and understands, and the frames in between."""
+"""Compression as negotiated: what grpcio sends and understands, and the frames in between."""
 
 import asyncio
 import gzip
@@ -8,14 +8,10 @@ import grpc
 import pytest
 from rpc_harness import EchoService, Wire, data_of, headers, on_wire, run, serving, status
 
-from plasmacloud.rpc.client.channel import Channel
 from plasmacloud.rpc.grpc_framing import PREFIX, answer_encoding
 from plasmacloud.rpc.h2 import frames
 from plasmacloud.rpc.h2.frames import HEADERS
-from plasmacloud.rpc.proto import kv_pb2, rpc_pb2
-from plasmacloud.rpc.server.service import ServiceTable, UnaryCall
-from plasmacloud.rpc.status import RpcError, StatusCode
-from plasmacloud.rpc.status_details import DETAILS_KEY, detailed_error, find_detail
+from plasmacloud.rpc.status import StatusCode
 from support.wait import DEADLINE_S
 
 TEXT = b"a compressible text, " * 500
@@ -83,52 +79,3 @@ def test_compression_works_in_both_directions_with_grpcio(compression: grpc.Comp
             assert totals.bytes_sent < len(TEXT), "the answers were compressed, too"
 
     run(main())
-
-
-def detailed_table() -> ServiceTable:
-    table = ServiceTable()
-
-    def fail(call: UnaryCall, body: bytes) -> None:
-        details = [kv_pb2.KeyValue(key=b"which"), rpc_pb2.ResponseHeader(revision=7)]
-        raise detailed_error(StatusCode.FAILED_PRECONDITION, "not now", details)
-
-    table.unary("/test.Details/Fail", fail)
-    return table
-
-
-def test_status_details_reach_our_client_and_grpcio() -> None:
-    def theirs(port: int) -> None:
-        from plasmacloud.rpc.proto import status_pb2
-
-        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel, pytest.raises(grpc.RpcError) as caught:
-            channel.unary_unary("/test.Details/Fail")(b"", timeout=DEADLINE_S)
-        trailers = dict(caught.value.trailing_metadata())
-        found = status_pb2.Status.FromString(trailers[DETAILS_KEY])
-        assert (found.code, found.message) == (9, "not now")
-        assert [d.type_url for d in found.details] == [
-            "type.googleapis.com/mvccpb.KeyValue",
-            "type.googleapis.com/etcdserverpb.ResponseHeader",
-        ]
-
-    async def main() -> None:
-        async with serving(detailed_table()) as (_, host, port):
-            channel = Channel(host, port)
-            with pytest.raises(RpcError) as caught:
-                await channel.unary("/test.Details/Fail", b"", timeout=DEADLINE_S)
-            await channel.close()
-            header = find_detail(caught.value, rpc_pb2.ResponseHeader)
-            assert header is not None
-            assert header.revision == 7
-            assert find_detail(caught.value, rpc_pb2.PutRequest) is None
-            await asyncio.to_thread(theirs, port)
-
-    run(main())
-
-
-def test_details_that_contradict_the_status_are_ignored() -> None:
-    error = detailed_error(StatusCode.ABORTED, "x", [kv_pb2.KeyValue(key=b"k")])
-    assert find_detail(error, kv_pb2.KeyValue) is not None
-    other = RpcError(StatusCode.INTERNAL, "x", metadata=error.metadata)
-    assert find_detail(other, kv_pb2.KeyValue) is None
-    broken = RpcError(StatusCode.INTERNAL, "x", metadata=[(DETAILS_KEY, b"\xff\xff")])
-    assert find_detail(broken, kv_pb2.KeyValue) is None

@@ -190,10 +190,6 @@ class Topology(Described, frozen=True, dict=True):
         on_uplink = outside is not None and IPv4Address(address) in outside.network
         return on_uplink or self.router_of(self.network_at(address)) == router
 
-    def routers_at(self, address: str) -> list[str]:
-        """Return the routers that can serve an address: the router of its network, or those on its uplink."""
-        return [name for name in sorted(self.router) if self.serves(name, address)]
-
     def groups_of(self, member: str) -> dict[str, SecurityGroup]:
         """Return a member's security groups. A member without any is unrestricted."""
         return dict(self._groups_by_member.get(member, {}))

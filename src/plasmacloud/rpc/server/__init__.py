@@ -1,7 +1,7 @@
 """The gRPC server, which also answers plain HTTP on the same port.
 
 ChainFire supports all four call types, trailers-only responses, deadlines, cancellation, text and binary metadata,
-status details, keepalive, the health service and reflection (v1 and v1alpha), but not gRPC-Web. Interoperability is
+keepalive, the health service and reflection (v1 and v1alpha), but not gRPC-Web. Interoperability is
 tested with grpcio and Node.js.
 
 Requests may be compressed with gzip or deflate; other encodings get `UNIMPLEMENTED` with `grpc-accept-encoding`. A

@@ -76,7 +76,7 @@ class DiskPeers:
     def host_reaches(self, host: str, copies: Copies, view: PoolView, peers: Peers, now: float) -> dict[str, bool]:
         """Return which replicas the VM's host reaches. Its complaint about this server counts once it has lasted."""
         record = peers.hosts[host].record if host in peers.hosts and peers.hosts[host].ready else None
-        by_address = record.reaches if record is not None and record.confirms_outages else {}
+        by_address = record.reaches if record is not None else {}
         addresses = {name: peers.alive[name].address for name in copies.synced if name in peers.alive}
         reaches = {name: by_address[address] for name, address in addresses.items() if address in by_address}
         if copies.server != view.name or by_address.get(view.address, True) or not view.settled:
