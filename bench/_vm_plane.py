@@ -7,7 +7,9 @@ from types import TracebackType
 from typing import Final, Self
 
 from plasmacloud.client import Client, Txn, put
+from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.records import (
     Export,
     HostLease,
@@ -51,6 +53,8 @@ class Plane:
         self._news = asyncio.Event()
 
     async def __aenter__(self) -> Self:
+        for host in self._hosts:
+            await self._client.put(report_key(host, HEARTBEAT_SOURCE), encode_report(()))
         await self._put(self._all_records())
         self._answering = asyncio.create_task(self._answer())
         return self

@@ -11,7 +11,9 @@ import msgspec
 
 from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import (
     Departure,
@@ -146,6 +148,7 @@ class ScriptedPlane:
             memory_mib=1024,
             features=FEATURES,
         )
+        await self.client.put(report_key(name, HEARTBEAT_SOURCE), encode_report(()), lease=granted.id)
         await self.client.put(records.HOSTS + name, encode_record(record))
         lease = encode_record(HostLease(incarnation=life, since_ns=time.time_ns()))
         await self.client.put(records.ALIVE + name, lease, lease=granted.id)

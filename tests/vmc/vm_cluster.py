@@ -7,8 +7,10 @@ import msgspec
 
 from plasmacloud.client.ops import CompareTarget, Delete, Put, Txn
 from plasmacloud.client.types import KeyValue
+from plasmacloud.control.conditions import encode_report, report_key
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE
 from plasmacloud.vmc.model.inventory import InventoryReader, Vm
 from plasmacloud.vmc.model.records import (
     Departure,
@@ -119,6 +121,7 @@ class Cluster:
             cpus=4,
             memory_mib=memory_mib,
         )
+        self.store.put(report_key(host, HEARTBEAT_SOURCE), encode_report(()))
         self.put(records.HOSTS + host, record)
         self.lease(host)
 

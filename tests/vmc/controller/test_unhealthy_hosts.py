@@ -29,8 +29,7 @@ class Hosts(Cluster):
     def __init__(self, alike=True, **spec):
         super().__init__(alike=alike)
         for host in HOSTS:
-            self.register(host, heartbeat=True, bridges=("br0",))
-            self.report(host, source="agent")
+            self.register(host, bridges=("br0",))
         self.launch("web", **spec)
         self.settle()
 

@@ -49,6 +49,7 @@ CONDITIONS = tuple(report_key(host, HEARTBEAT_SOURCE) for host in HOSTS)
 KEYS = (SPEC, OWNER, EXPORT, REPORT, DEPARTURE, *LEASES, *DRAINS, *CONDITIONS)
 """The keys that change and that a controller reads."""
 
+_HEALTHY = encode_report(())
 _UNHEALTHY = encode_report([Condition(kind="system-disk", message="hangs", effect=Effect.EVACUATE, blocks_starts=True)])
 
 Values = tuple[bytes | None, ...]  # in the order of KEYS; None: the key does not exist
@@ -120,7 +121,8 @@ def new_world(faults: Faults, controllers: int = 2) -> World:
         None,
         None,
         *(_lease(1) for _ in HOSTS),
-        *(None for _ in DRAINS + CONDITIONS),
+        *(None for _ in DRAINS),
+        *(_HEALTHY for _ in CONDITIONS),
     )
     return World(store, (NOTHING,) * controllers, tuple(Host() for _ in HOSTS), Pool(), faults)
 
@@ -365,9 +367,9 @@ def _fault_steps(world: World) -> Iterator[tuple[str, World]]:
             yield f"{name} cannot copy the guest", write(world, {DEPARTURE: broken})._replace(faults=faults)
         if left.conditions:
             faults = left._replace(conditions=left.conditions - 1)
-            report = None if is_unhealthy(world, name) else _UNHEALTHY
+            report = _HEALTHY if is_unhealthy(world, name) else _UNHEALTHY
             yield (
-                f"{name} {'becomes unhealthy' if report else 'recovers'}",
+                f"{name} {'becomes unhealthy' if report == _UNHEALTHY else 'recovers'}",
                 write(world, {CONDITIONS[at]: report})._replace(faults=faults),
             )
         if left.drains:
@@ -416,7 +418,7 @@ def is_drained(world: World, host: str) -> bool:
 
 
 def is_unhealthy(world: World, host: str) -> bool:
-    return host in HOSTS and world.store[KEYS.index(CONDITIONS[HOSTS.index(host)])] is not None
+    return host in HOSTS and world.store[KEYS.index(CONDITIONS[HOSTS.index(host)])] == _UNHEALTHY
 
 
 def wrong_step(before: World, after: World) -> str:

@@ -272,7 +272,7 @@ def _with_conditions(inventory: Inventory, reports: Mapping[str, Mapping[str, tu
         if host.record is None or not host.ready:
             continue
         own = conditions.setdefault(name, [])
-        if host.record.heartbeat and host_health.HEARTBEAT_SOURCE not in reports.get(name, ()):
+        if host_health.HEARTBEAT_SOURCE not in reports.get(name, ()):
             own.append(host_health.silent_agent(name))
         if host.history is not None and (reason := host.history.probation_reason(host.record.incarnation)):
             own.append(host_health.probation(name, reason))

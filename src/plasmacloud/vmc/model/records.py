@@ -154,12 +154,12 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_implied_flags: tuple[str, ...] = ()  # those of them that its first model includes
     cpu_vendor: str = ""
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
-    heartbeat: bool = False  # whether its agent keeps a heartbeat; see `host_health`
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
     # Only release 0.4.0 and API clients read these constants.
     confirms_outages: bool = True
     failover_settings: bool = True
+    heartbeat: bool = True
 
 
 class HostLease(msgspec.Struct, frozen=True, kw_only=True):

@@ -103,7 +103,6 @@ class Registration:
             cpu_flags=cpu.flags,
             cpu_implied_flags=cpu.implied_flags,
             cpu_vendor=cpu_vendor(),
-            heartbeat=True,
             qemu=".".join(map(str, qemu.version)),
             cpus=host.cpus,
             memory_mib=host.memory_mib,
