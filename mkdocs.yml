@@ -9,9 +9,7 @@ theme:
 markdown_extensions:
   - toc: { permalink: true }
   - sane_lists # continues the numbering of steps after a code block
-  - pymdownx.superfences:
-      custom_fences:
-        - { name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format "" }
+  - pymdownx.superfences
 plugins: [search]
 validation: { anchors: warn, omitted_files: warn }
 not_in_nav: /reference/cli/*

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from plasmacloud.vmc.model.lifecycle import TABLE, Event, IllegalEvent, after, diagram
+from plasmacloud.vmc.model.lifecycle import TABLE, Event, IllegalEvent, after, markdown_table
 from plasmacloud.vmc.model.records import Phase
 
 MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "vms.md"
@@ -33,7 +33,7 @@ def test_every_phase_can_be_reached_and_left() -> None:
 
 
 def test_the_manual_shows_the_table() -> None:
-    assert f"```mermaid\n{diagram()}```\n" in MANUAL.read_text(), f"replace the diagram by:\n{diagram()}"
+    assert markdown_table() in MANUAL.read_text(), f"replace the table by:\n{markdown_table()}"
 
 
 def test_the_manual_explains_every_phase() -> None:

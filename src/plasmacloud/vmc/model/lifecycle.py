@@ -1,6 +1,6 @@
 """The VM state machine as one table: (phase, event) -> phase. Transitions that are not in it are illegal.
 
-The controller determines the event, and the table gives the next phase. `diagram` renders it for the manual.
+The controller determines the event, and the table gives the next phase. The manual shows the same table.
 """
 
 from enum import Enum
@@ -109,11 +109,11 @@ def restarts_in_place(spec: VmSpec | None, owner: Owner | None) -> bool:
     return bool(owner.host) and owner.next_host == owner.host
 
 
-def diagram() -> str:
-    """Render the table as a Mermaid state diagram, with one arrow per pair of phases."""
-    arrows: dict[tuple[Phase, Phase], list[str]] = {}
+def markdown_table() -> str:
+    """Render the transitions for the manual, with one row per event and resulting phase."""
+    rows: dict[tuple[Event, Phase], list[str]] = {}
     for (phase, event), following in TABLE.items():
-        arrows.setdefault((phase, following), []).append(event.value)
-    lines = ["stateDiagram-v2", "    [*] --> stopped: launched", "    stopped --> [*]: deleted"]
-    lines += [f"    {one.value} --> {other.value}: {', '.join(events)}" for (one, other), events in arrows.items()]
+        rows.setdefault((event, following), []).append(f"`{phase.value}`")
+    lines = ["| Event | From | To |", "|---|---|---|"]
+    lines += [f"| {event.value} | {', '.join(phases)} | `{to.value}` |" for (event, to), phases in rows.items()]
     return "\n".join(lines) + "\n"
