@@ -14,6 +14,7 @@ In `EVIDENCE/partial-failures`, `outcomes.jsonl` has the measurements and the st
 `transcript.txt` has every request, fault and change of the status. If a cluster does not heal, the lab saves its VM
 records in `records-N.txt` and forms a new one. The logs of each cluster are in `logs/round-N/`.
 
+The storm's properties `data` and `healing` must always hold, and only guests of the sick machine may restart.
 `cases` has the requirements of each case. These are the faults whose names do not describe them:
 
 - `link-dying`: the link is down for 1.5 s, and fails 5 s later.

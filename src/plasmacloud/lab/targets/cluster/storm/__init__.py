@@ -3,6 +3,10 @@
 `generator` draws a `schedule` from `operations` and `faults`, and `rounds` executes it on a `rig`. The pure `model`
 says what must be true, and `healing`, `audit` and `cleanup` compare the cluster with it.
 
+It looks for failures where two things meet, such as a rollback and a restart. The cluster is closed and uses TLS, and
+the storm operates it only through the HTTP APIs and `plasma` commands. Each guest appends records that determine every
+byte of its disks, so the model can tell which moment of which VM a copy shows.
+
 Each round enables eight operations and three faults, and uses up to four VMs, in some rounds in a second project. Four
 times, it runs about five operations under one or two faults, waits for the cluster to heal, and *audits* it. It then
 starts the stopped VMs, restores the backups that it has not read yet, and deletes everything. An object and a metric
