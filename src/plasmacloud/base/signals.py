@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import Logger
+from plasmacloud.base.memory.garbage import collect_regularly
 from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 
 
@@ -27,7 +28,7 @@ def stop_on_signals(
     """Install handlers on the running loop: the first signal calls ``stop``, later ones except SIGHUP call ``again``.
 
     Without ``again``, the second signal exits immediately with `ExitCode.INTERRUPTED`. Passing ``log`` marks the
-    process as a supervised server, which also exits when it runs out of memory.
+    process as a supervised server, which also collects garbage regularly and exits when it runs out of memory.
     """
     asked = False
 
@@ -50,5 +51,6 @@ def stop_on_signals(
     loop = asyncio.get_running_loop()
     if log is not None:
         crash_when_out_of_memory(loop)
+        collect_regularly(loop)
     for signum in stopping_signals():
         loop.add_signal_handler(signum, received, signum)
