@@ -16,8 +16,8 @@ BALLAST: Final = "ballast"
 _FULLNESS: Final = 0.6
 _SETTINGS: Final = {
     "PLASMA_CHAINFIRE_SERVE_QUOTA_BACKEND_BYTES": "16MiB",
-    # This exceeds the changes of one month, so no store member lives long enough to see a whole history.
-    "PLASMA_CHAINFIRE_SERVE_HISTORY_LIMIT": "2MiB",
+    # The history must be full within the first third of the year, or the store's size cannot level off.
+    "PLASMA_CHAINFIRE_SERVE_HISTORY_LIMIT": "1MiB",
     "PLASMA_POOL_SERVE_OVERCOMMIT": "10000",  # The reference VM has a thin volume of 1 TiB.
     "PLASMA_HOST_RUN_CPUS": "32",
     "PLASMA_HOST_RUN_STOP_TIMEOUT": "60s",
