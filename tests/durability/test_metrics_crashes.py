@@ -145,3 +145,12 @@ def test_a_checkpoint_from_the_leader_survives_once_the_replica_has_used_it(cras
 def test_a_file_that_is_damaged_in_transit_is_not_stored(crashes, fetch_checkpoint):
     fetch_checkpoint(lambda data: data[::-1])
     assert [path.name for path in crashes.root.glob("regions/*/*")] == ["checkpoint"]
+
+
+@pytest.mark.parametrize("name", ["unsynced", "missing/store"])
+def test_a_store_survives_in_a_directory_that_is_missing_or_that_another_process_has_just_created(crashes, name):
+    with crashes.recording(False):
+        (crashes.root / "unsynced").mkdir()
+        StoreDirectory(crashes.root / name, 1).wal.close()
+        crashes.acknowledge(True)
+    crashes.verify((crashes.root / name / "store.json").exists)

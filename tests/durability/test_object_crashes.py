@@ -45,3 +45,11 @@ def test_sqlite_is_told_to_sync_every_commit(tmp_path):
         for database in (files._writing, files.entries._db):
             settings = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("journal_mode", "synchronous")]
             assert settings == ["wal", 2]  # 2 is FULL.
+
+
+def test_a_drive_survives_in_a_directory_that_another_process_has_just_created(crashes):
+    with crashes.recording():
+        (path := crashes.root / "drive").mkdir()
+        with opened(path):
+            crashes.acknowledge(read_label(path))
+    crashes.verify(lambda: read_label(path))

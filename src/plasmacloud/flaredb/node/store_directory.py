@@ -62,6 +62,7 @@ class StoreDirectory:
                     )
                 new = StoreLabel(FORMAT, installation, 1 + secrets.randbelow((1 << STORE_BITS) - 1))
                 write_durably(path / _LABEL, msgspec.json.encode(new))
+                sync_directory(path.parent)  # Another process may have created the directory without a sync.
             self.label = msgspec.json.decode((path / _LABEL).read_bytes(), type=StoreLabel)
             (path / "regions").mkdir(exist_ok=True)
             sync_directory(path)  # The last process may also have ended right after it renamed the label.

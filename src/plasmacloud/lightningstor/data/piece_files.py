@@ -197,6 +197,7 @@ def _label(path: Path, installation: str) -> DiskLabel:
         if any(not name.startswith(_LABEL) for name in contents(os.listdir(path))):
             raise ConfigError(f"{path} is not empty and is not a LightningStor disk", hint="use an empty directory")
         write_durably(file, msgspec.json.encode(label := DiskLabel(FORMAT, secrets.token_hex(6), installation)))
+        sync_directory(path.parent)  # Another process may have created the directory without a sync.
     if label.format > FORMAT:
         raise ConfigError(f"{path} was written by a newer release of plasmacloud")
     if label.installation != installation:
