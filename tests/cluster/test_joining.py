@@ -23,6 +23,7 @@ from plasmacloud.cluster.join.token_store import make_token
 from plasmacloud.cluster.leave import forget
 from plasmacloud.cluster.machine_api import make_app
 from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.records import TOKENS
 from plasmacloud.cluster.registration import Machine, keep_certificate, keep_registered
 from plasmacloud.cluster.witness import read_witnesses
 from plasmacloud.common.http_api.access import make_access
@@ -229,5 +230,22 @@ def test_a_certificate_is_renewed_by_a_machine_with_the_ca_key(
             renewing.cancel()
             assert set(pki.read_certificate(asked.pki / "n2.crt").hosts) == set(hosts)
             assert pki.verify_issued(asked.pki, pki.read_certificate(asked.pki / "n2.crt"))
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_token_expires_in_the_store_whatever_the_clock_of_the_joining_machine_says(store, tmp_path, is_used):
+    async def story():
+        async with a_cluster(store, tmp_path) as cluster:
+            token = await cluster.token()
+            if is_used:
+                await ask_to_join(token, newcomer(tmp_path))
+            (stored,) = await cluster.client.get(TOKENS, prefix=True)
+            assert stored.lease
+            assert (await cluster.client.lease_time_to_live(stored.lease)).ttl_s <= 60
+            await cluster.client.lease_revoke(stored.lease)
+            with pytest.raises(Refused, match="has expired"):
+                await ask_to_join(token, newcomer(tmp_path, "n3"))
 
     asyncio.run(story())

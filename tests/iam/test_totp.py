@@ -1,12 +1,17 @@
 """Second factors and the strength of passwords, without a store."""
 
+import asyncio
 from base64 import b32encode
+from types import SimpleNamespace
 
+import msgspec
 import pyotp
 import pytest
+from vm_cluster import MemoryStore
 
-from plasmacloud.common.authorization.records import SecondFactor, check_name, user_name
+from plasmacloud.common.authorization.records import SECOND_FACTORS, SecondFactor, check_name, user_name
 from plasmacloud.iam.password_strength import WeakPassword, check_new_password, generate_password
+from plasmacloud.iam.second_factors import SecondFactors, WrongCode
 from plasmacloud.iam.totp import Outcome, attempt, with_recovery_codes
 
 FACTOR = SecondFactor(secret=b32encode(b"12345678901234567890").decode(), confirmed=True)
@@ -73,3 +78,40 @@ def test_other_passwords_are_accepted() -> None:
 )
 def test_names_from_providers_are_valid(name: str) -> None:
     assert check_name(user_name(name), "user") == name.lower()
+
+
+class RacingClient:
+    """A store client in which parallel requests all read a record before any of them writes it."""
+
+    def __init__(self):
+        self.store = MemoryStore()
+        self.store.put(SECOND_FACTORS + "ann", msgspec.json.encode(FACTOR))
+
+    async def get(self, key):
+        return SimpleNamespace(first=self.store.view.get(key))
+
+    async def txn(self, txn):
+        await asyncio.sleep(0)
+        return SimpleNamespace(succeeded=self.store.commit(txn))
+
+
+def check_in_parallel(*codes):
+    """Return the outcome of each code, and the stored factor."""
+
+    async def main():
+        factors = SecondFactors(RacingClient(), lambda: NOW_S)
+        outcomes = await asyncio.gather(*(factors.check("ann", each) for each in codes), return_exceptions=True)
+        return outcomes, await factors.read("ann")
+
+    return asyncio.run(main())
+
+
+def test_parallel_logins_cannot_share_a_code() -> None:
+    (first, second), _ = check_in_parallel(code(NOW_S), code(NOW_S))
+    assert first is None
+    assert isinstance(second, WrongCode)
+
+
+def test_parallel_wrong_codes_are_all_counted() -> None:
+    _, factor = check_in_parallel("000000", "000001")
+    assert factor.failures == 2

@@ -10,11 +10,16 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from plasmacloud.base.errors import StorageError
+from plasmacloud.client import Client
+from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data import local_disk
+from plasmacloud.lightningstor.data.garbage import empty_trash
 from plasmacloud.lightningstor.data.healer import Healer
 from plasmacloud.lightningstor.data.peers import DiskCall
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
 from plasmacloud.lightningstor.data.stripes import piece_checksum
+from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 NAME, DATA = b"piece", b"x" * (SMALL_BYTES + 1)
 PIECE = NAME, piece_checksum(NAME, DATA), DATA
@@ -73,3 +78,21 @@ def test_a_surplus_copy_is_removed_only_if_all_remaining_copies_are_intact(damag
     removals = [call.args[0] for call in ask.call_args_list if call.args[1] is DiskCall.REMOVE]
     assert removals == ([] if damaged else ["surplus"])
     assert {call.args[-1] for call in ask.call_args_list} == {7}
+
+
+def test_garbage_collection_spares_blobs_that_are_in_use_again_or_within_their_grace_period(tmp_path):
+    layout = SimpleNamespace(disks={"d1": SimpleNamespace(id="d1")}, free_bytes={"d1": 1})
+    peers = SimpleNamespace(layout=layout, ask=AsyncMock(side_effect=StorageError("the drive is away")))
+
+    async def main(endpoints):
+        async with Client(endpoints, timeout=DEADLINE_S) as client:
+            for deleted_ms, blobs in ((1, [b"deleted", b"rebuilt"]), (records.now_ms(), [b"recent"])):
+                await client.put(records.TRASH + deleted_ms.to_bytes(8), records.pack(records.Trash(blobs, [])))
+            await empty_trash(client, peers, after_s=3600)
+            await client.put(records.BLOBS + b"rebuilt", b"")
+            peers.ask = AsyncMock()
+            await empty_trash(client, peers, after_s=3600)
+
+    with ChainFire(tmp_path) as store:
+        asyncio.run(main(store.endpoints))
+    assert [call.args[1:3] for call in peers.ask.call_args_list] == [(DiskCall.REMOVE, [b"deleted"])]

@@ -16,7 +16,7 @@ from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization import secret_tokens
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import admission, post_form, routes
-from plasmacloud.lightningstor.api.authorization import project_for_new
+from plasmacloud.lightningstor.api.authorization import may, project_for_new
 from plasmacloud.lightningstor.api.object_writes import bypasses_governance
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error
@@ -169,3 +169,29 @@ def test_temporary_credentials_expire_with_the_api_token_that_requested_them(rea
     realm.write({iam.API_TOKENS + token.id: record})
     request = request_by(None, f"POST /?Action=AssumeRoleWithWebIdentity&WebIdentityToken={token}", realm=realm)
     assert f"<Expiration>{iso_time(expires_s * 1000)}<" in respond(request)
+
+
+@pytest.mark.parametrize(
+    "user",
+    [None, iam.User(name="ann", epoch="e1", disabled=True), iam.User(name="ann", epoch="e2", created_s=5.0)],
+    ids=["deleted", "disabled", "created again"],
+)
+def test_a_key_loses_its_roles_with_its_iam_user(realm, user):
+    request, bucket = request_by(IAM_KEY, "GET /bucket/key", realm=realm), replace(BUCKET, project="blog")
+    assert may(request, "GetObject", bucket, "key")
+    realm.write({iam.USERS + "ann": user})
+    assert not may(request, "GetObject", bucket, "key")
+
+
+@pytest.mark.parametrize("holder", ["key", "bucket", "session"])
+def test_a_policy_can_restrict_an_iam_role_but_cannot_extend_it(realm, holder):
+    scope = {"Resource": "*"} | ({"Principal": "*"} if holder == "bucket" else {})
+    statements = [{"Effect": "Allow", "Action": "s3:*"}, {"Effect": "Deny", "Action": "s3:DeleteObject"}]
+    policy = json.dumps({"Statement": [statement | scope for statement in statements]})
+    caller = replace(IAM_KEY, policies={"p": policy} if holder == "key" else {})
+    bucket = replace(BUCKET, project="blog", settings={"policy": policy} if holder == "bucket" else {})
+    request = request_by(caller, "GET /bucket/key", realm=realm)
+    request.session = mock.Mock(policy=policy) if holder == "session" else None
+    assert may(request, "GetObject", bucket, "key")
+    assert not may(request, "DeleteObject", bucket, "key")
+    assert not may(request, "GetObject", replace(bucket, project="rival"), "key")

@@ -1,5 +1,7 @@
 """The cached permission check for a lease's keys is correct and avoids scanning them."""
 
+from types import SimpleNamespace
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -60,3 +62,16 @@ def test_attaching_a_key_does_not_recheck_the_other_keys_of_the_lease() -> None:
     finally:
         del MINE[3:]
     assert writable.lookups == 0
+
+
+def test_a_cached_result_applies_neither_to_other_permissions_nor_to_a_new_lease_with_the_same_id() -> None:
+    def lease_with(key: bytes, granted_at: int):
+        leases = LeaseTable()
+        leases.grant(7, 60, granted_at)
+        leases.attach(key, 7)
+        return leases.get(7)
+
+    checks, writable, lease = LeaseChecks(), Writable(), lease_with(b"a", 1)
+    assert checks.covers(writable, lease)
+    assert not checks.covers(SimpleNamespace(has=lambda _key: False), lease)
+    assert not checks.covers(writable, lease_with(b"x", 2))

@@ -134,3 +134,10 @@ def test_a_copied_volume_becomes_blank_only_if_the_restored_record_has_it():
     amended = step(restored).spec
     assert amended.volumes == (replace(data, image=""),)
     assert step(replace(restored, spec=amended)).copies == VM.copies
+
+
+def test_a_takeover_and_a_closed_generation_revoke_their_clients_and_keep_pending_revocations():
+    record = replace(RECORD, open_generation=2, guests=("guest",), writers=("server",), revoked=("pending",))
+    taken, closed = fence.replace_primary(record, "b"), fence.close_generation(record)
+    assert (taken.revoked, taken.writers, taken.guests) == (("pending", "server"), (), ("guest",))
+    assert (closed.revoked, closed.guests, closed.open_generation) == (("pending", "guest"), (), 0)

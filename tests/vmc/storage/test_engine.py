@@ -205,3 +205,13 @@ def test_damaged_nbd_streams_end_only_their_own_connection(served):
     assert [event for event in events if event["level"] == "error"] == []
     assert volume.path.stat().st_size == SIZE
     dial(address, "d.g1", None).close()
+
+
+def test_a_view_lists_and_saves_the_data_that_the_guest_has_trimmed_since(tmp_path):
+    group, _ = opened(tmp_path)
+    before = write(group, [(0, CHUNK_BYTES, 1)])
+    with contextlib.closing(group.capture([""], "", 0)) as moment:
+        write(group, [(0, SIZE, 0)])
+        assert list(moment.extents("")) == [(0, CHUNK_BYTES)]
+        moment.save("", tmp_path / "saved")
+    assert (tmp_path / "saved").read_bytes() == before

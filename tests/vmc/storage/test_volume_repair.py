@@ -15,7 +15,7 @@ from volume_files import SIZE, opened
 from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, chunks_of
+from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, chunks_of
 from plasmacloud.vmc.storage.engine.export import DiskExport
 from plasmacloud.vmc.storage.engine.link import Link, dial
 from plasmacloud.vmc.storage.engine.volume import Fault
@@ -271,3 +271,16 @@ def test_a_guest_reads_only_what_a_secondary_that_is_still_being_compared_has_to
     data = guest.ask(wire.READ, 0, 2 * CHUNK_BYTES).get()
     was_copied = replicas.volumes[1].read(0, len(data)) == data
     assert (data[:5], was_copied) == (b"first", not identical)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+@pytest.mark.parametrize("writer", [0, 1], ids=["primary", "secondary"])
+@pytest.mark.parametrize("offset", [8 * CHUNK_BYTES, REGION_BYTES], ids=["used region", "empty region"])
+def test_a_resync_finds_a_write_that_only_one_replica_has(replicas, offset, writer, has_checkpoint):
+    for volume in replicas.volumes[:2]:
+        volume.grow(REGION_BYTES + CHUNK_BYTES)
+        if has_checkpoint:
+            volume.begin_checkpoint(1, pinned=False)()
+    assert not write(replicas.files[writer].group, offset, b"x")
+    replicas.resync(1)
+    assert [volume.read(offset, 1) for volume in replicas.volumes[:2]] == [b"\0" if writer else b"x"] * 2
