@@ -146,6 +146,8 @@ def assert_needs(ec2, action, parameters, permission):
 def test_every_action_is_refused_to_a_user_who_lacks_only_one_of_its_permissions(cloud, project, ec2):
     requests = requests_for_all_actions(cloud, project)
     for action in ACTIONS:
+        # The action's own check also ends a dry run. Without it, the service layer would give the refusals below.
+        assert outcome(ec2, action, requests.get(action, {}) | {"DryRun": True}) == "DryRunOperation", action
         needs = next(needs for pattern, needs in NEEDS.items() if re.fullmatch(pattern, action))
         for permission in (f"vm.read @{project}", *needs):
             assert_needs(ec2, action, requests.get(action, {}), permission)
