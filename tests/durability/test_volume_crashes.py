@@ -189,13 +189,14 @@ def test_the_first_checkpoint_and_the_checksums_of_resting_data_survive(crashes,
 
 def test_checksums_stay_invalid_after_another_program_has_edited_the_volume(crashes, files):
     volume = files.group.volumes[""]
-    volume.grow(2 * REGION_BYTES)
+    far = 128 * REGION_BYTES  # Its stamp is not adjacent to the seal, so the harness loses each of them separately.
+    volume.grow(far + SIZE)
     write(files.group, 0, b"a")
     checksum(volume)
     flip(volume.path, 0)
     os.utime(volume.path, ns=(0, volume.path.stat().st_mtime_ns + 10**9))
     with crashes.recording({}):
-        write(open_files(crashes.root).group, REGION_BYTES, b"b")
+        write(open_files(crashes.root).group, far, b"b")
 
     def recover():
         (volume := open_files(crashes.root).group.volumes[""]).file()
