@@ -19,6 +19,9 @@ Each of these sectors begins with six little-endian numbers of 32 bits; the rest
 
 The guest prints ``T`` and the counter in hexadecimal when both writes were acknowledged: such a tick must be on the
 disk. A start prints ``boot`` and the boot count. A tick whose write failed is tried again, with the same counter.
+
+The guest reports problems as ``disk failed after N`` and ``second copy at N``, and refuses to continue after ``damaged
+state N``. Two instances ran at once if an older boot follows a newer one in the ring, or if ``foreign`` is not 0.
 """
 
 from collections.abc import Iterable

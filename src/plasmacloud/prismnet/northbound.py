@@ -1,4 +1,7 @@
-"""Compute the desired rows of OVN's northbound database (ovn-nb(5)) from the store. No I/O."""
+"""Compute the desired rows of OVN's northbound database (ovn-nb(5)) from the store. No I/O.
+
+During a live migration, a VM's port is bound to both hosts.
+"""
 
 import hashlib
 from ipaddress import IPv4Address

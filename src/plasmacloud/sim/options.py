@@ -3,6 +3,9 @@
 A rare fault needs runs in which it is frequent and not masked by other faults (swarm testing). Each seed therefore
 omits most fault kinds and injects a few of them often. Sizes are drawn from the smallest workable values, so that
 segments fill, windows close and snapshots are needed within seconds.
+
+The options cover the cluster's size (1, 3 or 5 members), its timers and clock drift, and the limits of consensus, the
+log, batches and snapshots. They also cover the delays and losses of the network and the disks, and the clients' load.
 """
 
 import random

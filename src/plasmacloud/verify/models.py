@@ -1,4 +1,8 @@
-"""Models for the linearizability checker: registers, etcd-style versioned keys, counters, lists, sets and texts."""
+"""Models for the linearizability checker: registers, etcd-style versioned keys, counters, lists, sets and texts.
+
+For a versioned key, acknowledged writes must be ordered by revision, and a read must show the revision of the write
+whose value it returns. An unacknowledged write has the revision at which its value was observed.
+"""
 
 from bisect import bisect_right
 from collections import Counter as Tally

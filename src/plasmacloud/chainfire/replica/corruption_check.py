@@ -8,6 +8,8 @@ A member whose state differs from the majority's stops serving clients, transfer
 keeps voting and appending to its log, which is not affected. The corrupt mark is stored in the state itself, so it
 survives a restart and disappears with the state. When an operator requests a `rebuild`, the member replaces its state
 with a snapshot from the leader and is healthy again.
+
+The summary is a running checksum of all changes, so it reads no records. The full hash is computed in short slices.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 An idle member does not wake up for every Raft tick. It sleeps until the next tick that has an effect, and delivers the
 ticks that are due before it handles any event, so Raft sees the same sequence. A follower then wakes only for messages.
+
+A leader whose event loop is late sends its missed heartbeats at once.
 """
 
 import asyncio

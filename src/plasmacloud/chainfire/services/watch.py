@@ -3,6 +3,8 @@
 Any member serves watches from its own applied state. The hub (`mvcc.watch_hub`) knows each watch's next events, and a
 stream (`watch_stream`) knows how much its client can take. This module schedules them for at most a few milliseconds
 per event loop iteration, so that writes and heartbeats never wait for watchers.
+
+Ready watches take turns. A slow client falls behind and receives larger batches, without starving the others.
 """
 
 import asyncio

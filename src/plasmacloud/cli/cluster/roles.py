@@ -93,7 +93,10 @@ def _as_founder(flags: Flags) -> Flags:
 
 
 def _wrapper(role: str) -> tuple[str, ...]:
-    """Return the command in ``PLASMA_WRAP_ROLE``, through which the lab observes a role's disk writes."""
+    """Return the command in ``PLASMA_WRAP_ROLE``, through which the lab observes a role's disk writes.
+
+    The command is put in front of the role's command line, and must ``exec`` it.
+    """
     variable = f"PLASMA_WRAP_{role.upper()}"
     try:
         return tuple(shlex.split(os.environ.get(variable, "")))

@@ -4,6 +4,9 @@ A *round* sends one probe on each common network. A starved peer answers late bu
 fault. A probe counts as lost only in comparison with one that was answered: a later one (packet loss), the one on
 another network (link down), or the small one sent after it (MTU). Only silence needs a timeout, and the status believes
 it only if both machines report it.
+
+Traffic changes its network after three rounds in a row that only another network has answered. An MTU mismatch, or the
+loss of 15 % of the round trips, has the same effect.
 """
 
 from collections import deque

@@ -4,6 +4,8 @@ The guest prints each transaction on its serial console after COMMIT has returne
 acknowledgements and `inspect_disk` reads what a disk holds, so a caller can check that no acknowledged transaction
 was lost. `ensure_image` builds the disk image from Debian packages and caches it. The build downloads about 40 MB,
 needs no root and installs nothing.
+
+The disk has 128 MiB. When it is full, the guest prints ``FAILED``.
 """
 
 from plasmacloud.guests.linux.cache import cached_image, ensure_image

@@ -3,6 +3,13 @@
 The guest uses the volume as a raw device. At its first boot it spreads *cold data* over it, which never changes again.
 Before some transactions it writes and flushes a *block*, so the acknowledgement of a transaction covers its block too.
 Every sector holds a label that says which write it belongs to, padded with spaces.
+
+The cold data is 48 MiB in twelve extents. A block of 4 KiB precedes every 5th transaction, in a ring of 256, and a
+block of 1 MiB precedes every 20th, in a ring of 12. Only 61 MiB of the volume are therefore ever written.
+
+Only a guest with this volume uses its NIC. It gets an address by DHCP and, from each boot's first commit, answers each
+line on TCP port 7000 with its newest ``COMMIT`` line. The console command ``measure`` writes and reads 64 MiB, makes
+200 commits, and prints the three times in hundredths of a second.
 """
 
 import os

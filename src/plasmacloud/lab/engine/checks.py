@@ -1,4 +1,18 @@
-"""Checks that most scenarios share. They are pure functions of the loaded evidence."""
+"""Checks that most scenarios share. They are pure functions of the loaded evidence.
+
+- `rto` and `rejoin` limit the outages, and the time that a restarted node takes to catch up.
+- `rpo` requires every acknowledged write on every node, and is INCONCLUSIVE if a node was not read. The lab waits for a
+  barrier write to reach all nodes, and reads each one at the barrier's revision.
+- `integrity` fails if a record has a wrong value or revision, was applied twice, was reported as not executed, or was
+  never written.
+- `order` requires revisions that are unique and consistent with real time.
+- `linearizable` finds stale reads and comparisons on old data, which writes to unique keys cannot reveal. It is
+  INCONCLUSIVE if the search was abandoned or had fewer than 20 responses.
+- `one-leader-per-term` requires that all status polls agree on each term's leader.
+- `completed` requires that every step ran, and that no server exited unexpectedly.
+
+Other checks validate the experiment. A fault without proof makes it INCONCLUSIVE, and too little traffic makes it VOID.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

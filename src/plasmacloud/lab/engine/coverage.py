@@ -1,4 +1,8 @@
-"""What a run leaves out. The evidence records this, so that no report claims more than was tested."""
+"""What a run leaves out. The evidence records this, so that no report claims more than was tested.
+
+A run is at best INCONCLUSIVE if the ticker had to replace the Linux guest, if a storm could not partition the network,
+or if `--budget` left out a scenario that was named. Other scenarios that do not fit the budget are only remarks.
+"""
 
 import msgspec
 

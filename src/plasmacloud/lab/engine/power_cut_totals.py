@@ -1,4 +1,9 @@
-"""Totals and summaries of the unsynced data that a scenario's power cuts dropped. No I/O."""
+"""Totals and summaries of the unsynced data that a scenario's power cuts dropped. No I/O.
+
+``report.json`` has the totals as ``power_cuts``. Dropped bytes are not lost writes: a correct system has not
+acknowledged them, or has them on another node. Older evidence without these events keeps its verdict, and its report
+says that only processes were killed.
+"""
 
 from collections.abc import Sequence
 from typing import Final

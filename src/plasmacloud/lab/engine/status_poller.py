@@ -2,6 +2,8 @@
 
 Each node has its own polling task, so that an unresponsive node does not delay the others. Polling is normally slow,
 and speeds up around a fault to resolve the detection and election times.
+
+The polls split an outage into the phases *noticed*, *elected* and *serving*.
 """
 
 import asyncio

@@ -2,6 +2,9 @@
 
 Real processes are not deterministic, so a failing schedule may pass the next time. Each candidate is therefore run
 several times before it counts as passing, and results report how often it failed.
+
+Whole rounds are removed first and single faults afterwards, for as long as a check that failed before still fails.
+Every attempt forms a new cluster, and the search can be interrupted at any time.
 """
 
 from collections.abc import Callable, Iterable, Sequence

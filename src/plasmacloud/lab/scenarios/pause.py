@@ -3,6 +3,9 @@
 The other nodes get no signal: connections stay open but silent. A new leader must serve in the meantime. Around the
 time the old leader resumes, probes read from it. Each read is sent after the new leader has acknowledged writes that
 the old one cannot know, so a response from local state would be detected as stale.
+
+The freeze lasts three election timeouts, and the outage may last two. The result is INCONCLUSIVE unless reads were
+waiting when the old leader resumed, and /proc showed all its threads stopped for longer than the election timeout.
 """
 
 import asyncio

@@ -2,6 +2,10 @@
 
 Clients keep writing to all nodes, and probes send linearizable reads. Once a survivor has had time to notice the loss
 of quorum, it must reject requests promptly. When the majority returns, service must resume automatically.
+
+The majority stays down for four election timeouts, and at least 2 s. The check `clean-failure` requires that every
+request ends by its deadline, and that the survivors reject 95 % of the requests after two election timeouts. A write
+counts only if it is reported as not executed. The check is INCONCLUSIVE if the lab itself was late.
 """
 
 import asyncio

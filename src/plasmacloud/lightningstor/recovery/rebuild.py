@@ -3,6 +3,8 @@
 Writes are suspended throughout. Whatever the store still has is first merged into the disks' catalog, where newer
 entries and tombstones win. The store is then made equal to that catalog. No object data is touched, and an interrupted
 rebuild can be repeated.
+
+The leader holds a list of all blobs in memory meanwhile.
 """
 
 import itertools

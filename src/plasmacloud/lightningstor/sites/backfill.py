@@ -1,4 +1,7 @@
-"""Finds the existing objects that a destination lacks, and queues them."""
+"""Finds the existing objects that a destination lacks, and queues them.
+
+Between full scans, it checks 200 keys of the destination's listing every 5 s, or every minute on other S3 services.
+"""
 
 import time
 from collections.abc import Callable

@@ -1,6 +1,10 @@
 """The support bundle: the cluster's state and every machine's logs in one archive, without secrets.
 
 A bundle is needed most when something is broken, so a part that cannot be collected is noted and the rest is kept.
+
+``status.json`` and ``doctor.json`` have the results of those commands, and ``records.json`` has the store's records of
+machines, VMs, replicas, networks, backups and tasks. ``machines/NAME/`` has the newest logs of the roles and the
+kernel, the roles' states and command lines, and the machine's addresses, routes, memory and free space.
 """
 
 import asyncio

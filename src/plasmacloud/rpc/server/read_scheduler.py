@@ -10,6 +10,11 @@ work is delayed by at most the budget.
 While all input fits into the budget, nothing is queued or delayed.
 
 The scheduler is pure apart from the clock and the ``call_soon`` function passed to it.
+
+Under overload, calls are refused before they are parsed, so read-only transactions are refused along with writes. Any
+call, including a read, is also refused once it has waited to be read for 100 ms and four turns. One long turn after a
+freeze of the process therefore does not count as overload. Requests that cannot be refused cheaply wait in the sockets,
+bounded by the limit on concurrent streams.
 """
 
 from collections import deque

@@ -28,4 +28,7 @@ These scenarios of the lab cut power, and roll back these files:
   server, but not a shared directory, and not the keeper's directory with the guests' console logs.
 - `prismnet-…` scenarios in which a host loses power: the host's store member, but not the databases of OVN and Open
   vSwitch.
+
+Other scenarios avoid tracking writes, because each intercepted call waits for the supervisor, even a write to a socket.
+Latencies with and without tracking are therefore not comparable.
 """

@@ -7,6 +7,8 @@ the network, disk and timers dictate. An executor call runs atomically at the en
 
 A process can be *paused*, in which case its events are queued as for a stopped process. It can also be *dead*, in which
 case its events are dropped and its coroutines are ended silently. Its clock may run slightly fast or slow.
+
+Everything that reaches a process at one moment is handled in one turn, so batches form as they do in production.
 """
 
 import asyncio

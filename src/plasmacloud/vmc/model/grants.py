@@ -12,6 +12,10 @@ a fence. So the first write that leaves the set would come from a server in the 
 and which would have listed the new server if that write were already under way.
 
 The request is an option of the NBD handshake. It therefore uses the address and the TLS of the disk itself.
+
+The keeper asks once a lease renewal is overdue, because it cannot tell whether it is isolated or the store is down. A
+server grants if it cannot reach the store either and knows of no newer generation. The promise survives a restart of
+the server. Grants continue briefly after the store returns, while each host gets a new lease and confirms its VMs.
 """
 
 from collections.abc import Collection, Mapping

@@ -10,4 +10,7 @@ those with the longest, median and shortest outage, and lists the rest.
 
 Server logs are aligned with the timeline through the one instant that `run.json` records on both clocks. Setting the
 system clock during a run therefore shifts them.
+
+The longest pause in undisturbed traffic and the worst delay of the lab's own event loop show how much of a result is
+due to a busy machine. The page prints on A4, follows light or dark mode, and never relies on colour alone.
 """

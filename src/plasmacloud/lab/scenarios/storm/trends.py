@@ -1,4 +1,9 @@
-"""Checks for degradation during a long run: growing memory use and slower recoveries."""
+"""Checks for degradation during a long run: growing memory use and slower recoveries.
+
+Each node's memory is recorded after every round, and the last third of the run is compared with the first. A node may
+grow by `MEMORY_SPREAD_MIB` or by ``memory_max_bytes_per_write`` for each write, whichever is more. Recoveries may take
+``recovery_max_growth`` times as long, plus `RECOVERY_SPREAD_MS`.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence

@@ -2,6 +2,10 @@
 
 Wheels and distributions may wrap etcd in a script that starts it as a child process. A signal would hit the script
 instead of etcd, so only ELF binaries are accepted.
+
+Unless ``PLASMA_ETCD`` names one, the newest etcd in ``PATH``, in ``.etcd/`` or in the wheel of the extra ``etcd`` is
+used. In etcd 3.5.0 to 3.5.2, a member can skip an entry after a crash under load. Releases before 3.5.13 fail
+`lease-expiry`, because a leader that was frozen revokes leases that were renewed at its successor.
 """
 
 import importlib.util

@@ -12,4 +12,10 @@ second:
 - One identity server or both are partitioned from the store, or the service is partitioned from everything.
 - The signing keys are replaced, or aged by a month.
 - The service's clock jumps by an hour (x86-64 only).
+
+While no server can accept changes, each change must be rejected as not executed. Afterwards, changes, logins and the
+service must recover by themselves, with every acknowledged change and no rejected one.
+
+The evidence has the calls and their outcomes in ``requests.jsonl``, ``logins.jsonl`` and ``revocations.jsonl``.
+``states.jsonl`` records what was unavailable and when, and ``states.md`` shows what worked meanwhile.
 """

@@ -25,4 +25,8 @@ The evidence has these additional files:
 - `situations.jsonl`, `processes.jsonl`: what ran where at each fault; all QEMU processes after each trial.
 - `consoles/`: console output on the failed host.
 - `disks/`: the guest's log after each trial; read it with `zcat trial-1-vm1.raw.gz | xxd -s 512`.
+
+By default, three hosts have the roles `store` and `host`, a fourth machine serves the disks, and two VMs run. With
+`--clients 1`, there is one VM. `vm-store-lost` kills two store members for 8 s, or freezes them in every second trial,
+and `--minutes` sets the total length of its outages.
 """

@@ -1,6 +1,16 @@
 """The checks of the VM failover suites, as pure functions of the evidence.
 
 A tick is a numbered write that the test guest makes to its disk and then acknowledges on its console.
+
+The lab reads each disk from outside every 20 ms, and relies on nothing else to tell when and how often a VM ran.
+
+- `rpo`: Every tick that the failed host printed is on the disk from which the VM restarted.
+- `one-writer`: Once a VM ticks on another host, its old instance writes nothing. A freeze or a partition tests this
+  harder than a power cut, because the old instance survives. After a freeze, guests resume before their supervisors.
+- `fenced-first`: The store's revisions show that the old export was closed before the new start was requested.
+- `runs-once`: After all hosts return, each VM has one QEMU process, on its owner and with the current generation.
+- `others-undisturbed`: The VMs of other hosts keep running without a restart.
+- `old-copy-ended`: Old instances are terminated soon after a frozen or partitioned host or keeper returns.
 """
 
 from collections.abc import Iterator

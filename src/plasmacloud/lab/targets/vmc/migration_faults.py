@@ -1,4 +1,8 @@
-"""Live migrations and drains as lab faults, optionally with a failure during the migration."""
+"""Live migrations and drains as lab faults, optionally with a failure during the migration.
+
+The failures take turns: the source loses power, the target's QEMU is killed, the source is partitioned, both agents are
+killed, the target loses power, the source's QEMU is killed, and the storage server loses power.
+"""
 
 import asyncio
 import os

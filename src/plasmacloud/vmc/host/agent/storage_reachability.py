@@ -1,6 +1,8 @@
 """Probes which storage servers this host can reach, since a guest whose requests are lost just waits.
 
 The probe touches no disk, so a slow disk does not affect it.
+
+Once a second, the host probes the servers that hold its VMs' disks, and one server in each other zone.
 """
 
 import asyncio

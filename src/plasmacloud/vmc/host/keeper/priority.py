@@ -2,6 +2,11 @@
 
 Guests are ranked down instead of the roles up. That needs no privileges, covers roles that were started by hand, and
 takes nothing from the machine's other programs.
+
+As root, the keeper has the niceness -10, and it shares the OOM adjustment -900 with the agent and the roles ``store``,
+``cluster``, ``pool`` and ``network``. Guests then have the adjustment 0. Without root, the roles keep 0 and guests get
+200. KVM guests and their scheduler autogroups have the niceness 10. Emulated guests have 3, which has no effect between
+autogroups.
 """
 
 import contextlib

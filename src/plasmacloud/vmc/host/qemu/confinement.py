@@ -9,6 +9,9 @@ is sticky, so no guest can remove or replace another's files. TAP interfaces and
 descriptors.
 
 A mechanism that the machine cannot provide is left out, and `GuestSandbox.gaps` says why.
+
+A guest's user ID is derived from its VM's name and UUID, in a range above 0x70000000 that distributions leave unused.
+It needs no entry in /etc/passwd.
 """
 
 import contextlib

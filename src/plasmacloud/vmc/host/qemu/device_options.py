@@ -1,4 +1,12 @@
-"""The QEMU properties of drives and buses, shared by the command line and by hot-plug, which must agree."""
+"""The QEMU properties of drives and buses, shared by the command line and by hot-plug, which must agree.
+
+Hardware version 4 has these PCI addresses, in hexadecimal:
+
+- On the root bus, 01 is the root disk or its SCSI controller, and 02 is the first NIC. 04 to 07 are the cloud-init
+  disk, the VGA adapter, the USB controller and the entropy source. 18 is the balloon device, and 19 is the controller
+  of the driver CD. 1b to 1d are the guest agent's channel, the PCI bridge and the watchdog.
+- On the bridge, 01 to 07 are further NICs, 08 to 17 are virtio disks, and 18 to 1f are the controllers of SCSI disks.
+"""
 
 import zlib
 from enum import IntEnum

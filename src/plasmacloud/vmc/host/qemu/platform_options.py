@@ -1,4 +1,11 @@
-"""The processor, clock and platform devices of hardware version 4, which depend on the guest type."""
+"""The processor, clock and platform devices of hardware version 4, which depend on the guest type.
+
+The Windows settings follow the Windows 11 guests in the test data of Proxmox VE's qemu-server
+(``q35-win11-cpu-model.conf.cmd``, commit 4125f20) and of virt-install (``virt-install-win11.xml``, commit 238f5f2). As
+in both, the clock runs in local time and catches up on lost ticks. As in Proxmox, the PIT discards its lost ticks under
+KVM, and there are more enlightenments than in libvirt. ``hv-evmcs`` is left out, because it serves only nested
+virtualization on Intel.
+"""
 
 import uuid
 from collections.abc import Iterator

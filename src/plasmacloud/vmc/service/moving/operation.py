@@ -1,4 +1,9 @@
-"""Carries out a move between pools. Each step follows from the records, so repeating the request resumes a move."""
+"""Carries out a move between pools. Each step follows from the records, so repeating the request resumes a move.
+
+CDs, UEFI variables and TPM state move with the disks. An interruption during the copy deletes the partial copy, and
+after a later one nothing is copied again. The old pool deletes its disks whenever it is next online. A VM that has
+never been started has nothing to copy, but its old pool must be online to confirm that.
+"""
 
 import asyncio
 import secrets

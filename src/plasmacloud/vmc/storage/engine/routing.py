@@ -3,6 +3,10 @@
 An unencrypted connection is passed as a descriptor. A TLS session cannot leave its process, and NBD names the export
 only after TLS has begun. Storage servers and hosts therefore name it beforehand with `wire.OPT_ROUTE`. For QEMU the
 server guesses, and after a wrong guess the process with the session relays the plaintext.
+
+The guess is often wrong when several remote guests connect at once, as after a failover of their storage server. A
+relayed connection costs more CPU time, and breaks if either worker fails. It lasts until the guest connects again, for
+example after a migration. The Unix socket of a local guest is never relayed.
 """
 
 import contextlib

@@ -2,6 +2,8 @@
 
 An image gets its final name only when it is complete, matches the announced checksum, and is usable as a disk. A failed
 import leaves no file behind.
+
+An import is refused unless every online server has space for the image's data.
 """
 
 import asyncio

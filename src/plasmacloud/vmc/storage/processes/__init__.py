@@ -30,4 +30,6 @@ None of these failures loses an acknowledged write or restarts a guest.
   before they have ended.
 - The template dies: The kernel kills the workers. The server exits as soon as it needs one, and `plasma server`
   restarts it.
+
+The servers of one pool may have different numbers of workers, and the number may change at any restart.
 """

@@ -2,6 +2,8 @@
 
 A worker thus starts within milliseconds, shares the memory of the imported code, and runs the same release as its
 server even if the package has been upgraded meanwhile.
+
+`ps -eo pid,ppid,comm` shows the workers as ``plasma-worker``, and their parent as ``plasma-template``.
 """
 
 import asyncio

@@ -14,6 +14,8 @@ not connected yet. So every client is registered before it may write:
    only once it has that map. So no old write can follow a new client's read or write of the same object.
 
 A server that was itself frozen in a fence does no harm when it continues, since it only blocklists revoked addresses.
+
+Blocklisting only the lock's owner would miss a guest that was frozen before its first write, and so never had the lock.
 """
 
 import asyncio

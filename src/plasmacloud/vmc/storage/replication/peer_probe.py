@@ -2,6 +2,10 @@
 
 A connection whose peer is gone waits silently, and stalls its guest. Only a probe detects that. Silence does not show
 which side is cut off, so an outage is *confirmed* only if it lasts while the store answers this process.
+
+Four times a second, a storage server probes the servers with which it shares a disk, or is about to. Once a second, the
+probe carries 10 KiB in each direction, so a path that drops large packets counts as down. During a fault, further
+servers and hosts probe the affected servers, so that their results can be compared.
 """
 
 import asyncio

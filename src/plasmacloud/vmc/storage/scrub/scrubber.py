@@ -1,6 +1,8 @@
 """Runs a storage server's scrubs, on request and on a schedule, and reports their progress and results.
 
 A server scrubs its own snapshots and images, and all in-sync replicas of the disks whose primary it is.
+
+A drive is therefore also read by the scrubs of other servers. A request does not restart a scrub that is in progress.
 """
 
 import asyncio

@@ -3,6 +3,8 @@
 The primary writes the record, captures the disk, saves it, and then records the sizes, which makes the snapshot usable.
 Each in-sync secondary captures the same moment and saves it too, so nothing crosses the network. A server that has
 missed that moment fetches the files (`follower`).
+
+A replica keeps its snapshots while it is out of sync.
 """
 
 import asyncio

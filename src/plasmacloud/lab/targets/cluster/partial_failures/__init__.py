@@ -23,4 +23,9 @@ The storm's properties `data` and `healing` must always hold, and only guests of
 - `link-flapping`: a link goes down and up every 4 s, three times.
 - `mtu-black-hole`: the machines use an MTU of 9000, and one switch port drops packets above 1500 bytes.
 - `switch-reboot`: all links are down for 40 s, and return over 12 s.
+
+A cause counts as *named* when `GET /v1/status` has a statement with both the cause and the machine or VM. That time
+begins after the injection, and the lab asks a healthy machine every 0.5 s. The *stall* is measured from the beginning
+of the injection until the cluster has healed; for `switch-reboot`, it begins when the last link returns. A machine is
+*avoided* if a new VM is not assigned to it.
 """

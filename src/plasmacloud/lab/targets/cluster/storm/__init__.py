@@ -24,4 +24,11 @@ The operations that switch machines off, and those for recovery, first wait for 
 `restore-store`, settings may be older but data may not. Deleting everything must then also free the disks, snapshots
 and images that are newer than the backup, and the next round gets a new cluster. The machines run no OVN and the guests
 send no packets, so the network operations test only the records. The EC2 API and the console are not used.
+
+The hosts' lease is 8 s. If `--only` names operations, no others are drawn, and likewise for faults. With Ceph, the
+steps for replicas, drives, pool files and the system disk are left out. Audits then read the volumes through the API,
+and RBD images and Ceph users count as leftovers.
+
+With `--released`, the cluster runs an earlier release, which refuses newer operations. If its system calls cannot be
+intercepted, the `disk-` faults are not injected, and power cuts only kill processes.
 """

@@ -15,4 +15,10 @@ Besides the usual files, `val13/` contains:
   and `val13-report.json`;
 - one log for each start of a server, `val13-nodeN-sM.log`;
 - `val13-leader-epochs.jsonl`, and with `--trials` also `val13-trials.txt`.
+
+The servers `cp-val13-node1` and `cp-val13-node2` poll for the lock every 200 ms, send keepalives and check the quorum
+every 500 ms, and require no synchronous replica. If a port is in use, the lab names its holder and does nothing.
+
+The lab adds its common checks to the specified ones. It also requires a client outage of at most 5 s, one leader per
+epoch, durable epochs without gaps, and that no write of an older epoch is accepted after one of a newer epoch.
 """

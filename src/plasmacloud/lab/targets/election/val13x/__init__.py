@@ -48,4 +48,11 @@ The suite measures these times:
 - `takeover_*`: From the fault to the first write of a newer epoch.
 - `step_down_ms`: From the partition until the old leader stepped down.
 - `resume_pg_*`: Recovery time after the database accepts sessions again.
+
+A scenario also fails if it loses an acknowledged write or does not finish, but is INCONCLUSIVE if the lab caused the
+abort. The lab then repairs everything and continues. For linearizability, a shared key's version is its revision.
+
+A scenario is also INCONCLUSIVE unless its fault is proven. The proof is the exit status of a killed process, the thread
+states of a stopped one, the counters of a partition, or reading back a forged row or a stolen lock. A pooler is proven
+by two statements of one connection that ran in different sessions.
 """

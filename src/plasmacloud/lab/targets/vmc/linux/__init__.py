@@ -21,4 +21,11 @@ add their own boot time.
 
 After each fault the lab waits for new commits and for a reply to the client, pauses the VM, and inspects every in-sync
 replica. Once the disk has all its replicas again, the lab reads the snapshot on each of them.
+
+The check `running` limits the time from the fault until the VM runs, and `rto` the time until it commits. For a
+migration, they limit the pause and the longest time between two commits. With `--untimed`, the limits are 300 s,
+because an emulated guest boots slowly on a busy computer.
+
+The evidence has each inspection in ``inspections.jsonl``, and what each boot found in ``boots.jsonl``. The other
+observations are in ``replies-VM.jsonl``, ``snapshots.jsonl`` and ``resyncs.jsonl``.
 """

@@ -1,4 +1,9 @@
-"""Faults of the disk under a storage server: errors, hangs, slow syncs and a full file system."""
+"""Faults of the disk under a storage server: errors, hangs, slow syncs and a full file system.
+
+Errors and hangs are injected into the server's write and sync calls, so reads are not affected. Either every write
+fails or blocks, or one sync fails, or each sync takes 3.5 s. The server must keep running without the failed replica.
+`vm-disk-storm` runs two guests, with three replicas if the seed is odd.
+"""
 
 import asyncio
 import random

@@ -2,6 +2,21 @@
 
 Each kind has a script: a context manager that yields its proof, or raises `NotApplicable`. It need not clean up after
 an exception, because the machines are then discarded. `ClusterFault` runs a script as a `Fault`.
+
+These faults need more explanation than their names give:
+
+- `blackout` cuts the power of all machines.
+- `wrong-clock` shifts a machine's clock by up to 300 days. `wrong-clock-at-boot` and `expired-certificate` follow a
+  power cut.
+- The `kill-` faults send SIGKILL or SIGTERM. `kill-agent` may hit the switch, and `kill-service` hits any role that has
+  no fault of its own.
+- `old-directory` puts a pool directory back to the beginning of the round, and `damaged-file` truncates or removes a
+  volume.
+- `broken-qemu` makes QEMU exit at once and kills the host's guests. `broken-agent` kills every agent while it starts,
+  and `crashing-keeper` kills the keeper three times.
+
+In a round with a firmware fault, new VMs have a TPM. In a round with a bridge or uplink fault, the VMs of the project
+`default` are on a bridge.
 """
 
 import signal

@@ -1,4 +1,13 @@
-"""The checks that the reference VM adds, as pure functions of the evidence."""
+"""The checks that the reference VM adds, as pure functions of the evidence.
+
+- `client`: The guest's new boot replies in time, which it does only after a commit. For a migration or a disk fault,
+  the longest time without a reply counts.
+- `blocks`: Each replica has every acknowledged block that was not overwritten since, and blocks of both sizes were
+  verified. A lost block makes its transaction count as lost.
+- `cold-data` and `snapshot`: Both are unchanged on each replica, including a new one.
+- `resync`: According to the servers' logs, a returning replica is sent less than the size of the cold data, and no
+  resync compares holes. A full resync is accepted if the replica was replaced, or if the fault may have destroyed it.
+"""
 
 from collections.abc import Sequence
 from itertools import pairwise
