@@ -1,4 +1,8 @@
-"""Turns the observations of a cluster storm into checks, a coverage table and one short schedule for each failure."""
+"""Turns the observations of a cluster storm into checks, a coverage table and one short schedule for each failure.
+
+For each violated rule, ``failures/RULE.jsonl`` has the steps of one round up to the violation. `plasma lab replay` runs
+such a file, which can therefore serve as a regression test.
+"""
 
 from collections import Counter
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Events that a pool must handle: an interrupted resync, an unmounted disk, a trim, and many new disks at once."""
+"""Events that a pool must handle: an interrupted resync, an unmounted disk, a trim, and many new disks at once.
+
+After `ManyDisks`, each server must have three to five of the twelve replicas.
+"""
 
 import asyncio
 from collections import Counter
