@@ -20,9 +20,9 @@ Examples:
     plasma host run --name h1 --data-dir h1
     plasma host run --name h2 --data-dir h2 --listen 127.0.0.1:7391
 \b
-SIGTERM, SIGHUP or Ctrl-C shuts the guests down and releases the host's lease, so other hosts start them
-immediately. A second signal stops waiting for the guests. SIGKILL kills the guests together with the keeper;
-other hosts start them once the lease has expired.
+SIGTERM, SIGHUP or Ctrl-C drains the host. Its guests migrate live, or shut down and start on other hosts; see
+`plasma cluster migration show`. A second signal stops waiting for the guests. SIGKILL kills the guests together
+with the keeper; other hosts start them once the lease has expired.
 """
 
 
