@@ -7,6 +7,7 @@ from pathlib import Path
 from plasmacloud.cli.status.screen import advice_lines
 from plasmacloud.cluster.monitoring import ALERTS, RUNBOOKS
 from plasmacloud.operations import health
+from plasmacloud.operations.health.advice import _ALARM_REMEDIES
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, run_checks
 
 PAGE = Path(__file__).parents[2] / RUNBOOKS
@@ -18,7 +19,10 @@ def runbooks_of_findings():
             if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "Advice":
                 given = {keyword.arg: keyword.value for keyword in node.keywords}
                 assert "runbook" in given, f"{file.name}:{node.lineno} names no runbook"
-                yield given["runbook"].value
+                if (file.name, ast.unparse(given["runbook"])) == ("advice.py", "runbook"):
+                    yield from (runbook for _, runbook in _ALARM_REMEDIES.values())
+                else:
+                    yield given["runbook"].value
 
 
 def test_the_runbooks_match_the_alerts_and_findings():

@@ -435,7 +435,8 @@ def collect(machine, known):
     found["hook environment"] = {
         line.partition("=")[0]: True for line in hook.read_text().splitlines() if line.startswith("PLASMA_ELECTION_")
     }
-    variables = {*re.findall(r"\"(PLASMA_[A-Z]+(?:_[A-Z]+)*|NO_COLOR)\"", source)}
+    # The variable of a flag exists even if the source does not spell it out.
+    variables = {*re.findall(r"\"(PLASMA_[A-Z]+(?:_[A-Z]+)*|NO_COLOR)\"", source + json.dumps(found["commands"]))}
     found["other environment"] = dict.fromkeys(sorted(variables), True)
     found["lab names"] = lab_names(machine.plasma("lab", "list"))
     machine.plasma(
