@@ -117,7 +117,7 @@ class Machine:
                 start_new_session=True,
             )
         self._init = wait_for(f"systemd on {self.name}; see {console.name}", self._find_init, 30, 0.2)
-        state = "systemctl is-system-running --wait; true"
+        state = "systemctl is-system-running --wait || true"
         wait_for(f"{self.name} to boot", lambda: self.read(state).strip() in ("running", "degraded"), every_s=0.5)
 
     def reboot(self) -> None:
