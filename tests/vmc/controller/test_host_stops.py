@@ -159,3 +159,11 @@ def test_bug_fix_versions_of_qemu_do_not_block_a_migration(accelerator, target, 
     cluster.drain("h1")
     cluster.settle()
     assert history(cluster, "a") == [("host drained", "h2", how)]
+
+
+def test_a_vm_that_stays_away_from_its_spread_group_returns_to_its_new_host_after_the_next_reboot():
+    cluster = cluster_with("a", "b", spread="web")
+    for host in ("h1", "h2"):
+        stop(cluster, host)
+        reboot(cluster, host)
+        assert sorted(cluster.where().values()) == ["running h1", "running h2"]

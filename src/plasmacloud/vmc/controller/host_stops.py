@@ -110,7 +110,7 @@ class HostStops:
                     choice = Choice(vm=vm.name, host=home.name, why=f"it ran on {home.name} until that host stopped")
                     yield editor.migrate(vm, choice, Cause.HOST_RETURNED)
                     return
-                if age_s >= RETURN_WITHIN_S:
+                if age_s >= RETURN_WITHIN_S or _is_better_spread(vm, inventory):
                     yield editor.forget_return(vm)
 
 
@@ -145,6 +145,21 @@ def _is_stopping(vm: Vm) -> bool:
 
 def _count(inventory: Inventory, host: str, phase: Phase) -> int:
     return sum(_is_in(vm, host, phase) for vm in inventory.vms.values())
+
+
+def _is_better_spread(vm: Vm, inventory: Inventory) -> bool:
+    """Return whether a VM's former host will have more members of its spread group than its current host.
+
+    The current host must then become its home at once. Otherwise, a stop of that host would reunite the group.
+    """
+    if vm.spec is None or vm.owner is None or not vm.spec.spread_group:
+        return False
+    homes = [
+        other.owner.returns_to or other.owner.host
+        for other in inventory.vms.values()
+        if other is not vm and other.spec and other.owner and other.spec.spread_group == vm.spec.spread_group
+    ]
+    return homes.count(vm.owner.returns_to) > homes.count(vm.owner.host)
 
 
 def _can_return(vm: Vm, home: Host, inventory: Inventory) -> bool:
