@@ -9,7 +9,9 @@ from support.lab import lab_timeout, require, run_lab
 
 @pytest.mark.extended
 @lab_timeout
-@pytest.mark.parametrize("name", ["cluster-shutdown", "disaster-recovery"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("cluster-shutdown", marks=pytest.mark.release("scenarios")), "disaster-recovery"]
+)
 def test_the_suite_passes(name: str, tmp_path: Path) -> None:
     require(name)
     assert run_lab(tmp_path / "evidence", name).result()["faults"] == 1

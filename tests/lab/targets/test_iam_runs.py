@@ -20,7 +20,7 @@ def test_a_service_accepts_valid_tokens_through_iam_failures(tmp_path: Path) -> 
     assert (run.out / "iam-failover/states.md").read_text().count("\n") == 2 + FAULTS
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_the_lab_catches_a_service_that_asks_iam_about_every_request(tmp_path: Path) -> None:
     require("iam-asking-service")
     run = run_lab(tmp_path / "evidence", "iam-asking-service", "--trials", FAULTS, status=1)

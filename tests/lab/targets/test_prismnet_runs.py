@@ -36,8 +36,8 @@ def test_a_host_without_its_management_link_must_keep_forwarding():
     ("name", "trials"),
     [
         ("prismnet-ovn-leader", 5),
-        pytest.param("prismnet-partition", 2, marks=pytest.mark.extended),
-        pytest.param("prismnet-migration", 1, marks=pytest.mark.extended),
+        pytest.param("prismnet-partition", 2, marks=pytest.mark.release("scenarios")),
+        pytest.param("prismnet-migration", 1, marks=pytest.mark.release("scenarios")),
     ],
 )
 def test_a_run_passes_and_its_evidence_gives_the_same_report(tmp_path, name, trials):

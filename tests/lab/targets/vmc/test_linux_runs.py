@@ -42,9 +42,11 @@ def _prerequisites():
 @pytest.mark.parametrize(
     ("scenario", "fault"),
     [
-        ("vm-power-cut", "power cut under a VM and its primary replica"),
+        pytest.param(
+            "vm-power-cut", "power cut under a VM and its primary replica", marks=pytest.mark.release("scenarios")
+        ),
         pytest.param("vm-power-cut-all", "all machines lost power and one stayed off", marks=pytest.mark.extended),
-        pytest.param("vm-migration-under-load", "live migration", marks=pytest.mark.extended),
+        pytest.param("vm-migration-under-load", "live migration", marks=pytest.mark.release("scenarios")),
     ],
     ids=["power-cut", "power-cut-all", "migration"],
 )
@@ -59,7 +61,7 @@ def test_the_reference_vm_keeps_its_data_and_serves_its_client_again(tmp_path, s
     run.reevaluate()
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_the_lab_notices_a_flush_that_does_not_reach_the_secondary(tmp_path):
     """The storage servers are broken on purpose. If this passed, the scenario would prove nothing about flushes.
 

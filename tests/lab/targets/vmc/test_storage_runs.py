@@ -8,7 +8,7 @@ import pytest
 from plasmacloud.lab.targets.vmc.linux.scenarios import guest_problem
 from support.lab import lab_timeout, require, run_lab
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, lab_timeout]
+pytestmark = [pytest.mark.release("scenarios"), lab_timeout]
 
 
 def test_the_guest_keeps_running_with_all_its_data_when_its_primary_is_full(tmp_path):

@@ -71,11 +71,13 @@ def test_vms_with_replicated_disks_keep_every_write(replicated_disk_faults, scen
     assert_passed(replicated_disk_faults, scenario)
 
 
+@pytest.mark.release("scenarios")
 def test_users_are_served_again_after_all_store_members_are_killed(tmp_path):
     require("service-restart")
     assert_passed(run_lab(tmp_path / "evidence", "service-restart", "--trials", 1, *ONE_VM))
 
 
+@pytest.mark.release("scenarios")
 def test_disks_migrate_with_their_vms_and_leave_a_drained_host(tmp_path):
     require("vm-storageless-migration")
     assert_passed(run_lab(tmp_path / "evidence", "vm-storageless-migration", "--trials", 2))
