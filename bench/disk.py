@@ -34,8 +34,8 @@ from typing import Final, NamedTuple
 from bench._disk_systems import SYSTEMS, Disk, System, make_certificates
 from bench.harness import BenchError, busy_machine, compile_nodes, process_cpu_s
 from plasmacloud.base.compiled import will_compiled_be_used
-from plasmacloud.vmc.storage.engine.group import VolumeGroup
-from plasmacloud.vmc.storage.scrub.checksummer import checksum_volume
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
 
 _SMALL_BYTES: Final = 256 << 20
 _NEIGHBOUR_BYTES: Final = 16 << 20

@@ -17,9 +17,9 @@ from bench._disk_servers import Pool
 from bench.harness import BenchError, busy_machine
 from plasmacloud.base.address import parse_address
 from plasmacloud.vmc.model.records import Export
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.engine.link import Link, dial
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 _PLACES: Final = 512
 _PLACE_BYTES: Final = 1 << 20

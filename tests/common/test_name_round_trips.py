@@ -25,11 +25,11 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image, snapshot_image
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.service.visibility import vm_of_disk
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.images.catalog import ImageCatalog
-from plasmacloud.vmc.storage.images.formats import ENDINGS, image_of_file
-from plasmacloud.vmc.storage.record_view import vm_of
-from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.shared.disks.record_view import vm_of
+from plasmacloud.vmc.storage.shared.images.formats import ENDINGS, image_of_file
 
 UUID = "abcdef01-0000-4000-8000-000000000000"
 SNAPSHOT = "0123456789abcdef"

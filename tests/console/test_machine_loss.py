@@ -11,7 +11,7 @@ from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY, Suspension
 from plasmacloud.vmc.model.records import Copies, DiskServer
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 from plasmacloud.vmc.service.what_if import outlook
-from plasmacloud.vmc.storage.images.provisioning import list_images
+from plasmacloud.vmc.storage.shared.images.provisioning import list_images
 
 HOSTS = ("h1", "h2", "h3", "h4")
 MACHINES = (*HOSTS, "nas")

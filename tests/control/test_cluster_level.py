@@ -17,7 +17,7 @@ from plasmacloud.flaredb import records as metrics
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.vmc.model import records as vms
 from plasmacloud.vmc.model.devices import Devices
-from plasmacloud.vmc.storage.main import DIRECTORIES
+from plasmacloud.vmc.model.storage_records import DIRECTORIES
 
 HOST = vms.HostRecord(name="n2", incarnation="i", boot_id="b", accelerator="tcg", qemu="7", cpus=1, memory_mib=1)
 SERVERS = {

@@ -20,7 +20,7 @@ from plasmacloud.lightningstor.operations import set_leaving, set_policies
 from plasmacloud.vmc.model.devices import Devices, Plugged
 from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec, Volume
 from plasmacloud.vmc.service.vms.writes import update_spec
-from plasmacloud.vmc.storage.record_view import RecordView
+from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
 
 SPEC = VmSpec(name="db", uuid="u", image="i", volumes=(Volume(name="a"), Volume(name="b")), devices=Devices(vlan=7))
 REPLICAS = Copies(vm="db", uuid="u", pool="p", epoch=1, server="s")

@@ -10,14 +10,14 @@ from nbd_client import NbdClient
 from plasmacloud.base.address import Address
 from plasmacloud.base.process import free_ports
 from plasmacloud.vmc.model.records import export_name
-from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.disk_files import DiskFiles
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.pool import Pool
-from plasmacloud.vmc.storage.replication.state import Attach, MirrorState, OpenIncoming
+from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState, OpenIncoming
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.disks import steps
 from support.wait import DEADLINE_S, wait_until_async
 
 SIZE = 4 * CHUNK_BYTES

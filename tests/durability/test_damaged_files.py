@@ -14,7 +14,7 @@ from plasmacloud.flaredb.storage import blocks, checkpoints
 from plasmacloud.lightningstor.data.entry_table import EntryTable
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, PieceFiles
 from plasmacloud.lightningstor.data.stripes import piece_checksum
-from plasmacloud.vmc.storage.integrity.checksum_file import ChecksumFile
+from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 
 
 def damaged(path, length=None):

@@ -5,8 +5,8 @@ from disk_rig import SIZE, first_bytes, open_files
 from drive_rig import Server
 from replica_rig import write
 
-from plasmacloud.vmc.storage.drives.links import Links, data_path
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.builtin.files.links import Links, data_path
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 
 def server_with_volume(root, drive):

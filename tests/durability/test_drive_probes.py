@@ -11,8 +11,8 @@ import pytest
 
 from plasmacloud.cluster.acceptance import drives
 from plasmacloud.vmc.host.checks.system_disk import check_system_disk
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory, open_lock
-from plasmacloud.vmc.storage.health import DriveHealth
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory, open_lock
+from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
 
 
 @pytest.fixture(autouse=True)

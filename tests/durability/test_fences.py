@@ -9,8 +9,8 @@ from disk_rig import DISK, DiskServer, first_bytes, intercepted, stalled
 from nbd_client import Failed, Gone
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.replication.state import Adopt, CloseIncoming, Detach, MirrorState, StepDown
+from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, CloseIncoming, Detach, MirrorState, StepDown
+from plasmacloud.vmc.storage.shared.disks import steps
 from support.wait import wait_until_async
 
 FIRST = frozenset({1})

@@ -6,7 +6,7 @@ import pytest
 from disk_rig import SIZE, DiskServer, first_bytes, open_files
 
 from plasmacloud.base.boot_id import boot_id
-from plasmacloud.vmc.storage.replication.state import Adopt
+from plasmacloud.vmc.storage.builtin.decisions.state import Adopt
 
 
 @pytest.mark.parametrize("mode", ["flush", "fua", "write-through"])

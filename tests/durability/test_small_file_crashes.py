@@ -29,7 +29,7 @@ from plasmacloud.operations.backup.encryption import make_key
 from plasmacloud.operations.maintenance import installation
 from plasmacloud.prismnet import membership
 from plasmacloud.prismnet.credentials import Credentials
-from plasmacloud.vmc.storage.rbd.pool_files import write_config
+from plasmacloud.vmc.storage.shared.ceph.pool_files import write_config
 
 
 def save_download(root):

@@ -11,14 +11,14 @@ from drive_rig import Server
 
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
 from plasmacloud.vmc.service.snapshots import copies
-from plasmacloud.vmc.storage.images import provisioning, volume_io
-from plasmacloud.vmc.storage.images.catalog import ImageCatalog
-from plasmacloud.vmc.storage.images.importing import _IncomingImage
-from plasmacloud.vmc.storage.images.versions import read_versions
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, clone_file
-from plasmacloud.vmc.storage.integrity.stored_files import StoredFiles
-from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
-from plasmacloud.vmc.storage.snapshots.importing import _receive_volumes
+from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
+from plasmacloud.vmc.storage.shared.images import provisioning, volume_io
+from plasmacloud.vmc.storage.shared.images.importing import _IncomingImage
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, clone_file
 
 DATA = b"data" * 256
 SNAPSHOT = new_snapshot_id("0" * 32)

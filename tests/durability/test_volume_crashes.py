@@ -8,9 +8,9 @@ import pytest
 from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
 from replica_rig import OPEN, checksum, flip, write
 
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES
-from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
-from plasmacloud.vmc.storage.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.files.checksum_file import mismatches
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 
 
 @pytest.fixture
@@ -208,7 +208,7 @@ def test_checksums_stay_invalid_after_another_program_has_edited_the_volume(cras
 @pytest.mark.parametrize("in_batch", [True, False])
 def test_a_write_waits_for_a_sync_when_the_backlog_is_full(crashes, files, monkeypatch, in_batch):
     volume = files.group.volumes[""]
-    monkeypatch.setattr("plasmacloud.vmc.storage.engine.volume.BACKLOG_BYTES", 0)
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.engine.volume.BACKLOG_BYTES", 0)
     with crashes.recording("...."):
         write(files.group, 0, b"a")
         write(files.group, 1, b"b") if in_batch else volume.write(1, 1, b"b")

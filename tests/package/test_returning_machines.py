@@ -13,7 +13,7 @@ from plasmacloud.cli.host import undrain
 from plasmacloud.client import Client
 from plasmacloud.control.directory_identity import claim_in_store
 from plasmacloud.operations.backup.mounts import claim_folder
-from plasmacloud.vmc.storage.main import DIRECTORIES
+from plasmacloud.vmc.model.storage_records import DIRECTORIES
 from support.store import ChainFire
 
 

@@ -88,15 +88,15 @@ MODULES: Mapping[str, str] = {
     "plasmacloud.storage.wal_flusher": "every write of the log",
     "plasmacloud.storage.wal_index": "every entry",
     "plasmacloud.storage.wal_writer": "every write of the log",
-    "plasmacloud.vmc.storage.engine.activity": "every system call on a VM disk",
-    "plasmacloud.vmc.storage.engine.backlog": "every write to a VM disk",
-    "plasmacloud.vmc.storage.engine.channel": "every TLS record of a VM disk",
-    "plasmacloud.vmc.storage.engine.chunks": "every write to a VM disk",
-    "plasmacloud.vmc.storage.engine.connection": "parses and answers every NBD request",
-    "plasmacloud.vmc.storage.engine.fairness": "every batch of writes and every flush",
-    "plasmacloud.vmc.storage.engine.group": "every write and flush of a VM disk",
-    "plasmacloud.vmc.storage.engine.link": "every replicated write",
-    "plasmacloud.vmc.storage.engine.sync_queue": "every flush of a VM disk",
+    "plasmacloud.vmc.storage.builtin.engine.activity": "every system call on a VM disk",
+    "plasmacloud.vmc.storage.builtin.engine.backlog": "every write to a VM disk",
+    "plasmacloud.vmc.storage.builtin.engine.channel": "every TLS record of a VM disk",
+    "plasmacloud.vmc.storage.shared.chunks": "every write to a VM disk",
+    "plasmacloud.vmc.storage.builtin.engine.connection": "parses and answers every NBD request",
+    "plasmacloud.vmc.storage.builtin.engine.fairness": "every batch of writes and every flush",
+    "plasmacloud.vmc.storage.builtin.engine.group": "every write and flush of a VM disk",
+    "plasmacloud.vmc.storage.builtin.engine.link": "every replicated write",
+    "plasmacloud.vmc.storage.builtin.engine.sync_queue": "every flush of a VM disk",
 }
 """The modules to compile.
 
@@ -105,7 +105,7 @@ request, message or entry. Code that keeps a `SharedFile` open through a local v
 releases a variable after its last use.
 """
 
-PACKAGES = ("base", "chainfire", "client", "raft", "rpc", "storage", "vmc/storage/engine", "vmc/storage/integrity")
+PACKAGES = ("base", "chainfire", "client", "raft", "rpc", "storage", "vmc/storage")
 """Packages that compiled modules import from: types and constants of theirs become part of the machine code."""
 
 _ROOT = Path(__file__).parents[1]

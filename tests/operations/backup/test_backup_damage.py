@@ -31,8 +31,8 @@ from plasmacloud.operations.backup.services import images
 from plasmacloud.operations.backup.services.vms import check_complete, save_volume
 from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
-from plasmacloud.vmc.storage.images.connection import ImageEndpoint
-from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
 
 BLOCK, BLOCKS, KEY, DAY_NS = 512, 4, bytes(32), 86400 * 10**9
 

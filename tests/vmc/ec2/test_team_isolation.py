@@ -39,8 +39,8 @@ from plasmacloud.vmc.service.projects.limits import LimitsChange, change_limits,
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import associations
 from plasmacloud.vmc.service.vms.memberships import read_groups
-from plasmacloud.vmc.storage.images import allowance
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images import allowance
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.cli import Cli
 
 LAN = {"lan": Network("10.0.0.0/24")}

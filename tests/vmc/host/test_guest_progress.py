@@ -21,7 +21,7 @@ from plasmacloud.vmc.host.qemu import migration_ca
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.hardware import NEWEST
 from plasmacloud.vmc.model.records import DISK_STALL, EXPORTS, QEMU_STALL, Export, Phase, RunState
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.wait import DEADLINE_S, wait_until
 
 IDLE, WAITING = DiskSocket(1, 10, 10, False), DiskSocket(1, 10, 10, True)

@@ -14,8 +14,8 @@ from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.service.requests.rename import rename
-from plasmacloud.vmc.storage.nbd import PULSE, connect
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.nbd.client import PULSE, connect
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.cli import PLASMA, invoke
 from support.store import ChainFire
 from support.wait import wait_until

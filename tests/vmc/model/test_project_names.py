@@ -17,7 +17,7 @@ from plasmacloud.vmc.model.ec2_keys import PREFIX as EC2
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms import BadName, check_name
-from plasmacloud.vmc.storage.images.protocol import IMAGE_NAME
+from plasmacloud.vmc.storage.shared.images.protocol import IMAGE_NAME
 
 PROJECTS = st.sampled_from(["default", "shop", "blog"])
 

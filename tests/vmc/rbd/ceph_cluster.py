@@ -3,7 +3,7 @@
 from host_rig import HostCluster, ask_monitor
 
 from plasmacloud.vmc.model.records import EXPORTS, REPORTS, Export, Report, decode_record
-from plasmacloud.vmc.storage.rbd.librbd import open_image
+from plasmacloud.vmc.storage.shared.ceph.librbd import open_image
 from support.wait import wait_until
 
 MIB = 1 << 20

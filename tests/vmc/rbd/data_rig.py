@@ -23,8 +23,8 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots.operations import read_spec
-from plasmacloud.vmc.storage.rbd.disk_record import register_guest
-from plasmacloud.vmc.storage.rbd.librbd import open_image
+from plasmacloud.vmc.storage.shared.ceph.disk_record import register_guest
+from plasmacloud.vmc.storage.shared.ceph.librbd import open_image
 from support.wait import wait_until_async
 
 MIB = 1 << 20

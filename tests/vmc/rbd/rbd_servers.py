@@ -12,8 +12,8 @@ from plasmacloud.vmc.host.config import HostConfig, StoreConfig
 from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
 from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
 from plasmacloud.vmc.storage.rbd.guest_users import read_key
-from plasmacloud.vmc.storage.rbd.librados import Ceph
-from plasmacloud.vmc.storage.rbd.librbd import create_namespace
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librbd import create_namespace
 from support.wait import DEADLINE_S
 
 

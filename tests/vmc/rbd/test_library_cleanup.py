@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from rbd_servers import administrator
 
 from plasmacloud.client import Client, ClientError
-from plasmacloud.vmc.storage.rbd import librbd
 from plasmacloud.vmc.storage.rbd.data import library_cleanup
 from plasmacloud.vmc.storage.rbd.data.library import Library, read_library
 from plasmacloud.vmc.storage.rbd.data.library_cleanup import LibraryCleanup
-from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, planned_image
-from plasmacloud.vmc.storage.rbd.librados import CephError
+from plasmacloud.vmc.storage.shared.ceph import librbd
+from plasmacloud.vmc.storage.shared.ceph.librados import CephError
+from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned, planned_image
 from support.wait import DEADLINE_S, wait_until_async
 
 pytestmark = pytest.mark.extended

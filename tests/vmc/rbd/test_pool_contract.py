@@ -16,9 +16,9 @@ from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Phase, V
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
 from plasmacloud.vmc.service.adoption import adopt_disk
 from plasmacloud.vmc.service.vms import VmError, read_inventory
-from plasmacloud.vmc.storage.rbd.disk_record import register_guest, update_record
-from plasmacloud.vmc.storage.rbd.librados import CephError
-from plasmacloud.vmc.storage.rbd.librbd import open_image
+from plasmacloud.vmc.storage.shared.ceph.disk_record import register_guest, update_record
+from plasmacloud.vmc.storage.shared.ceph.librados import CephError
+from plasmacloud.vmc.storage.shared.ceph.librbd import open_image
 from support.wait import DEADLINE_S, wait_until_async
 
 MIB = 1 << 20

@@ -29,15 +29,15 @@ from plasmacloud.vmc.service.snapshots.operations import create_snapshot, delete
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, request_rollback
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, upload_snapshot
 from plasmacloud.vmc.service.vms import QuotaExceeded
-from plasmacloud.vmc.storage.images.protocol import ImageRefused, ImportImage, WriteExtents
-from plasmacloud.vmc.storage.rbd import librbd
 from plasmacloud.vmc.storage.rbd.data import writing
 from plasmacloud.vmc.storage.rbd.data.library import read_library
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
-from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record
 from plasmacloud.vmc.storage.rbd.health import CephHealth
-from plasmacloud.vmc.storage.rbd.librados import CephError
-from plasmacloud.vmc.storage.rbd.pool_files import pool_directory
+from plasmacloud.vmc.storage.shared.ceph import librbd
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record
+from plasmacloud.vmc.storage.shared.ceph.librados import CephError
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ImportImage, WriteExtents
 from support.wait import DEADLINE_S, wait_until_async
 
 SYSTEM = ticker.IMAGE.ljust(4096, b"\0") + b"s" * (5 * MIB - 4096)

@@ -7,11 +7,11 @@ from vm_cluster import Cluster
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
-from plasmacloud.vmc.storage.rbd import fence
-from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage
 from plasmacloud.vmc.storage.rbd.health import parse_health
 from plasmacloud.vmc.storage.rbd.steps import Action, DiskState, ServerView, claim, next_step
-from plasmacloud.vmc.storage.steps import Vm
+from plasmacloud.vmc.storage.shared.ceph import fence
+from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdImage
+from plasmacloud.vmc.storage.shared.disks.steps import Vm
 
 KEY = "A" * 38 + "=="
 SERVER = ServerView(name="a", pool="default", ceph_pool="vms", address="h1:1", healthy={"h1": "a", "h2": "b"})

@@ -14,19 +14,20 @@ from msgspec.structs import replace
 from rbd_servers import administrator, connect_as, definition
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.storage.rbd import fence, guest_users
+from plasmacloud.vmc.storage.rbd import guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
-from plasmacloud.vmc.storage.rbd.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
 from plasmacloud.vmc.storage.rbd.data import disk_cleanup
-from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, planned_image
 from plasmacloud.vmc.storage.rbd.data.snapshots import group_of
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
-from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, register_guest, update_record
-from plasmacloud.vmc.storage.rbd.fence import read_blocklist
-from plasmacloud.vmc.storage.rbd.librados import CephError, Locker
-from plasmacloud.vmc.storage.rbd.librbd import create_image, open_image
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
+from plasmacloud.vmc.storage.shared.ceph import fence
+from plasmacloud.vmc.storage.shared.ceph.client_ledger import AFTER_EXIT_S, forget_dead_clients, note_client
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record, register_guest, update_record
+from plasmacloud.vmc.storage.shared.ceph.fence import read_blocklist
+from plasmacloud.vmc.storage.shared.ceph.librados import CephError, Locker
+from plasmacloud.vmc.storage.shared.ceph.librbd import create_image, open_image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned, planned_image
 from support.wait import wait_until
 
 

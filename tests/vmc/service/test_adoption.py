@@ -13,8 +13,8 @@ from plasmacloud.vmc.model.records import POOLS, SERVERS, Copies, DiskServer, Po
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.adoption import adopt_disk
-from plasmacloud.vmc.storage.definitions import Definitions
-from plasmacloud.vmc.storage.replication.state import ReplicaState
+from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState
+from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 
 SPEC = VmSpec(name="web", uuid="0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5", image="ticker")
 RECORD = Copies(

@@ -7,7 +7,7 @@ from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import DiskServer, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 GIB = 1 << 30
 

@@ -11,9 +11,9 @@ from plasmacloud.client import OutcomeUnknown, Unavailable
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, ImageServer
 from plasmacloud.vmc.service.images import image_servers, import_everywhere
-from plasmacloud.vmc.storage.images.connection import ask
-from plasmacloud.vmc.storage.images.listener import serving_requests
-from plasmacloud.vmc.storage.images.protocol import Answer, CheckRollback, ImageRefused, ImportImage
+from plasmacloud.vmc.storage.shared.images.connection import ask
+from plasmacloud.vmc.storage.shared.images.listener import serving_requests
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, CheckRollback, ImageRefused, ImportImage
 from support.wait import wait_until_async
 
 

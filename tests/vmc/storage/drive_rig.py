@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 from replica_rig import write
 
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk_files import DiskFiles
-from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
-from plasmacloud.vmc.storage.drives.manager import DriveManager
-from plasmacloud.vmc.storage.drives.move import Move
-from plasmacloud.vmc.storage.health import DiskHealth
-from plasmacloud.vmc.storage.settings import DriveSetting
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
+from plasmacloud.vmc.storage.builtin.drives.move import Move
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
+from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.settings import DriveSetting
 
 SIZE = 3 << 20
 DATA = random.Random(0).randbytes(SIZE // 2).ljust(SIZE, b"\0")
@@ -28,7 +28,9 @@ class Server:
         for setting in settings:
             setting.path.mkdir(parents=True, exist_ok=True)
         with contextlib.closing(PoolDirectory(root / "home")) as pool:
-            self.manager = DriveManager(SimpleNamespace(files=pool, limit=None), "s", settings, DiskHealth(pool), {})
+            self.manager = DriveManager(
+                SimpleNamespace(files=pool, limit=None), "s", settings, DiskHealth(pool.directory), {}
+            )
         self.check()
         self.drives = pool.drives
         self.drives.request_of = lambda *_: VolumeRequest(first_drive)

@@ -10,14 +10,14 @@ from volume_files import SIZE
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.process import free_ports
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk_files import DiskFiles
-from plasmacloud.vmc.storage.engine.link import Answer, Link, dial
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.replication.receiver import Receiver
-from plasmacloud.vmc.storage.replication.resync import Progress, RateLimit, VolumeResync
-from plasmacloud.vmc.storage.scrub.checksummer import checksum_volume
-from plasmacloud.vmc.storage.scrub.walks import walk_volume
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
+from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
+from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
 
 DATA = random.Random(0).randbytes(SIZE)
 OPEN = SimpleNamespace(closed=False)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client
-from plasmacloud.vmc.storage.images.catalog import ImageCatalog
-from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
-from plasmacloud.vmc.storage.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from support.wait import wait_until_async
 
 DELETED, ARRIVING = "0" * 16, "1" * 16

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import caller, ticker
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_disk_head
-from plasmacloud.vmc.storage.images.formats import ENDING_OF
-from plasmacloud.vmc.storage.images.provisioning import make_disk
-from plasmacloud.vmc.storage.images.unbootable import UnbootableImages
+from plasmacloud.vmc.storage.builtin.images.unbootable import UnbootableImages
+from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_disk_head
+from plasmacloud.vmc.storage.shared.images.formats import ENDING_OF
+from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
 
 EFI_SYSTEM = "C12A7328-F81F-11D2-BA4B-00A0C93EC93B"
 BIOS_BOOT = "21686148-6449-6E6F-744E-656564454649"

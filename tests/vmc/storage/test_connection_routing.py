@@ -14,13 +14,13 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.vmc.guest_certificates import GuestAuthority
 from plasmacloud.vmc.model.grants import GRANT_OPTION
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.channel import Channel
-from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.link import dial
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.engine.routing import ConnectionPipe, disk_of
-from plasmacloud.vmc.storage.engine.server_tls import DiskTls
+from plasmacloud.vmc.storage.builtin.engine.channel import Channel
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.link import dial
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
+from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
+from plasmacloud.vmc.storage.shared.nbd import wire
 from support.wait import DEADLINE_S
 
 

@@ -15,12 +15,12 @@ from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Volume, expor
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.service.adoption import list_orphans
 from plasmacloud.vmc.service.snapshots.operations import read_spec
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.nbd import PULSE
-from plasmacloud.vmc.storage.serials import SERIALS
-from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
-from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.server.serials import SERIALS
+from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.nbd.client import PULSE
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.cli import Cli
 from support.wait import DEADLINE_S, wait_until_async
 

@@ -9,11 +9,11 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import kept_events
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.pool import Pool
-from plasmacloud.vmc.storage.processes.messages import StepBasis
-from plasmacloud.vmc.storage.steps import Make
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.processes.messages import StepBasis
+from plasmacloud.vmc.storage.shared.disks.steps import Make
 
 
 def test_an_image_that_is_not_there_is_mentioned_once_for_each_generation(tmp_path: Path) -> None:

@@ -18,12 +18,12 @@ from replica_rig import checksum, write
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
-from plasmacloud.vmc.storage import health
-from plasmacloud.vmc.storage.drives.drive_set import VolumeRequest
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.snapshots.files import SnapshotFiles
-from plasmacloud.vmc.storage.snapshots.manager import SnapshotManager
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.builtin.files import health
+from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.wait import DEADLINE_S
 
 
@@ -94,7 +94,7 @@ def test_an_io_error_at_any_step_leaves_one_whole_file(tmp_path, monkeypatch, so
 
 def test_a_move_does_not_switch_files_under_a_backup(tmp_path, monkeypatch):
     server = Server(tmp_path).fill()
-    monkeypatch.setattr("plasmacloud.vmc.storage.drives.move._BUSY_S", -1)
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.move._BUSY_S", -1)
     with contextlib.closing(server.files.group.capture([""], "", 0)), pytest.raises(OSError, match="a backup"):
         server.move("b")
     assert server.drives_with_data() == ["a"]

@@ -15,16 +15,16 @@ from volume_files import SIZE, opened
 from plasmacloud.base.address import Address
 from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import free_ports
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
-from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.link import Link, dial
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.engine.moment import parse_checkpoint
-from plasmacloud.vmc.storage.engine.volume import Fault
-from plasmacloud.vmc.storage.replication.hangs import HUNG_S, LOCAL, TICK_S, HangDetector
-from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
-from plasmacloud.vmc.storage.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, TICK_S, HangDetector
+from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 OPEN = SimpleNamespace(closed=False)
 WRITES = st.lists(st.tuples(st.integers(0, SIZE - 1), st.integers(1, 3 * CHUNK_BYTES), st.integers(0, 3)), max_size=5)

@@ -13,14 +13,15 @@ import pytest
 from replica_rig import DATA, OPEN, Replicas, checksum, write
 from volume_files import SIZE, opened
 
-from plasmacloud.vmc.storage.engine import change_log, wire
-from plasmacloud.vmc.storage.engine.backlog import WriteCosts
-from plasmacloud.vmc.storage.engine.channel import BATCH_BYTES
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
-from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.fairness import SLICE_BYTES
-from plasmacloud.vmc.storage.engine.link import dial
-from plasmacloud.vmc.storage.engine.pacing import GUEST_LOAD, GuestLoad
+from plasmacloud.vmc.storage.builtin.engine import change_log
+from plasmacloud.vmc.storage.builtin.engine.backlog import WriteCosts
+from plasmacloud.vmc.storage.builtin.engine.channel import BATCH_BYTES
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.fairness import SLICE_BYTES
+from plasmacloud.vmc.storage.builtin.engine.link import dial
+from plasmacloud.vmc.storage.builtin.engine.pacing import GUEST_LOAD, GuestLoad
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
+from plasmacloud.vmc.storage.shared.nbd import wire
 from support.wait import DEADLINE_S, wait_until
 
 

@@ -24,12 +24,12 @@ from plasmacloud.vmc.host.guest_files import remove_leftovers
 from plasmacloud.vmc.host.qemu.confinement import guest_user
 from plasmacloud.vmc.model.records import Export, MigrationTarget
 from plasmacloud.vmc.sandbox import can_become
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.channel import Channel
-from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.link import dial
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.engine.server_tls import DiskTls
+from plasmacloud.vmc.storage.builtin.engine.channel import Channel
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.link import dial
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
+from plasmacloud.vmc.storage.shared.nbd import wire
 from support.wait import DEADLINE_S, wait_until
 
 WEB, DB = Run("web", "a" * 32, 1), Run("db", "b" * 32, 1)

@@ -3,7 +3,7 @@
 import pytest
 
 from plasmacloud.vmc.model.image_catalog import next_entry
-from plasmacloud.vmc.storage.images.catalog_steps import Action, LocalImage, next_action
+from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import Action, LocalImage, next_action
 
 FIRST = next_entry(None, "v1", "a.raw")
 SECOND = next_entry(FIRST, "v2", "a.raw")

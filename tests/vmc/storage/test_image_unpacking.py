@@ -11,9 +11,9 @@ import pytest
 import zstandard
 from ova_files import DESCRIPTOR, ova
 
-from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.images.unpacking import ByteStream, decompressed
+from plasmacloud.vmc.storage.shared.images.ova import Appliance, OvaReader
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
 
 DATA = random.Random(1).randbytes(20_000) + bytes(3 << 20)
 COMPRESSORS = {

@@ -17,12 +17,12 @@ from plasmacloud.base.process import free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.vmc.host.agent.tls import HostTls, Run, open_authority
 from plasmacloud.vmc.model.records import Export
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.channel import Channel
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.engine.server_tls import DiskTls
+from plasmacloud.vmc.storage.builtin.engine.channel import Channel
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.nbd import wire
 from support.wait import DEADLINE_S
 
 

@@ -12,13 +12,13 @@ from plasmacloud.vmc.model.failover_settings import FailoverSettings, Suspension
 from plasmacloud.vmc.model.inventory import Host, Inventory
 from plasmacloud.vmc.model.records import ConfirmedDeath, Copies, DiskServer, Drain, HostRecord, Owner, Phase
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.storage.replication import membership
-from plasmacloud.vmc.storage.replication.disk_peers import DiskPeers
-from plasmacloud.vmc.storage.replication.hangs import LOCAL, HangDetector
-from plasmacloud.vmc.storage.replication.packet_loss import LossMeter, Segments
-from plasmacloud.vmc.storage.replication.peer_probe import Observation, Response
-from plasmacloud.vmc.storage.replication.peers import Peers, Remedy
-from plasmacloud.vmc.storage.replication.state import PoolView, ReplicaState
+from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
+from plasmacloud.vmc.storage.builtin.peers.disk_peers import DiskPeers
+from plasmacloud.vmc.storage.builtin.peers.peers import Peers, Remedy
+from plasmacloud.vmc.storage.builtin.replication.hangs import LOCAL, HangDetector
+from plasmacloud.vmc.storage.shared.disks import membership
+from plasmacloud.vmc.storage.shared.nbd.packet_loss import LossMeter, Segments
+from plasmacloud.vmc.storage.shared.nbd.peer_probe import Observation, Response
 
 COPIES = Copies(vm="web", uuid="u", pool="p", epoch=1, server="s1", replica="s2", in_sync=True, holders=("s1", "s2"))
 ALONE = membership.without(COPIES, ["s2"])

@@ -8,10 +8,10 @@ import pytest
 from plasmacloud.base.address import Address
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
-from plasmacloud.vmc.storage.engine.listener import NbdListener
-from plasmacloud.vmc.storage.replication import peer_probe
-from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes, Response
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.shared.nbd import peer_probe
+from plasmacloud.vmc.storage.shared.nbd.peer_probe import PeerProbes, Response
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.wait import wait_until_async
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.vmc.model.records import disk_name
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 
 # The names are prefixes of each other, and some end like the name of a disk.
 NAMES = st.sampled_from(["db", "db-1", "db-00000000", "db-00000001", "shop", "shop-abcdef01", "raw"])

@@ -12,9 +12,9 @@ import pytest
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.guests import linux, ticker
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.images import linux_image
-from plasmacloud.vmc.storage.images.provisioning import (
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.shared.images import linux_image
+from plasmacloud.vmc.storage.shared.images.provisioning import (
     ImageError,
     default_memory,
     list_images,
@@ -218,7 +218,7 @@ def test_corrupt_disk_metadata_raises_a_storage_error(files):
 
 
 def test_a_second_server_cannot_use_the_same_directory(files, monkeypatch):
-    monkeypatch.setattr("plasmacloud.vmc.storage.directory._ENDING_S", 0.1)
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.files.directory._ENDING_S", 0.1)
     with pytest.raises(ConfigError, match="another storage server is using"):
         PoolDirectory(files.directory)
 

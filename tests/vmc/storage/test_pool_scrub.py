@@ -13,8 +13,8 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.vmc.model.records import Phase, Volume
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.snapshots import operations, rollback
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.wait import DEADLINE_S, wait_until_async
 
 

@@ -6,7 +6,18 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from plasmacloud.vmc.model.records import Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.storage.steps import Close, DiskState, Make, Note, Open, Remove, Step, Vm, Write, next_step
+from plasmacloud.vmc.storage.shared.disks.steps import (
+    Close,
+    DiskState,
+    Make,
+    Note,
+    Open,
+    Remove,
+    Step,
+    Vm,
+    Write,
+    next_step,
+)
 
 UUID = "0123456789abcdef"
 SPEC = VmSpec(name="web", uuid=UUID, image="ticker")

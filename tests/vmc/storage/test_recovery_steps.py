@@ -12,21 +12,12 @@ from plasmacloud.vmc.model.disk_history import MAX_BRANCHES, extended, includes,
 from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.service.promotion import plan_promotion
 from plasmacloud.vmc.service.vms import VmError
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.replication.state import (
-    Adopt,
-    AmendSpec,
-    Commit,
-    MakeVolume,
-    PoolView,
-    RemoveVolume,
-    ReplicaState,
-    Restore,
-    SaveHistory,
-)
-from plasmacloud.vmc.storage.replication.steps import next_step
-from plasmacloud.vmc.storage.replication.volume_steps import recorded_sizes
-from plasmacloud.vmc.storage.steps import DiskState, Make, Open, Remove, Vm, Write
+from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, Commit, PoolView, ReplicaState, SaveHistory
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Open, Remove, Vm, Write
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, MakeVolume, RemoveVolume, Restore
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")

@@ -13,8 +13,8 @@ from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phas
 from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import new_snapshot_id, snapshot_image
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
-from plasmacloud.vmc.storage.placement import Placement
-from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_rebalance
 
 GIB = 1 << 30
 

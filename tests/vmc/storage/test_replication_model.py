@@ -16,7 +16,7 @@ from plasmacloud.sim.vms.pool_mutants import (
 from plasmacloud.sim.vms.replication import Decide, World, first_world, with_histories
 from plasmacloud.sim.vms.restored_store import RestoredStore
 from plasmacloud.sim.vms.walks import walk_with_restore, walk_with_verdicts
-from plasmacloud.vmc.storage.replication.steps import next_step
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
 NEED_TWO_FAULTS = {
     "takes_an_unfinished_copy",

@@ -3,7 +3,7 @@
 import msgspec
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
-from plasmacloud.vmc.storage.replication.state import (
+from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Commit,
     MirrorState,
@@ -13,8 +13,8 @@ from plasmacloud.vmc.storage.replication.state import (
     Step,
     StepDown,
 )
-from plasmacloud.vmc.storage.replication.steps import next_step
-from plasmacloud.vmc.storage.steps import DiskState, Make, Remove, Vm
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Remove, Vm
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")

@@ -21,9 +21,9 @@ from plasmacloud.vmc.model.records import COPIES, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.storage.images.connection import ask
-from plasmacloud.vmc.storage.images.protocol import ImageRefused, ReadDisk
-from plasmacloud.vmc.storage.replication.membership import handed_to
+from plasmacloud.vmc.storage.shared.disks.membership import handed_to
+from plasmacloud.vmc.storage.shared.images.connection import ask
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadDisk
 from support.wait import DEADLINE_S, wait_until_async
 
 EXPORT = "web-01234567.g1"

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from plasmacloud.vmc.storage import serials
-from plasmacloud.vmc.storage.directory import DiskMetadata, PoolDirectory
-from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.pool import Pool
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.server import serials
 from support.wait import DEADLINE_S, wait_until_async
 
 MARKS = (("mark", 1),)

@@ -10,7 +10,7 @@ from nbd_client import NbdClient
 from pool_rig import Pool, serving
 
 from plasmacloud.vmc.model.replica_status import read_replica_status
-from plasmacloud.vmc.storage.shared_directory import mount_problem
+from plasmacloud.vmc.storage.builtin.files.shared_directory import mount_problem
 from support.wait import DEADLINE_S, wait_until_async
 
 

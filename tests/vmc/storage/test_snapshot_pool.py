@@ -28,8 +28,8 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.snapshots.temporary import delete_abandoned, lease_of
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned, lease_of
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until_async
 

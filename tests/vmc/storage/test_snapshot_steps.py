@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
-from plasmacloud.vmc.storage.snapshots.space import rollback_bytes
-from plasmacloud.vmc.storage.snapshots.steps import Commit, Fetch, Remove, find_uses, next_step
+from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes
+from plasmacloud.vmc.storage.shared.disks.snapshot_steps import Commit, Fetch, Remove, find_uses, next_step
 
 ID = "0123456789abcdef"
 VOLUMES = frozenset({"", "data"})

@@ -8,10 +8,11 @@ import pytest
 from replica_rig import DATA, OPEN, Replicas, write
 from volume_files import SIZE, opened
 
-from plasmacloud.vmc.storage.engine import reserve, wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.replication import staged_resync
-from plasmacloud.vmc.storage.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.builtin.replication import staged_resync
+from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.nbd import wire
 from support.wait import wait_until
 
 RESERVE = 4 * CHUNK_BYTES

@@ -9,11 +9,12 @@ from vm_cluster import Cluster
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Copies, Export, VmSpec, disk_name
-from plasmacloud.vmc.storage import grant_server
-from plasmacloud.vmc.storage.record_view import RecordView
-from plasmacloud.vmc.storage.replication.state import AmendSpec, Commit
-from plasmacloud.vmc.storage.server import PoolServer
-from plasmacloud.vmc.storage.steps import Write
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit
+from plasmacloud.vmc.storage.builtin.server import grant_server
+from plasmacloud.vmc.storage.builtin.server.server import PoolServer
+from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
+from plasmacloud.vmc.storage.shared.disks.steps import Write
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 
 UUID = "uuid-of-web"
 DISK = disk_name("web", UUID)
@@ -28,7 +29,7 @@ class Server(PoolServer):
         (cluster := Cluster()).launch("web")
         cluster.settle()
         cluster.put(COPIES + DISK, Copies(vm="web", uuid=UUID, pool="default", epoch=1, server="a"))
-        self.store, self._server, self._records = cluster.store, "b", RecordView(self, grants)
+        self.store, self._server, self._records = cluster.store, "b", RecordView(self, grants and grants.before_write)
         self.store.transactions = 0
         self.disk = SimpleNamespace(name=DISK, incarnation="1", confirm=AsyncMock(return_value=True), run=AsyncMock())
         self.rewrite(EXPORTS + "web")

@@ -10,16 +10,16 @@ from msgspec.structs import replace
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import COPIES, Copies, encode_record
-from plasmacloud.vmc.storage.directory import DiskMetadata
-from plasmacloud.vmc.storage.disk import Disk
-from plasmacloud.vmc.storage.disk_handle import FileStatus
-from plasmacloud.vmc.storage.processes import worker_pool
-from plasmacloud.vmc.storage.processes.calls import Endpoint
-from plasmacloud.vmc.storage.processes.messages import DiskReport, StepBasis
-from plasmacloud.vmc.storage.processes.remote_disk import RemoteDisk
-from plasmacloud.vmc.storage.replication.state import PoolView
-from plasmacloud.vmc.storage.replication.steps import hand_over_unloaded
-from plasmacloud.vmc.storage.serials import SERIALS, Serials
+from plasmacloud.vmc.storage.builtin.decisions.state import PoolView
+from plasmacloud.vmc.storage.builtin.decisions.steps import hand_over_unloaded
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
+from plasmacloud.vmc.storage.builtin.processes import worker_pool
+from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
+from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, StepBasis
+from plasmacloud.vmc.storage.builtin.processes.remote_disk import RemoteDisk
+from plasmacloud.vmc.storage.builtin.server.serials import SERIALS, Serials
 from support.wait import DEADLINE_S
 
 WEB = Copies(vm="web", uuid="01234567", pool="p", epoch=2, server="a", replica="b", in_sync=True, holders=("a", "b"))

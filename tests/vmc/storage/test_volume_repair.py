@@ -14,13 +14,13 @@ from volume_files import SIZE, opened
 
 from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES, REGION_BYTES, chunks_of
-from plasmacloud.vmc.storage.engine.export import DiskExport
-from plasmacloud.vmc.storage.engine.link import Link, dial
-from plasmacloud.vmc.storage.engine.volume import Fault
-from plasmacloud.vmc.storage.integrity.checksum_file import mismatches
-from plasmacloud.vmc.storage.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.files.checksum_file import mismatches
+from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, chunks_of
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 
 @pytest.fixture
@@ -212,7 +212,7 @@ def test_a_valid_checksum_always_matches_the_data(tmp_path_factory, events, seed
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fdatasync", remember)
-        patch.setattr("plasmacloud.vmc.storage.engine.change_log._PAGES_AT", 3 * BLOCK)
+        patch.setattr("plasmacloud.vmc.storage.builtin.engine.change_log._PAGES_AT", 3 * BLOCK)
         group, volume = opened(directory)
         for event in events:
             match event:

@@ -11,8 +11,8 @@ from pool_rig import has_ended, serving, two_servers
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.hang_clock import read_activity
-from plasmacloud.vmc.storage.drives.links import Links
-from plasmacloud.vmc.storage.settings import parse_workers
+from plasmacloud.vmc.storage.builtin.files.links import Links
+from plasmacloud.vmc.storage.builtin.settings import parse_workers
 from support.wait import wait_until
 
 WEB, DB = "web-01234567.g1", "db-01234567.g1"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from plasmacloud.vmc.storage.engine.fairness import LONGEST_REST_S, SLICE_BYTES, WritePattern
-from plasmacloud.vmc.storage.engine.pacing import GuestLoad
+from plasmacloud.vmc.storage.builtin.engine.fairness import LONGEST_REST_S, SLICE_BYTES, WritePattern
+from plasmacloud.vmc.storage.builtin.engine.pacing import GuestLoad
 
 SLOWED = [0.001] * 5 + [0.05]
 

@@ -1,7 +1,7 @@
 """Volumes for tests of the storage engine that need no server."""
 
-from plasmacloud.vmc.storage.engine.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 SIZE = 5 * CHUNK_BYTES + 1536
 

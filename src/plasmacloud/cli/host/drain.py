@@ -93,7 +93,7 @@ def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     from plasmacloud.vmc.model.replica_status import replica_status_in
     from plasmacloud.vmc.service.hosts import no_such_host
     from plasmacloud.vmc.service.vms import VmError
-    from plasmacloud.vmc.storage.placement import Placement
+    from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
     state = settings.run(lambda cloud: cloud.state("inventory", "replicas"))
     if not state.complete:

@@ -11,8 +11,8 @@ from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
-from plasmacloud.vmc.storage.drives.classes import misplaced_volumes
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.drive_classes import misplaced_volumes
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _HINT = "the request stays in effect; see `plasma pool drive list`"
 

@@ -21,8 +21,8 @@ from plasmacloud.cli.storage.scrub import scrub
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.vmc.storage.placement import Placement
-    from plasmacloud.vmc.storage.settings import DriveSetting
+    from plasmacloud.vmc.storage.builtin.settings import DriveSetting
+    from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
 class _Interval(Duration):
@@ -39,7 +39,7 @@ class _Drive(ParamType["DriveSetting"]):
     envvar_list_splitter = ","
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> "DriveSetting":
-        from plasmacloud.vmc.storage.settings import parse_drive
+        from plasmacloud.vmc.storage.builtin.settings import parse_drive
 
         try:
             return parse_drive(str(value))
@@ -53,7 +53,7 @@ class _Workers(ParamType[int]):
     name = "count"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        from plasmacloud.vmc.storage.settings import parse_workers
+        from plasmacloud.vmc.storage.builtin.settings import parse_workers
 
         try:
             return parse_workers(str(value))
@@ -211,8 +211,8 @@ def serve(
     compiled.use_compiled(os.environ.get(compiled.VARIABLE))  # before anything that may be compiled is imported
 
     from plasmacloud.base.logging import configure_logging
-    from plasmacloud.vmc.storage.main import make_config, run, worker_spawner
-    from plasmacloud.vmc.storage.settings import PoolSettings
+    from plasmacloud.vmc.storage.builtin.server.main import make_config, run, worker_spawner
+    from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 
     config = make_config(
         name=name,
@@ -286,7 +286,7 @@ def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float |
 
 async def _read_placement(cloud: "Cloud") -> "Placement":
     from plasmacloud.vmc.model.replica_status import replica_status_in
-    from plasmacloud.vmc.storage.placement import Placement
+    from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
     state = await cloud.state("inventory", "replicas")
     if not state.complete:

@@ -12,7 +12,7 @@ from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaMove
 from plasmacloud.vmc.model.scrubs import describe_scrub
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
 def pools_plain(placement: Placement) -> list[dict[str, Any]]:

@@ -9,7 +9,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
 class DiskStays(PlasmaError):

@@ -9,7 +9,7 @@ from plasmacloud.console.web.forms.choices import BLANK
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.records import PoolRecord
-from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
+from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
 _BUILT_IN = (*BUILT_IN, BLANK)
 

@@ -8,7 +8,7 @@ from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 from plasmacloud.vmc.model.scrubs import describe_scrub
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
 def storage_page(scene: PageContext) -> Page:

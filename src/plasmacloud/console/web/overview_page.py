@@ -8,7 +8,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _SHOWN = 8
 _EVENTS = 12

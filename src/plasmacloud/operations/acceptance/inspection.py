@@ -21,9 +21,9 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots import operations as snapshots
-from plasmacloud.vmc.storage.images.connection import open_volumes
-from plasmacloud.vmc.storage.images.protocol import ReadSnapshot
-from plasmacloud.vmc.storage.images.volume_io import VolumeSource, split_extents, write_sparse
+from plasmacloud.vmc.storage.shared.images.connection import open_volumes
+from plasmacloud.vmc.storage.shared.images.protocol import ReadSnapshot
+from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource, split_extents, write_sparse
 
 _SNAPSHOT_S: Final = 120.0
 Contents = tuple[DiskReport, VolumeReport]

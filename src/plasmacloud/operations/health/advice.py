@@ -31,7 +31,7 @@ from plasmacloud.vmc.model.replica_status import format_progress
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, vms_without_failover
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _WORK: Final = 5_000
 """The total number of VM placements to simulate in search of a remedy. It is bounded because a page waits for it."""

@@ -4,7 +4,7 @@ from plasmacloud.client import Client, Txn
 from plasmacloud.client.ops import delete
 from plasmacloud.operations.backup.jobs.store import DESTINATIONS
 from plasmacloud.operations.backup.records import FOLDERS, REPORTS
-from plasmacloud.vmc.storage.main import DIRECTORIES
+from plasmacloud.vmc.model.storage_records import DIRECTORIES
 
 
 async def forget_directories_of(client: Client, machine: str) -> None:

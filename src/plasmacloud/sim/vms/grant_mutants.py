@@ -9,7 +9,7 @@ from plasmacloud.sim.vms.grants import Rules
 from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, HeldLease, LeaseGuard
 from plasmacloud.vmc.model.grants import Instance
 from plasmacloud.vmc.model.records import Copies, Export
-from plasmacloud.vmc.storage.grant_ledger import GrantLedger, Known
+from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
 
 
 class _FencesAtOnce(GrantLedger):

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from plasmacloud.sim.vms import replication
 from plasmacloud.sim.vms.replication import Decide, World, missing_at_rest, wrong_state
-from plasmacloud.vmc.storage.replication.state import MirrorState, PoolView, ReplicaState, Step
-from plasmacloud.vmc.storage.replication.steps import next_step
-from plasmacloud.vmc.storage.steps import DiskState, Vm
+from plasmacloud.vmc.storage.builtin.decisions.state import MirrorState, PoolView, ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
 
 __all__ = ["Verdict", "missing_at_rest", "successors", "wrong_state", "wrong_step"]
 

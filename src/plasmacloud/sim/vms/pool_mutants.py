@@ -2,8 +2,7 @@
 
 import msgspec
 
-from plasmacloud.vmc.storage.replication import membership
-from plasmacloud.vmc.storage.replication.state import (
+from plasmacloud.vmc.storage.builtin.decisions.state import (
     Attach,
     Commit,
     Detach,
@@ -15,8 +14,9 @@ from plasmacloud.vmc.storage.replication.state import (
     Step,
     StepDown,
 )
-from plasmacloud.vmc.storage.replication.steps import next_step
-from plasmacloud.vmc.storage.steps import DiskState, Remove, Vm
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.shared.disks import membership
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Remove, Vm
 
 
 def detaches_before_it_commits(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:

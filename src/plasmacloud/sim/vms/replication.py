@@ -1,6 +1,6 @@
 """A model of disk replication with one disk, two or three storage servers, and guests of two generations.
 
-The servers run `plasmacloud.vmc.storage.replication.steps.next_step` on what they read earlier. A guest writes wherever
+The servers run `vmc.storage.builtin.decisions.steps.next_step` on what they read earlier. A guest writes wherever
 the export of its generation is open, and a host that should have stopped it lets it run. A guest flushes after each
 write, and the write counts as acknowledged when that flush completes. A power cut loses what was never synced. The disk
 of one in-sync replica may fail, which in the worst case loses everything on it, and any disk may hang or fill up.
@@ -17,9 +17,7 @@ import msgspec
 from plasmacloud.vmc.model.disk_history import History
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, export_name
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage import steps
-from plasmacloud.vmc.storage.replication.membership import secondaries
-from plasmacloud.vmc.storage.replication.state import (
+from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,
     CloseIncoming,
@@ -35,8 +33,10 @@ from plasmacloud.vmc.storage.replication.state import (
     Step,
     StepDown,
 )
-from plasmacloud.vmc.storage.replication.steps import next_step
-from plasmacloud.vmc.storage.steps import DiskState, Vm
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.shared.disks import steps
+from plasmacloud.vmc.storage.shared.disks.membership import secondaries
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
 
 NAMES = ("s1", "s2", "s3")
 SPEC = VmSpec(name="web", uuid="u", image="ticker")

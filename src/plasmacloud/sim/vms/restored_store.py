@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from plasmacloud.sim.vms import replication
 from plasmacloud.sim.vms.replication import NAMES, Decide, World
-from plasmacloud.vmc.storage.replication.steps import next_step
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
 
 class RestoredStore:

@@ -20,7 +20,7 @@ from plasmacloud.sim.vms import (
     replication,
 )
 from plasmacloud.sim.vms.restored_store import RestoredStore
-from plasmacloud.vmc.storage.replication.steps import next_step
+from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
 W = TypeVar("W", ownership.World, replication.World)
 _STEPS: Final = 300

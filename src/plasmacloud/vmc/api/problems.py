@@ -5,7 +5,7 @@ from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, STORE, answ
 from plasmacloud.vmc.service.hosts import NoSuchHost
 from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot
 from plasmacloud.vmc.service.vms import BadName, NoSuchDevice, NoSuchVm
-from plasmacloud.vmc.storage.images.protocol import ServerWithoutStore
+from plasmacloud.vmc.storage.shared.images.protocol import ServerWithoutStore
 
 answer_refusal = answer_refusals(
     {

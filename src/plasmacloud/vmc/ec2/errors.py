@@ -8,7 +8,7 @@ from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.common.network_model.errors import InvalidNetwork
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import TooLarge
-from plasmacloud.vmc.storage.images.protocol import ImageOutcomeUnknown
+from plasmacloud.vmc.storage.shared.images.protocol import ImageOutcomeUnknown
 
 _STATUS: Final = {
     "AuthFailure": 401,

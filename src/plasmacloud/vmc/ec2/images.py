@@ -18,7 +18,7 @@ from plasmacloud.vmc.ec2.view import JOB, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE
 from plasmacloud.vmc.service.requests.image_requests import delete_image
 from plasmacloud.vmc.service.snapshots.copies import save_image
-from plasmacloud.vmc.storage.images.protocol import check_image_name
+from plasmacloud.vmc.storage.shared.images.protocol import check_image_name
 
 _VALID_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _FILTERS: Final = filter_paths("""

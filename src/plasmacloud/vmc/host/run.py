@@ -30,7 +30,7 @@ from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, find_accelerator
 from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.host.qemu.cpu_probe import probe_cpu
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 _LOCKED_WITHIN_S = 2.0

@@ -194,7 +194,7 @@ class ConfirmedDeath(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
-    """The endpoint at which a storage server accepts images. See `vmc.storage.images.protocol`."""
+    """The endpoint at which a storage server accepts images. See `vmc.storage.shared.images.protocol`."""
 
     pool: str
     address: str

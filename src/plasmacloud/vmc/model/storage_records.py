@@ -12,6 +12,8 @@ from plasmacloud.vmc.model.disk_history import UNTRACKED, History
 from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove
 from plasmacloud.vmc.model.scrubs import ScrubStatus
 
+DIRECTORIES = "/plasmacloud/vmc/directories/v1/"
+"""The key prefix under which the identities of pool directories are remembered."""
 ROOT: Final = ""
 """The name of the volume that every VM has."""
 

@@ -13,14 +13,21 @@ from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decod
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
 from plasmacloud.vmc.service.freeze import frozen
 from plasmacloud.vmc.service.images import image_servers
-from plasmacloud.vmc.storage.images.connection import (
+from plasmacloud.vmc.storage.shared.images.connection import (
     Connection,
     ConnectionLost,
     ImageEndpoint,
     RemoteVolumes,
     open_volumes,
 )
-from plasmacloud.vmc.storage.images.protocol import GAVE_WAY, NOT_HERE, Answer, ImageRefused, ReadDisk, ReadSnapshot
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    GAVE_WAY,
+    NOT_HERE,
+    Answer,
+    ImageRefused,
+    ReadDisk,
+    ReadSnapshot,
+)
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

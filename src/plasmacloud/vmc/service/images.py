@@ -14,12 +14,12 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
-from plasmacloud.vmc.storage.images.archives import identify_non_disk
-from plasmacloud.vmc.storage.images.connection import Connection, commit, failure_of_change, open_volumes
-from plasmacloud.vmc.storage.images.connection import ImageEndpoint as ImageEndpoint
-from plasmacloud.vmc.storage.images.connection import ask as ask
-from plasmacloud.vmc.storage.images.ova import Appliance, OvaReader, is_archive
-from plasmacloud.vmc.storage.images.protocol import (
+from plasmacloud.vmc.storage.shared.images.archives import identify_non_disk
+from plasmacloud.vmc.storage.shared.images.connection import Connection, commit, failure_of_change, open_volumes
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint as ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.connection import ask as ask
+from plasmacloud.vmc.storage.shared.images.ova import Appliance, OvaReader, is_archive
+from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     Answer,
     DeleteImage,
@@ -29,8 +29,8 @@ from plasmacloud.vmc.storage.images.protocol import (
     ListImages,
     ReadImage,
 )
-from plasmacloud.vmc.storage.images.unpacking import ByteStream, decompressed
-from plasmacloud.vmc.storage.images.volume_io import split_extents
+from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
+from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

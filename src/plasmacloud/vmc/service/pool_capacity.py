@@ -14,9 +14,9 @@ from plasmacloud.vmc.model.quotas import with_image_sizes
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove
 from plasmacloud.vmc.model.snapshots import is_copy
-from plasmacloud.vmc.storage.drives.classes import can_store, class_capacity, offered_classes
-from plasmacloud.vmc.storage.placement import Placement, promised_by_class, promised_bytes
-from plasmacloud.vmc.storage.placement_rebalance import read_placement
+from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, offered_classes
+from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_by_class, promised_bytes
+from plasmacloud.vmc.storage.shared.disks.placement_rebalance import read_placement
 from plasmacloud.vmc.tasks.goals import RebalanceGoal, record_request
 
 if TYPE_CHECKING:

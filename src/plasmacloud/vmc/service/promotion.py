@@ -25,7 +25,7 @@ from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.snapshots import next_rollback, rollback_number
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
-from plasmacloud.vmc.storage.replication.membership import in_epoch_above, in_new_term
+from plasmacloud.vmc.storage.shared.disks.membership import in_epoch_above, in_new_term
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -23,7 +23,7 @@ from plasmacloud.vmc.service.pool_capacity import cancel_rebalance
 from plasmacloud.vmc.service.task_history import read_running
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm
 from plasmacloud.vmc.service.vm_state import reason_of, state_of
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

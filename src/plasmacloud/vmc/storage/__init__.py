@@ -1,1 +1,1 @@
-"""The storage server of a pool. It creates disks and exports each to one generation of its VM at a time."""
+"""The pools that store VM disks: `builtin` and `rbd` are the two implementations, and `shared` is what both use."""

@@ -8,7 +8,7 @@ from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, DiskServer, VmSpec
 from plasmacloud.vmc.model.replica_status import REBALANCES, format_progress
 from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest, describe_scrub
-from plasmacloud.vmc.storage.drives.classes import misplaced_volumes
+from plasmacloud.vmc.storage.shared.disks.drive_classes import misplaced_volumes
 from plasmacloud.vmc.tasks.goals import (
     DriveClassGoal,
     DriveDrainGoal,

@@ -9,7 +9,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.records import Copies, Departure, Export, Move, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 from plasmacloud.vmc.tasks.goals import DrainGoal, MoveGoal, VmGoal
 from plasmacloud.vmc.tasks.observation import Observation, record_at
 

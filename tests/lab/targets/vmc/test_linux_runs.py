@@ -13,10 +13,10 @@ import sys
 if "pool" in sys.orig_argv:
     from unittest.mock import patch
 
-    from plasmacloud.vmc.storage.engine import wire
-    from plasmacloud.vmc.storage.engine.link import Link
-    from plasmacloud.vmc.storage.replication.mirrors import Mirror
-    from plasmacloud.vmc.storage.replication.replica import Replica
+    from plasmacloud.vmc.storage.shared.nbd import wire
+    from plasmacloud.vmc.storage.builtin.engine.link import Link
+    from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
+    from plasmacloud.vmc.storage.builtin.disk.replica import Replica
 
     def forward_no_flushes(self, waiter, operations, fua=False, forward=Link.forward):
         if operations[0][0] == wire.FLUSH:

@@ -6,15 +6,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from plasmacloud.base import pki
 from plasmacloud.base.tls import ServerTls, TlsFiles
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.nbd import greeted
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.nbd.client import greeted
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials
 from support.wait import DEADLINE_S
 
 
 def test_a_tls_connection_to_a_stalled_server_does_not_outlive_its_event_loop(tmp_path, monkeypatch):
-    monkeypatch.setattr("plasmacloud.vmc.storage.nbd.ANSWER_S", DEADLINE_S)
+    monkeypatch.setattr("plasmacloud.vmc.storage.shared.nbd.client.ANSWER_S", DEADLINE_S)
     pki.init_authority(tmp_path)
     pki.issue(tmp_path, "n1", ["127.0.0.1"])
     files = TlsFiles.of(tmp_path, "n1")

@@ -17,7 +17,7 @@ from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, GuardTimes, He
 from plasmacloud.vmc.host.protocol import Start
 from plasmacloud.vmc.model.grants import GrantReply, GrantRequest, Instance, is_covered
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, Phase
-from plasmacloud.vmc.storage.grant_server import GrantServer
+from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
 
 
 def test_the_old_guest_never_runs_after_the_fence_in_the_model() -> None:

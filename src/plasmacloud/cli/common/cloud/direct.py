@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from plasmacloud.common.network_model.topology import Topology
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.records import VmSpec
-    from plasmacloud.vmc.storage.images.volume_io import VolumeSource
+    from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
 
 
 class DirectCloud(Cloud):

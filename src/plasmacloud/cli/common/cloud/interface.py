@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.service.console_location import VmLocation
     from plasmacloud.vmc.service.protection import Protections
-    from plasmacloud.vmc.storage.images.volume_io import VolumeSource
+    from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
 
 __all__ = ["Cloud", "LiveHealth", "LiveState", "Power", "Progress", "Say", "State"]
 

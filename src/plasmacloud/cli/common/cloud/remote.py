@@ -26,7 +26,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.protection import Protection, Protections
 from plasmacloud.vmc.service.snapshots.rollback import RollbackPending
-from plasmacloud.vmc.storage.images.volume_io import VolumeSource
+from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
 
 if TYPE_CHECKING:
     from plasmacloud.operations.health.snapshot import Snapshot

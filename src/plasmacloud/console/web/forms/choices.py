@@ -13,7 +13,7 @@ from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
-from plasmacloud.vmc.storage.images.provisioning import BUILT_IN
+from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
 BLANK = "blank"
 

@@ -17,8 +17,8 @@ from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
 from plasmacloud.operations.backup.services.outcome import Outcome
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
-from plasmacloud.vmc.storage.images.connection import ImageEndpoint
-from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, ImportImage
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage
 
 _UNREADABLE: Final = "no online storage server can read this image"
 

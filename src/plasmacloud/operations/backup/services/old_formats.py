@@ -21,8 +21,8 @@ from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known
-from plasmacloud.vmc.storage.images.protocol import PART_BYTES, ImportImage
-from plasmacloud.vmc.storage.images.provisioning import make_disk
+from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, ImportImage
+from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
 
 T = TypeVar("T")
 

@@ -17,8 +17,8 @@ from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.snapshots.operations import NoSuchSnapshot, delete_snapshot
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm, upload_snapshot
-from plasmacloud.vmc.storage.images.protocol import ImageRefused, WriteExtents
-from plasmacloud.vmc.storage.snapshots.temporary import LEASE_S, temporary_name
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import LEASE_S, temporary_name
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, WriteExtents
 
 Lost = Callable[[str, Range], None] | None
 """Receives the volume and range of damaged data, which is then restored as zeros. With None, damage is an error."""

@@ -38,7 +38,7 @@ from plasmacloud.vmc.host.progress.watch import ProgressWatch
 from plasmacloud.vmc.host.qemu.capabilities import InstalledQemu
 from plasmacloud.vmc.host.usage.sampler import UsageSampler
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tasks.tracker import track_tasks
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 

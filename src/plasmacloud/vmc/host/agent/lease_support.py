@@ -21,7 +21,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, Copies, DiskServer, Owner, Phase
 from plasmacloud.vmc.model.replica_status import find_disk
-from plasmacloud.vmc.storage.tls import address_of
+from plasmacloud.vmc.storage.shared.tls import address_of
 
 _LOOK_EVERY_S: Final = 1.0
 _AT_MOST_EVERY_S: Final = 0.1

@@ -20,8 +20,8 @@ from plasmacloud.control.condition_publisher import publish_conditions
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model.records import COPIES, HOSTS, OWNERS, SERVERS, Copies, DiskServer, HostRecord, Owner
-from plasmacloud.vmc.storage.replication.peer_probe import PeerProbes
-from plasmacloud.vmc.storage.tls import PoolTls, address_of
+from plasmacloud.vmc.storage.shared.nbd.peer_probe import PeerProbes
+from plasmacloud.vmc.storage.shared.tls import PoolTls, address_of
 
 _EVERY_S: Final = 1.0
 _KINDS: Final = {COPIES: Copies, HOSTS: HostRecord, OWNERS: Owner, SERVERS: DiskServer}

@@ -23,12 +23,12 @@ from plasmacloud.vmc.host.config import AgentConfig, HostConfig
 from plasmacloud.vmc.model.ceph_pools import CEPH_CANDIDATES, CEPH_CHECKS, CephPool
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.rbd.access_check import check_access, check_qemu
-from plasmacloud.vmc.storage.rbd.librados import Ceph
 from plasmacloud.vmc.storage.rbd.main import serve
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
-from plasmacloud.vmc.storage.rbd.pool_files import pool_directory, socket_name, write_config
 from plasmacloud.vmc.storage.rbd.registration import Registration
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory, socket_name, write_config
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 

@@ -1,4 +1,4 @@
-"""Connects a guest's drives directly to their RBD images. `vmc.storage.rbd.fence` explains the order of the steps."""
+"""Connects a guest's drives directly to their RBD images. `vmc.storage.shared.ceph.fence` explains the steps."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ from plasmacloud.vmc.host.qemu.monitor import CommandRefused, GuestMonitor, Moni
 from plasmacloud.vmc.host.qemu.nbd_connection import Node, access_options, node_prefix, node_sizes
 from plasmacloud.vmc.model.ceph_pools import Admission, Reply
 from plasmacloud.vmc.model.records import Export
-from plasmacloud.vmc.storage.rbd.pool_files import socket_name
+from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.tls_credentials import add_credentials
 
 _ADMIT_S: Final = 30.0

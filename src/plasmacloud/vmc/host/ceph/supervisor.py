@@ -15,7 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.keeper.agent_process import Restarts
 from plasmacloud.vmc.model.ceph_pools import CEPH_CANDIDATES, CEPH_POOLS
-from plasmacloud.vmc.storage.rbd.pool_files import CONFIG, pool_directory
+from plasmacloud.vmc.storage.shared.ceph.pool_files import CONFIG, pool_directory
 
 _POLL_S: Final = 0.5
 

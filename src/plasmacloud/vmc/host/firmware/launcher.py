@@ -24,7 +24,7 @@ from plasmacloud.vmc.host.qemu.confinement import GuestSandbox
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED as STATE_PROCESS_DIED
 from plasmacloud.vmc.model.devices import VARIABLES_VOLUMES, Devices
 from plasmacloud.vmc.model.records import Export
-from plasmacloud.vmc.storage.rbd.pool_files import pool_directory
+from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory
 
 """The process cannot be replaced under a running guest, because the TPM's volatile state has ended with it."""
 

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
-from plasmacloud.vmc.storage.engine.workers import spawn
-from plasmacloud.vmc.storage.rbd.client_ledger import note_client
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
-from plasmacloud.vmc.storage.rbd.disk_record import Fenced, read_record, register_guest
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError
-from plasmacloud.vmc.storage.rbd.librbd import Image
-from plasmacloud.vmc.storage.rbd.pool_files import read_config
+from plasmacloud.vmc.storage.shared.ceph.client_ledger import note_client
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record, register_guest
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError
+from plasmacloud.vmc.storage.shared.ceph.librbd import Image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.ceph.pool_files import read_config
+from plasmacloud.vmc.storage.shared.workers import spawn
 
 _CHECK_EVERY_S: Final = 0.2
 

@@ -19,7 +19,7 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.vmc.model.storage_records import volume_export_name
-from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.firmware.rbd_state_volume import RbdStateVolume

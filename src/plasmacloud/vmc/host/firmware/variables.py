@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.host.firmware.state_volume import StateVolume, receive
-from plasmacloud.vmc.storage.engine import wire
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 _GREETING: Final = struct.Struct(">8sQQI124x")
 _OLD_STYLE: Final = 0x00420281861253

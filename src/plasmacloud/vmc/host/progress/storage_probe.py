@@ -6,9 +6,9 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.records import DiskServer, Export
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.nbd import greeted
-from plasmacloud.vmc.storage.tls import PoolTls, address_of
+from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.nbd.client import greeted
+from plasmacloud.vmc.storage.shared.tls import PoolTls, address_of
 
 _TIMEOUT_S: Final = 2.0
 _READ_BYTES: Final = 1 << 15

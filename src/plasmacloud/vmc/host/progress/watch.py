@@ -22,7 +22,7 @@ from plasmacloud.vmc.model.devices import Nic
 from plasmacloud.vmc.model.network_names import bridge_of, tap_name
 from plasmacloud.vmc.model.records import DISK_STALL, QEMU_STALL, Export
 from plasmacloud.vmc.network.tap_repair import repair_tap
-from plasmacloud.vmc.storage.tls import PoolTls
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 
 _QUERY_S: Final = 2.0
 

@@ -18,9 +18,9 @@ import msgspec
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.service.importing.description import SourceError
 from plasmacloud.vmc.service.importing.disk_files import DiskFiles
-from plasmacloud.vmc.storage.engine import wire
-from plasmacloud.vmc.storage.images.protocol import READ_BYTES, Extent
-from plasmacloud.vmc.storage.images.volume_io import split_extents
+from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Extent
+from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 _MAP_S: Final = 3600.0
 _READ_S: Final = 300.0

@@ -11,8 +11,8 @@ from plasmacloud.vmc.model.adopted_images import AdoptedImage
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
 from plasmacloud.vmc.service.vms.reads import decode_or_none
-from plasmacloud.vmc.storage.images.connection import ImageEndpoint, ask
-from plasmacloud.vmc.storage.images.protocol import InspectImage
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
+from plasmacloud.vmc.storage.shared.images.protocol import InspectImage
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -20,9 +20,9 @@ from plasmacloud.vmc.service.importing.disk_files import BY_SUFFIX, DiskFiles, F
 from plasmacloud.vmc.service.importing.ovf import parse_ovf
 from plasmacloud.vmc.service.importing.proxmox import is_proxmox, parse_proxmox
 from plasmacloud.vmc.service.importing.vmx import is_vmx, parse_vmx
-from plasmacloud.vmc.storage.images.archives import identify_non_disk
-from plasmacloud.vmc.storage.images.ova import parse_manifest, plain_name
-from plasmacloud.vmc.storage.images.protocol import READ_BYTES
+from plasmacloud.vmc.storage.shared.images.archives import identify_non_disk
+from plasmacloud.vmc.storage.shared.images.ova import parse_manifest, plain_name
+from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES
 
 _TEXT_BYTES: Final = 16 << 20
 _PVESM_S: Final = 60.0

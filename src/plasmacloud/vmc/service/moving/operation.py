@@ -34,9 +34,9 @@ from plasmacloud.vmc.service.requests.vm_requests import VmChange
 from plasmacloud.vmc.service.snapshots.operations import Progress, no_progress, read_spec
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
 from plasmacloud.vmc.service.vms.reads import read_keys
-from plasmacloud.vmc.storage.images.protocol import Extent, WriteExtents
-from plasmacloud.vmc.storage.images.volume_io import VolumeSource, split_extents
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
+from plasmacloud.vmc.storage.shared.images.protocol import Extent, WriteExtents
+from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource, split_extents
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

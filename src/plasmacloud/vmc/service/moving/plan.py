@@ -35,7 +35,7 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, is_roll
 from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, ROOT
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _STORAGE_FIELDS: Final = ("uuid", "created_ns", "pool", "image", "disk_bytes", "disk_class", "replicas", "volumes")
 _NAME_PREFIX_CHARACTERS: Final = 15

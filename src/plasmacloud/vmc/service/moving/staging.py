@@ -15,7 +15,7 @@ from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.moving import plan
 from plasmacloud.vmc.service.vms.reads import read_keys
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

@@ -22,7 +22,7 @@ from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, parse_snapshot_image
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS, needs_capacity
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -13,7 +13,7 @@ from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS, ScrubRequest
 from plasmacloud.vmc.service.pool_capacity import start_rebalance
 from plasmacloud.vmc.service.vms import NoSuchPool, VmError
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
-from plasmacloud.vmc.storage.placement_rebalance import plan_rebalance, read_placement
+from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_rebalance, read_placement
 from plasmacloud.vmc.tasks.goals import DriveDrainGoal, ScrubGoal, record_request
 
 if TYPE_CHECKING:

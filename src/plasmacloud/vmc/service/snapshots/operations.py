@@ -24,9 +24,9 @@ from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
 from plasmacloud.vmc.service.vms.errors import staging_only
-from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
-from plasmacloud.vmc.storage.images.protocol import TakeSnapshot
-from plasmacloud.vmc.storage.snapshots.temporary import LEASE_S, temporary_name
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import LEASE_S, temporary_name
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import TakeSnapshot
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

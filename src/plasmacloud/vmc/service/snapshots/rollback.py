@@ -35,8 +35,8 @@ from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
-from plasmacloud.vmc.storage.images.connection import ImageEndpoint, ask
-from plasmacloud.vmc.storage.images.protocol import CheckRollback
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
+from plasmacloud.vmc.storage.shared.images.protocol import CheckRollback
 from plasmacloud.vmc.tasks.goals import record_vm_request
 
 if TYPE_CHECKING:

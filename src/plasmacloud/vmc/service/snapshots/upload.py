@@ -18,9 +18,9 @@ from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, imported_snapshot_id, snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.vms import read_allocator
-from plasmacloud.vmc.storage.images.connection import Connection, ImageEndpoint
-from plasmacloud.vmc.storage.images.protocol import ImportSnapshot, WriteExtents
-from plasmacloud.vmc.storage.placement import Placement
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
+from plasmacloud.vmc.storage.shared.images.connection import Connection, ImageEndpoint
+from plasmacloud.vmc.storage.shared.images.protocol import ImportSnapshot, WriteExtents
 
 Write = tuple[WriteExtents, bytes]
 

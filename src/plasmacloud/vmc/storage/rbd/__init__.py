@@ -1,1 +1,1 @@
-"""Pools whose disks are RBD images in an existing Ceph cluster. `fence` has the safety argument."""
+"""Pools whose disks are RBD images in an existing Ceph cluster. `shared.ceph.fence` has the safety argument."""

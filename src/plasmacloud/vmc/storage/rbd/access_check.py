@@ -12,10 +12,11 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.ceph_pools import CephPool
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.rbd import fence, guest_users, librbd
+from plasmacloud.vmc.storage.rbd import guest_users
 from plasmacloud.vmc.storage.rbd.health import read_health
-from plasmacloud.vmc.storage.rbd.librados import INSTALL_HINT, Ceph, ignoring
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
+from plasmacloud.vmc.storage.shared.ceph import fence, librbd
+from plasmacloud.vmc.storage.shared.ceph.librados import INSTALL_HINT, Ceph, ignoring
 
 _PROBE_S: Final = 30.0
 _BLOCKLIST_S: Final = 60.0

@@ -17,19 +17,6 @@ from plasmacloud.client.mirror import Mirror
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
-from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.images.listener import serving_requests
-from plasmacloud.vmc.storage.images.protocol import (
-    Answer,
-    DeleteImage,
-    ImportImage,
-    InspectImage,
-    ListImages,
-    ReadImage,
-    Request,
-    SaveImage,
-)
-from plasmacloud.vmc.storage.images.session import Session
 from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.catalog import catalog_prefix, list_images, reconcile_catalog, with_images
@@ -42,10 +29,23 @@ from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.volume_steps import TrustStore, next_step
 from plasmacloud.vmc.storage.rbd.data.volumes import VolumeWriter
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
-from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
-from plasmacloud.vmc.storage.replication.state import AmendSpec
-from plasmacloud.vmc.storage.snapshots.temporary import delete_abandoned
+from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.images.listener import serving_requests
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    Answer,
+    DeleteImage,
+    ImportImage,
+    InspectImage,
+    ListImages,
+    ReadImage,
+    Request,
+    SaveImage,
+)
+from plasmacloud.vmc.storage.shared.images.session import Session
 
 _LOOK_S: Final = 1.0
 _REFRESH_S: Final = 15.0

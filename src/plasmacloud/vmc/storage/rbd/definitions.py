@@ -16,12 +16,12 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
-from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.rbd.disk_record import read_record
-from plasmacloud.vmc.storage.rbd.librados import Ceph, in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import current_spec, new_copies, with_contents
-from plasmacloud.vmc.storage.steps import Vm
+from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.disks.steps import Vm
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
 _INDEX: Final = "definitions"
 """This object names the disks that have a definition. Listing the namespace would visit every object of the pool."""

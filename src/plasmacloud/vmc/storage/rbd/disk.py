@@ -6,16 +6,19 @@ import os
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.vmc.storage.rbd import fence, guest_users
-from plasmacloud.vmc.storage.rbd.client_ledger import note_client
-from plasmacloud.vmc.storage.rbd.disk_record import Change, DiskRecord, Fenced, read_record, update_record
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, in_thread
-from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.model.ceph_pools import CephPool
+from plasmacloud.vmc.storage.rbd import guest_users
+from plasmacloud.vmc.storage.shared.ceph import fence
+from plasmacloud.vmc.storage.shared.ceph.client_ledger import note_client
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Change, DiskRecord, Fenced, read_record, update_record
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, in_thread
 
 _WRITER_TIMEOUT_S: Final = 120
 """Ceph takes about half a minute to replace a frozen OSD."""
@@ -23,10 +26,24 @@ _WRITER_TIMEOUT_S: Final = 120
 T = TypeVar("T")
 
 
+@dataclass(kw_only=True)
+class PoolAccess:
+    """The part of `RbdPool` that a disk needs."""
+
+    config: CephPool
+    ceph: Ceph
+    """The shared connection. No fence covers it, so it must not open the image of a disk for writing."""
+    server: str
+    """The `DiskServer.name` of this server."""
+    directory: Path
+    changed: Callable[[str], None] = lambda _disk: None
+    """Called with a disk whose record has changed."""
+
+
 class RbdDisk:
     """One term of this server as the primary of the disk ``name``. Methods raise `PlasmaError`."""
 
-    def __init__(self, pool: RbdPool, name: str) -> None:
+    def __init__(self, pool: PoolAccess, name: str) -> None:
         self.name = name
         self.record = DiskRecord()
         """The record as of this server's last access."""

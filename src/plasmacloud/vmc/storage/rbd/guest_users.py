@@ -5,8 +5,8 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring
 
 _MONITOR_CAPS: Final = "allow service mon r, allow service osd r"
 """Ceph's ``profile rbd`` would also let a guest's QEMU blocklist other clients."""

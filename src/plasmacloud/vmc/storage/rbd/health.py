@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.vmc.storage.rbd.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 
 _SIGNIFICANT_BITS: Final = 8
 """Sizes are rounded, so that the records in the store do not change with every write of a guest."""

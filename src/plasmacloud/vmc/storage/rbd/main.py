@@ -9,15 +9,15 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import run_until_first_ends
-from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.guest_socket import serve_guests
 from plasmacloud.vmc.storage.rbd.health import CephHealth, read_health
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring, in_thread
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.rbd.server import RbdServer
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
 _PROBE_S: Final = 5.0
 

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.storage.rbd.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 
 _OBJECT: Final = "owner"
 

@@ -13,10 +13,10 @@ from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec, decode_record
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.definitions import delete_definition
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
-from plasmacloud.vmc.storage.rbd.librados import in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import Action, DiskState, current_spec
-from plasmacloud.vmc.storage.steps import Vm
+from plasmacloud.vmc.storage.shared.ceph.librados import in_thread
+from plasmacloud.vmc.storage.shared.disks.steps import Vm
 
 _RETRY_S: Final = 2.0
 

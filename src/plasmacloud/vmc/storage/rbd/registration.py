@@ -18,9 +18,9 @@ from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, encode_record
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import OPTIONAL_FEATURES
-from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.rbd.health import CephHealth
 from plasmacloud.vmc.storage.rbd.steps import BACKEND, ServerView
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
 _LEASE_S: Final = 5
 _UPDATE_S: Final = 0.5

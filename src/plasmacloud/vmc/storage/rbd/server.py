@@ -11,18 +11,19 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS
-from plasmacloud.vmc.storage.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.rbd import fence, steps
-from plasmacloud.vmc.storage.rbd.client_ledger import forget_dead_clients
+from plasmacloud.vmc.storage.rbd import steps
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.definitions import Definitions
-from plasmacloud.vmc.storage.rbd.librados import in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.primary import Primary
 from plasmacloud.vmc.storage.rbd.registration import Registration
-from plasmacloud.vmc.storage.record_view import RecordView, vm_of
-from plasmacloud.vmc.storage.replication.state import AmendSpec
-from plasmacloud.vmc.storage.steps import Vm, Write, report_problem
+from plasmacloud.vmc.storage.shared.ceph import fence
+from plasmacloud.vmc.storage.shared.ceph.client_ledger import forget_dead_clients
+from plasmacloud.vmc.storage.shared.ceph.librados import in_thread
+from plasmacloud.vmc.storage.shared.disks.record_view import RecordView, vm_of
+from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write, report_problem
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
 _LOOK_S: Final = 1.0
 _RETRY_S: Final = 0.5

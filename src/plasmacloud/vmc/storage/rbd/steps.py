@@ -1,6 +1,6 @@
 """Decides which server is the primary of a disk in Ceph, and what it does next. These are pure functions.
 
-The `Export` record proves a fence for the same two reasons as in `vmc.storage.steps`: it is written only when no client
+The `Export` record proves a fence for the same reasons as in `shared.disks.steps`: it is written only when no client
 of another generation can write, and no generation below the highest one seen is ever opened.
 """
 
@@ -15,11 +15,10 @@ from msgspec.structs import replace
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.snapshots import is_copy, is_rollback_pending
 from plasmacloud.vmc.model.storage_records import ROOT, RbdAccess
-from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
 from plasmacloud.vmc.storage.rbd.guest_users import user_name
-from plasmacloud.vmc.storage.replication.state import AmendSpec
-from plasmacloud.vmc.storage.replication.volume_steps import after_deletion_of
-from plasmacloud.vmc.storage.steps import Vm, Write, report_problem
+from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
+from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write, report_problem
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, after_deletion_of
 
 BACKEND: Final = "Ceph"
 

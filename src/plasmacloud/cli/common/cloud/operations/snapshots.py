@@ -11,7 +11,7 @@ from plasmacloud.vmc.model.records import VmSpec
 if TYPE_CHECKING:
     from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
-    from plasmacloud.vmc.storage.images.protocol import ImageInfo
+    from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
 
 
 class SnapshotOperations(CloudAccess):
@@ -73,7 +73,7 @@ class SnapshotOperations(CloudAccess):
     ) -> "tuple[str, ImageInfo]":
         """Make an image of a disk, and return its pool and its description."""
         from plasmacloud.vmc.service.snapshots.copies import save_image
-        from plasmacloud.vmc.storage.images.protocol import ImageInfo
+        from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
 
         if self._api:
             pool = ((await self._api.get(at("vms", vm), dict[str, Any]))["spec"] or {}).get("pool", "")

@@ -10,11 +10,11 @@ import re
 from typing import Final
 
 from plasmacloud.vmc.model.adopted_images import AdoptedImage
-from plasmacloud.vmc.storage.images.protocol import Answer, ImageInfo, ImageRefused
-from plasmacloud.vmc.storage.rbd.data.owned_images import image_name
-from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError, ignoring
-from plasmacloud.vmc.storage.rbd.librbd import Image, name_of_image, open_image, rename_image
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring
+from plasmacloud.vmc.storage.shared.ceph.librbd import Image, name_of_image, open_image, rename_image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import image_name
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageInfo, ImageRefused
 
 _PATH: Final = re.compile(r"(?:([\w.-]{1,64})/)?([\w.-]{1,128})", re.ASCII)
 _OWN_PATH: Final = re.compile(r"plasma-.*/.*|.*-[0-9a-f]{8}\..*[0-9a-f]{16}")

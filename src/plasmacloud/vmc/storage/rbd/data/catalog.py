@@ -12,11 +12,11 @@ from plasmacloud.guests import linux
 from plasmacloud.guests.linux import recipes
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
 from plasmacloud.vmc.model.records import PoolRecord
-from plasmacloud.vmc.storage.images.allowance import read_allowance
-from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused
-from plasmacloud.vmc.storage.images.provisioning import BLANK, BUILT_IN, SYSTEM_IMAGE_BYTES, SYSTEM_MEMORY_MIB
 from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord, StoredImage
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.images.allowance import read_allowance
+from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
+from plasmacloud.vmc.storage.shared.images.provisioning import BLANK, BUILT_IN, SYSTEM_IMAGE_BYTES, SYSTEM_MEMORY_MIB
 
 BUILT_IN_NAMES: Final = (*BUILT_IN, linux.IMAGE, BLANK)
 _ATTEMPTS: Final = 30

@@ -7,7 +7,7 @@ request for the changes since a checkpoint shows that its backup exists. Without
 from collections.abc import Mapping
 from typing import Final
 
-from plasmacloud.vmc.storage.rbd.disk_record import RbdSnapshot
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdSnapshot
 
 MAX_CHECKPOINTS: Final = 8
 MAX_AGE_S: Final = 35 * 86400.0

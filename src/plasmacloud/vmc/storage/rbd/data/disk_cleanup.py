@@ -10,16 +10,16 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.snapshots import Snapshot, rollback_snapshot
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.checkpoints import obsolete_snapshots
-from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned, open_owned
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import is_upload, read_snapshots, read_uses, swap_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, delete_snapshot, group_of
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.volumes import retire
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
-from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
-from plasmacloud.vmc.storage.rbd.fence import break_abandoned_lock
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
+from plasmacloud.vmc.storage.shared.ceph.fence import break_abandoned_lock
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError
+from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned, open_owned
 
 
 class DiskCleanup:

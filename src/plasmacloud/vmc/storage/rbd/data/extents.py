@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from plasmacloud.vmc.storage.images.protocol import Extent
+from plasmacloud.vmc.storage.shared.images.protocol import Extent
 
 BLOCK_BYTES: Final = 64 << 10
 

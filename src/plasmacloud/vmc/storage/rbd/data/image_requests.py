@@ -12,23 +12,23 @@ from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.images.allowance import ImageAllowance, read_allowance
-from plasmacloud.vmc.storage.images.boot_check import UnbootableImageError, check_image_head
-from plasmacloud.vmc.storage.images.formats import ISO_ENDING, VOLUME_ENDING, Image
-from plasmacloud.vmc.storage.images.importing import check_name_has_no_suffix, receive_file
-from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused, ImportImage, ReadImage, SaveImage
-from plasmacloud.vmc.storage.images.provisioning import BUILT_IN, make_disk, volume_size
-from plasmacloud.vmc.storage.images.session import Session
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, VolumeSource
 from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
 from plasmacloud.vmc.storage.rbd.data.catalog import BUILT_IN_NAMES, catalog_prefix, charge_quota, reconcile_catalog
 from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, Library, LibraryRecord, StoredImage, read_library
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
 from plasmacloud.vmc.storage.rbd.data.reading import open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot
 from plasmacloud.vmc.storage.rbd.data.writing import create_copy
-from plasmacloud.vmc.storage.rbd.disk_record import SavedVolume
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.ceph.disk_record import SavedVolume
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance, read_allowance
+from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_image_head
+from plasmacloud.vmc.storage.shared.images.formats import ISO_ENDING, VOLUME_ENDING, Image
+from plasmacloud.vmc.storage.shared.images.importing import check_name_has_no_suffix, receive_file
+from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage, ReadImage, SaveImage
+from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN, make_disk, volume_size
+from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, VolumeSource
 
 _HEAD_BYTES: Final = 64 << 10
 _FILE: Final = "file"

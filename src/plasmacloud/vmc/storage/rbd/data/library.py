@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.vmc.storage.images.protocol import ImageInfo, ImageRefused
 from plasmacloud.vmc.storage.rbd.data.calls import call
-from plasmacloud.vmc.storage.rbd.data.owned_images import planned_image
-from plasmacloud.vmc.storage.rbd.disk_record import RbdImage, SavedVolume
-from plasmacloud.vmc.storage.rbd.librados import Ceph, in_thread
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage, SavedVolume
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.owned_images import planned_image
+from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
 
 BASE_SNAPSHOT: Final = "base"
 _OBJECT: Final = "library"

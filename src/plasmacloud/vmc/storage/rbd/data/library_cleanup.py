@@ -13,11 +13,11 @@ from plasmacloud.client.errors import LockHeld
 from plasmacloud.vmc.model.records import SERVERS
 from plasmacloud.vmc.storage.rbd.data.calls import call, connected
 from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
-from plasmacloud.vmc.storage.rbd.data.owned_images import delete_owned
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import read_snapshots, read_uses, swap_snapshot
-from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
-from plasmacloud.vmc.storage.rbd.librados import Ceph, CephError
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError
+from plasmacloud.vmc.storage.shared.ceph.owned_images import delete_owned
 
 _ABSENT_S: Final = 900.0
 """After this time, the drafts of an absent server are treated like this server's own."""

@@ -5,14 +5,14 @@ import itertools
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from plasmacloud.vmc.storage.images.protocol import Extent
-from plasmacloud.vmc.storage.images.volume_io import split_extents
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
 from plasmacloud.vmc.storage.rbd.data.extents import differences, merged
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
-from plasmacloud.vmc.storage.rbd.disk_record import SavedVolume
-from plasmacloud.vmc.storage.rbd.librados import Ceph
-from plasmacloud.vmc.storage.rbd.librbd import Image
+from plasmacloud.vmc.storage.shared.ceph.disk_record import SavedVolume
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librbd import Image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images.protocol import Extent
+from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 _REQUESTS_AT_ONCE: Final = 4
 

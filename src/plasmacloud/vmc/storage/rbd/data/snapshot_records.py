@@ -11,13 +11,13 @@ from plasmacloud.client import Client, Txn, delete, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, snapshot_image, was_imported_to
-from plasmacloud.vmc.storage.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.rbd.data.library import uploaded_volumes
 from plasmacloud.vmc.storage.rbd.data.reading import RbdSource, open_source
 from plasmacloud.vmc.storage.rbd.data.snapshots import saved_volumes
-from plasmacloud.vmc.storage.rbd.librados import Ceph
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
-from plasmacloud.vmc.storage.snapshots.steps import Uses, find_uses
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.disks.snapshot_steps import Uses, find_uses
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 
 Record = TypeVar("Record", VmSpec, Copies)
 

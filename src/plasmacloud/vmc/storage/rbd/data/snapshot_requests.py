@@ -16,7 +16,19 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Txn, missing, mod_revision, put
 from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, SNAPSHOTS, Snapshot, decode_snapshots
-from plasmacloud.vmc.storage.images.protocol import (
+from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
+from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
+from plasmacloud.vmc.storage.rbd.data.reading import open_source
+from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot, swap_snapshot
+from plasmacloud.vmc.storage.rbd.data.snapshots import marker_name, saved_volumes, take_snapshot
+from plasmacloud.vmc.storage.rbd.data.usage import Usage
+from plasmacloud.vmc.storage.rbd.data.writing import check_space
+from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, RbdImage, RbdSnapshot
+from plasmacloud.vmc.storage.shared.ceph.librados import CephError
+from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images.protocol import (
     GAVE_WAY,
     NOT_HERE,
     READ_BYTES,
@@ -30,19 +42,7 @@ from plasmacloud.vmc.storage.images.protocol import (
     TakeSnapshot,
     WriteExtents,
 )
-from plasmacloud.vmc.storage.images.session import Session
-from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
-from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
-from plasmacloud.vmc.storage.rbd.data.reading import open_source
-from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot, swap_snapshot
-from plasmacloud.vmc.storage.rbd.data.snapshots import marker_name, saved_volumes, take_snapshot
-from plasmacloud.vmc.storage.rbd.data.usage import Usage
-from plasmacloud.vmc.storage.rbd.data.writing import check_space
-from plasmacloud.vmc.storage.rbd.disk_record import Fenced, RbdImage, RbdSnapshot
-from plasmacloud.vmc.storage.rbd.librados import CephError
-from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
-from plasmacloud.vmc.storage.rbd.pool import RbdPool
+from plasmacloud.vmc.storage.shared.images.session import Session
 
 _CAPTURE_S: Final = 50.0
 """A host thaws a guest's file systems after a minute, so a later snapshot would not be quiesced."""

@@ -12,11 +12,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.images.protocol import GAVE_WAY, NOT_HERE, ImageRefused
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
-from plasmacloud.vmc.storage.rbd.disk_record import (
+from plasmacloud.vmc.storage.shared.ceph.disk_record import (
     Change,
     DiskRecord,
     Fenced,
@@ -25,8 +23,10 @@ from plasmacloud.vmc.storage.rbd.disk_record import (
     SavedVolume,
     read_record,
 )
-from plasmacloud.vmc.storage.rbd.librados import Ceph, ignoring
-from plasmacloud.vmc.storage.rbd.librbd import Group
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, ignoring
+from plasmacloud.vmc.storage.shared.ceph.librbd import Group
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images.protocol import GAVE_WAY, NOT_HERE, ImageRefused
 
 _GROUP_SNAPSHOT: Final = ".group."
 

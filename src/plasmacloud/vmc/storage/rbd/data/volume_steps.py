@@ -7,8 +7,8 @@ from plasmacloud.vmc.model.devices import CD_PREFIX
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord
-from plasmacloud.vmc.storage.replication.state import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
+from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
 
 
 class TrustStore(msgspec.Struct, frozen=True):

@@ -12,25 +12,25 @@ from plasmacloud.vmc.model.adopted_images import ADOPTED, AdoptedImage
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image, rollback_number, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.images.formats import VOLUME_ENDING, ImageError
-from plasmacloud.vmc.storage.images.linux_image import obtain_linux_image
-from plasmacloud.vmc.storage.images.provisioning import BLANK, BUILT_IN, Progress, volume_size
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, FileSource, VolumeSource
 from plasmacloud.vmc.storage.rbd.data.adoption import adopt_image
 from plasmacloud.vmc.storage.rbd.data.calls import call, entered
 from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, read_library, uploaded_volumes
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned, planned_image
 from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, is_upload, open_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, marker_name, saved_volumes
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.writing import create_copy, roll_back
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
-from plasmacloud.vmc.storage.rbd.disk_record import DiskRecord, RbdImage, SavedVolume
-from plasmacloud.vmc.storage.rbd.librados import Ceph
-from plasmacloud.vmc.storage.rbd.librbd import clone_image, create_image
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
-from plasmacloud.vmc.storage.replication.state import Grow, MakeVolume, RemoveVolume, Restore
+from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdImage, SavedVolume
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librbd import clone_image, create_image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned, planned_image
+from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
+from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING, ImageError
+from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
+from plasmacloud.vmc.storage.shared.images.provisioning import BLANK, BUILT_IN, Progress, volume_size
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, VolumeSource
 
 _READAHEAD: Final = {
     "rbd_cache": "true",

@@ -3,17 +3,17 @@
 import asyncio
 
 from plasmacloud.base.units import format_size
-from plasmacloud.vmc.storage.engine.reserve import MAX_RESERVE_BYTES
-from plasmacloud.vmc.storage.images.protocol import Extent, ImageRefused
-from plasmacloud.vmc.storage.images.volume_io import CopyProgress, VolumeSource
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
 from plasmacloud.vmc.storage.rbd.data.extents import differences
-from plasmacloud.vmc.storage.rbd.data.owned_images import open_owned
 from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, in_batches
-from plasmacloud.vmc.storage.rbd.disk_record import RbdImage
 from plasmacloud.vmc.storage.rbd.health import read_health
-from plasmacloud.vmc.storage.rbd.librados import Ceph
-from plasmacloud.vmc.storage.rbd.librbd import Image, create_image
+from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
+from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images.protocol import Extent, ImageRefused
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, VolumeSource
+from plasmacloud.vmc.storage.shared.reserve import MAX_RESERVE_BYTES
 
 
 async def check_space(ceph: Ceph, size_bytes: int) -> None:

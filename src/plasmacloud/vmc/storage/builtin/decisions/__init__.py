@@ -1,0 +1,1 @@
+"""What a storage server does next. These are pure functions, which `plasmacloud.sim.vms` also runs."""

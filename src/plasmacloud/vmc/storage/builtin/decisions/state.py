@@ -1,0 +1,218 @@
+"""The inputs and the results of `plasmacloud.vmc.storage.builtin.decisions.steps`."""
+
+from collections.abc import Mapping
+from enum import Enum
+
+import msgspec
+
+from plasmacloud.vmc.model.disk_history import History
+from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, Copies
+from plasmacloud.vmc.storage.shared.disks import steps
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
+
+
+class MirrorState(Enum):
+    """The state of a primary's mirror to a secondary."""
+
+    CONNECTING = "connecting"
+    COPYING = "copying"  # writes are forwarded, and the resync is running
+    READY = "ready"  # the replicas are equal, and each write and flush is completed by both
+    BROKEN = "broken"  # the secondary does not respond, hangs, or could not write
+
+
+class MirrorView(msgspec.Struct, frozen=True):
+    epoch: int
+    state: MirrorState
+
+
+class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
+    """What this server knows about its replica of a disk, apart from the record."""
+
+    sizes: Mapping[str, int] = {}
+    """The sizes of the local volumes."""
+    has_unavailable_volumes: bool = False
+    """Whether it has further volumes on a drive that has failed or is not mounted."""
+    made: frozenset[str] = frozenset()
+    """The volumes that this server has created since it became the primary."""
+    task: str = ""
+    """The progress of the creation, growth or rollback of a volume that is running."""
+    task_problem: str = ""
+    """Why the last such task failed."""
+    task_may_retry: bool = True
+    restored: str = ""
+    """The rollback that this server has carried out since it became the primary."""
+    incoming: frozenset[int] = frozenset()
+    """The epochs whose export for the primary's writes is open."""
+    epoch: int = 0
+    """The last epoch in which this replica was opened as a secondary or took over, from the metadata."""
+    copied: bool = False
+    """Whether it was opened as a secondary in that epoch, so that it may hold unsynced writes."""
+    intact: bool = True
+    """Whether this machine has stayed up since then. A reboot would have lost unflushed writes."""
+    failed: bool = False
+    """A read or a sync has failed since the last resync, so data may be missing here."""
+    partial: bool = False
+    """An unfinished resync has written to the volumes, so they are not a usable disk."""
+    ailing: bool = False
+    """The local disk hangs or cannot write, but has lost nothing."""
+    shared: bool = False
+    """Whether another server may have taken over as the primary, from the metadata."""
+    term: int | None = None
+    """The `Copies.term` that this process has committed as the primary."""
+    mirrors: Mapping[str, MirrorView] = {}
+    fresh: Mapping[str, int] = {}
+    """By secondary: a link epoch that this process has committed, and for which it has not made a mirror."""
+    avoided: frozenset[str] = frozenset()
+    """The servers whose last resync failed so recently that it is too early to retry."""
+    pausing: bool = False
+    """Whether a step has just failed, and it is too early to retry."""
+    history: History = ()
+    """The history of the local data. It is empty until the replica has been in sync under this release."""
+    record: Copies | None = None
+    """The record from which that history was saved, which describes the local volumes."""
+    suspect: bool = False
+    """Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`."""
+
+
+class PoolView(msgspec.Struct, frozen=True, kw_only=True):
+    """The server that decides, and its view of the other servers."""
+
+    name: str
+    pool: str
+    address: str
+    tls: bool = False
+    """Whether ``address`` requires TLS."""
+    leads: bool = True
+    """Whether this server holds the pool's record."""
+    alive: Mapping[str, str] = {}
+    """The addresses of the other servers that hold a lease, by name."""
+    linked: frozenset[str] = frozenset()
+    """The live servers that respond to this server's probes."""
+    failing: frozenset[str] = frozenset()
+    """The servers that report a failing disk. This one may be among them."""
+    settled: bool = True
+    """Whether this server has been up for so long that peers which started with it would have registered."""
+    holds: bool = False
+    """Whether the cluster is shutting down or starting, so that absent servers are awaited and not replaced."""
+    copying: bool = False
+    """Whether the limit of concurrent resyncs is reached."""
+    wanted: int = DEFAULT_REPLICAS
+    order: tuple[str, ...] = ()
+    """The servers that may hold this disk. The first ``wanted`` should hold it, and the first should serve it."""
+    may_move: bool = False
+    """Whether it is this disk's turn to move to better servers."""
+    may_discard: bool = False
+    """Whether a replica that the disk no longer needs may be deleted now."""
+    guest_is_idle: bool = True
+    """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
+    incarnation: str = ""
+    """The `DiskHandle.incarnation`. Models that leave it out check the steps without histories."""
+    store_id: int = 0
+    awaits_peers: bool = True
+    """Whether this server still waits for the servers in `Copies.awaited`."""
+    unprobed: frozenset[str] = frozenset()
+    """The live servers for which no probe has ended yet."""
+    excused: frozenset[str] = frozenset()
+    """The servers without a lease that keep their roles for now, because the cluster has a longer lease."""
+    poorly_connected: frozenset[str] = frozenset()
+    """The servers that have lost all their peers, or have mostly lossy links. This one may be among them."""
+    well_connected: frozenset[str] = frozenset()
+    """The servers that have shown a working link during a network fault."""
+    interrupted: frozenset[str] = frozenset()
+    """The secondaries with a broken mirror for which writes still wait, because the fault may pass or be local."""
+    reconnectable: frozenset[str] = frozenset()
+    """The secondaries whose mirror broke in a network interruption that has ended."""
+    outdated: frozenset[str] = frozenset()
+    """The servers in ``order`` whose replica was once in sync, and so needs only the changes."""
+    expected: frozenset[str] = frozenset()
+    """The servers with a dropped replica that may return soon, so that no other server gets a full copy yet."""
+    host_reaches: Mapping[str, bool] = {}
+    """Whether the VM's host reaches each replica's server, as far as that is known."""
+    starting: bool = False
+    """Whether this process has only just registered. Unlike ``settled``, this is not reset by a new lease."""
+
+
+class Commit(msgspec.Struct, frozen=True):
+    """Write the record if it is unchanged since it was read. A record without holders is deleted.
+
+    With ``takes_over``, the owner record must be unchanged too. Otherwise the previous primary may have opened the disk
+    for a higher generation, and this one would reopen it for a lower one.
+    """
+
+    copies: Copies
+    takes_over: bool = False
+
+
+class OpenIncoming(msgspec.Struct, frozen=True):
+    """Record the epoch, create the replica's file, and open the export for the primary's writes.
+
+    With ``in_sync``, the replica only gets a new primary. With ``keep_usable``, the resync is staged.
+    """
+
+    epoch: int
+    size_bytes: int
+    in_sync: bool = False
+    keep_usable: bool = False
+
+
+class CloseIncoming(msgspec.Struct, frozen=True):
+    """Close the exports of these epochs. The step is complete only when none of their writes is in flight."""
+
+    epochs: frozenset[int]
+
+
+class Adopt(msgspec.Struct, frozen=True):
+    """Promote a secondary: close the exports of these epochs, sync the files, and record the new role.
+
+    ``epoch`` is that of the record that makes it the primary. This fences ``generation`` on the old primary. The guest
+    of ``lost_generation`` must be restarted, because a power cut has lost its unflushed writes.
+    """
+
+    epochs: frozenset[int]
+    epoch: int
+    generation: int = 0
+    lost_generation: int = 0
+    forced: bool = False
+    """Whether an operator accepts the replica although it is outdated or has failed."""
+    record: Copies | None = None
+    """The record whose history is saved in the same write, as by `SaveHistory`."""
+
+
+class SaveHistory(msgspec.Struct, frozen=True):
+    """Record durably that this replica has the history and the volumes of ``record``."""
+
+    record: Copies
+
+
+class Share(msgspec.Struct, frozen=True):
+    """Record durably whether another server may take over from now on."""
+
+    shared: bool
+
+
+class Attach(msgspec.Struct, frozen=True):
+    """Make a mirror to this secondary. If it is ``in_sync`` already, requests wait for it from the start."""
+
+    epoch: int
+    replica: str
+    address: str
+    in_sync: bool = False
+
+
+class Detach(msgspec.Struct, frozen=True):
+    """Remove a mirror. From then on, this server acknowledges writes without that secondary."""
+
+    replica: str
+
+
+class StepDown(msgspec.Struct, frozen=True):
+    """Close these generations' exports and remove all mirrors, without acknowledging the writes that wait for them."""
+
+    generations: frozenset[int]
+    reconnects: bool = False
+    """Whether this server stays the primary, and begins a new term as after a restart."""
+
+
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach | StepDown
+VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
+Step = steps.Step | Commit | AmendSpec | ReplicaStep | VolumeStep

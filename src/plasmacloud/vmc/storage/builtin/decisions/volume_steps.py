@@ -1,0 +1,139 @@
+"""Decides how the primary brings a disk's volumes in line with the VM's spec. This is a pure function.
+
+A volume or a larger size is recorded in `Copies`, and only then offered to the guest, once every in-sync replica has
+it. A primary that takes over earlier starts again. Only `Volume.deleted` deletes data, never a missing entry.
+
+A rollback is recorded before its first write, so that whichever replica is used next finishes it before a guest starts.
+"""
+
+import msgspec
+
+from plasmacloud.vmc.model.devices import CD_PREFIX
+from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, PoolView, ReplicaState, Step
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState
+from plasmacloud.vmc.storage.shared.disks.volume_changes import (
+    AmendSpec,
+    Grow,
+    MakeVolume,
+    RemoveVolume,
+    Restore,
+    after_deletion_of,
+)
+
+
+def recorded_sizes(copies: Copies) -> dict[str, int]:
+    """Return the sizes of the volumes that every in-sync replica has."""
+    return {ROOT: copies.size_bytes, **copies.volumes}
+
+
+def is_usable(copies: Copies | None, disk: DiskState, copy: ReplicaState) -> bool:
+    """Return whether the replica is a whole disk with the record's volumes. No other may be the source of a resync."""
+    if not disk.exists or copy.partial or copy.suspect:
+        return False
+    if copies is None:
+        return True
+    if copy.sizes.get(ROOT, copies.size_bytes) < copies.size_bytes:
+        return False
+    return all(copy.sizes.get(name, -1) >= size for name, size in copies.volumes.items())
+
+
+def with_volumes_of(copy: ReplicaState, copies: Copies, spec: VmSpec | None) -> Copies:
+    """Return a restored record with the volumes and rollbacks of a replica that is newer than the record and the spec.
+
+    The spec's entry for a name, which may be a deletion, was meant for the volume whose ID the restored record has.
+    """
+    own = copy.record or msgspec.structs.replace(  # Without its own record, assume that each request was carried out.
+        copies,
+        volumes={name: size for name, size in copy.sizes.items() if name != ROOT},
+        volume_ids={},
+        restored=(spec.rollback if spec else "") or copies.restored,
+        restoring="",
+    )
+    volumes = {name: size for name, size in copy.sizes.items() if name in own.volumes}
+    same = {name for name in copies.volumes if own.volume_ids.get(name, "") == copies.volume_ids.get(name)}
+    described = same.intersection(volume.name for volume in spec.volumes) if spec else set()
+    added = {name for name in volumes if name not in described or name in copies.recovered}
+    deleted = {*copies.volumes, *copies.recovered} - own.volumes.keys()
+    return msgspec.structs.replace(
+        copies,
+        since_ns=own.since_ns,
+        size_bytes=copy.sizes[ROOT],
+        volumes=volumes,
+        volume_ids=own.volume_ids,
+        recovered=tuple(sorted(added | deleted)),
+        restored=own.restored,
+        restoring=own.restoring,
+    )
+
+
+def with_volumes_left_on(copy: ReplicaState, copies: Copies) -> Copies:
+    """Return the record with only those of its volumes that an outdated replica has. The others are created again."""
+    own = copy.record or copies
+    same = {name for name in own.volumes if copies.volume_ids.get(name) in (None, own.volume_ids.get(name))}
+    volumes = {name: size for name, size in copy.sizes.items() if name in copies.volumes and name in same}
+    return msgspec.structs.replace(copies, size_bytes=copy.sizes[ROOT], volumes=volumes, restoring=own.restoring)
+
+
+def needs_rollback(spec: VmSpec | None, copies: Copies) -> bool:
+    return bool(_wanted_rollback(spec, copies))
+
+
+def _wanted_rollback(spec: VmSpec | None, copies: Copies) -> str:
+    is_requested = spec is not None and is_rollback_pending(spec.rollback, copies.restored)
+    return max(spec.rollback, copies.restoring, key=rollback_number) if spec and is_requested else copies.restoring
+
+
+def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
+    """Add the recovered volumes to the spec as detached disks. A CD is only a copy of an image, so it is deleted."""
+    volumes = {volume.name: volume for volume in spec.volumes}
+    for name in sorted(copies.volumes.keys() & copies.recovered):
+        if name not in volumes or volumes[name].deleted:
+            volumes[name] = Volume(name=name, size_bytes=copies.volumes[name], deleted=name.startswith(CD_PREFIX))
+    amended = msgspec.structs.replace(spec, volumes=tuple(volumes.values()))
+    amended = after_deletion_of(amended, set(copies.recovered) - copies.volumes.keys())
+    return AmendSpec(amended) if amended != spec else Commit(msgspec.structs.replace(copies, recovered=()))
+
+
+def is_unfinished(spec: VmSpec | None, copies: Copies, copy: ReplicaState) -> bool:
+    """Return whether a guest that starts now would miss a volume or a rollback that is about to be ready."""
+    return bool(copy.task or copy.made - copies.volumes.keys()) or needs_rollback(spec, copies)
+
+
+def next_volume_step(
+    spec: VmSpec | None, copies: Copies, copy: ReplicaState, server: PoolView, *, guest_has_run: bool
+) -> Step | None:
+    """Return the next step. ``guest_has_run`` says that the VM's current generation may have used the disk."""
+    if spec is None or copy.task:
+        return None
+    if copies.recovered:
+        return _list_recovered(spec, copies)
+    gone = {volume.name for volume in spec.volumes if volume.deleted} - {ROOT}
+    settled = all(name in copy.mirrors and copy.mirrors[name].state is MirrorState.READY for name in copies.synced)
+    sizes = recorded_sizes(copies)
+    if settled:
+        sizes |= {name: copy.sizes[name] for name in copy.sizes.keys() & {*sizes, *copy.made}}
+    sizes = {name: size for name, size in sizes.items() if name not in gone}
+    if sizes != recorded_sizes(copies):
+        return Commit(msgspec.structs.replace(copies, size_bytes=sizes.pop(ROOT), volumes=sizes))
+    rollback = _wanted_rollback(spec, copies)
+    if rollback and copy.restored == rollback:
+        restored = max(rollback, copies.restored, key=rollback_number)
+        return Commit(msgspec.structs.replace(copies, restored=restored, restoring=""))
+    if not copy.task_may_retry:
+        return None
+    if rollback and not guest_has_run:
+        is_recorded = copies.restoring == rollback
+        return Restore(rollback) if is_recorded else Commit(msgspec.structs.replace(copies, restoring=rollback))
+    for name in sorted(gone & copy.sizes.keys()):
+        return RemoveVolume(name)
+    wanted = {volume.name: volume for volume in spec.volumes if volume.name not in {ROOT, *gone}}
+    for name, size_bytes in ({ROOT: spec.disk_bytes} | {name: it.size_bytes for name, it in wanted.items()}).items():
+        if name in sizes and size_bytes > copy.sizes[name]:
+            return Grow(name, size_bytes)
+    for name, volume in wanted.items():
+        if name not in sizes and name not in copy.made:
+            return MakeVolume(name, volume.image, volume.size_bytes)
+    return None

@@ -1,0 +1,1 @@
+"""One disk on one server: its files, its replica, and the execution of its steps."""

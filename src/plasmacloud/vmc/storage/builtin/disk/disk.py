@@ -1,0 +1,329 @@
+"""One disk of a pool: its state, and the execution of the steps that concern it."""
+
+import asyncio
+import contextlib
+import functools
+import secrets
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Concatenate, ParamSpec, TypeVar
+
+from plasmacloud.base.boot_id import boot_id
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.model.records import Copies, export_name
+from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, Commit, MirrorState, ReplicaState, Step, StepDown
+from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.disk.replica import Replica
+from plasmacloud.vmc.storage.builtin.disk.volume_tasks import VolumeTasks
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.moment import Moment, parse_checkpoint
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
+from plasmacloud.vmc.storage.builtin.replication.mirrors import MirrorStatus
+from plasmacloud.vmc.storage.shared.disks import steps
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+RETRY_S = 2.0
+"""The delay before a failed step is retried."""
+_QUICK_S = 0.5
+"""A disk that is created within this time is published without a progress report."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+log = get_logger("pool")
+
+
+class Disk:
+    """The disk of one VM, whose existing volumes have these ``sizes``.
+
+    In a server without workers, it is its own `DiskHandle`.
+    """
+
+    is_ready = True
+
+    def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int] | None = None) -> None:
+        self.lock = asyncio.Lock()
+        self.incarnation = secrets.token_hex(8)
+        self.copy = Replica(pool, notes, sizes or {})
+        self._files = self.copy.files
+        self.name = self._files.name
+        self._vm = notes.vm
+        self._uuid = notes.uuid
+        self.pool = pool
+        self._tasks = VolumeTasks(pool, self.copy, functools.partial(pool.changed, notes.vm))
+        self._exports: dict[int, DiskExport] = {}  # by generation
+        self._opened_ns = 0
+        self._closed = 0
+        self._closed_ns = 0
+        self._progress = ""
+        self._problem = ""
+        self._problem_of = 0
+        self._retry_at = 0.0
+        self._making: asyncio.Task[None] | None = None
+
+    def state(self) -> DiskState:
+        """Return the state on which `steps.next_step` decides."""
+        return DiskState(
+            exists=ROOT in self._files.group.volumes,
+            generation=self._files.notes.generation,
+            open=frozenset(self._exports),
+            lost_generation=self._lost_generation(),
+            opened_ns=self._opened_ns,
+            closed=self._closed,
+            closed_ns=self._closed_ns,
+            progress=self._progress,
+            problem=self._problem if time.monotonic() < self._retry_at else "",
+            problem_of=self._problem_of,
+        )
+
+    def replica_state(self) -> ReplicaState:
+        return self._tasks.add_to(self.copy.state())
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether this server has nothing of the disk: no file, no metadata and no step in progress."""
+        notes = self._files.notes
+        is_busy = self.lock.locked() or self._making is not None or self._exports or self.copy.mirrors
+        has_volumes = self._files.sizes or self._files.linked
+        return not (is_busy or has_volumes or notes.epoch or notes.generation or notes.marks or notes.suspect)
+
+    def volumes(self) -> dict[str, Path]:
+        """Return the files of the volumes by name."""
+        return {name: volume.path for name, volume in self._files.group.volumes.items()}
+
+    def file_status(self) -> FileStatus:
+        files = self._files
+        return FileStatus(
+            notes=files.notes,
+            linked=files.linked,
+            definition=files.definition,
+            has_history=bool(files.history),
+            has_unsaved_record=files.has_unsaved_record,
+        )
+
+    def mirrors(self) -> dict[str, MirrorStatus]:
+        return {name: mirror.status() for name, mirror in self.copy.mirrors.items()}
+
+    def exports(self) -> list[DiskExport]:
+        """Return the exports to guests and to the primary."""
+        return [*self._exports.values(), *self.copy.receivers()]
+
+    def damage(self) -> list[DataDamage]:
+        """Return the unrepaired damage. A secondary reports none, because its primary may have a good copy."""
+        volumes = {} if self._files.notes.copied else self._files.group.volumes
+        summaries = (volume.damage.summary(ScrubSubject("disk", self.name, name)) for name, volume in volumes.items())
+        return [summary for summary in summaries if summary is not None]
+
+    async def confirm(self) -> bool:
+        return True
+
+    async def run(
+        self, function: Callable[Concatenate["Disk", P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
+    ) -> T:
+        return await function(self, *arguments, **keywords)
+
+    def post(self, function: Callable[Concatenate["Disk", P], None], *arguments: P.args, **keywords: P.kwargs) -> None:
+        function(self, *arguments, **keywords)
+
+    def stream(
+        self,
+        function: Callable[Concatenate["Disk", P], AsyncGenerator[T, None]],
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> AsyncGenerator[T, None]:
+        return function(self, *arguments, **keywords)
+
+    async def committed(self, incarnation: str, before: Copies | None, copies: Copies) -> None:
+        """Note a commit of this primary, unless it was chosen for an earlier incarnation, whose term has ended."""
+        if incarnation == self.incarnation:
+            self.copy.committed(before, copies)
+
+    async def distrust(self, serial: int) -> None:
+        await self.copy.distrust(serial)
+
+    def _lost_generation(self) -> int:
+        boot, generation = self._files.notes.unflushed or (boot_id(), 0)
+        return 0 if boot == boot_id() and not self.copy.lost_writes else generation
+
+    async def do(self, step: Step, generation: int) -> None:
+        """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""
+        try:
+            match step:
+                case steps.Note(seen):
+                    await self._files.note(generation=seen, unopened=True)
+                case steps.Close(generations, rest):
+                    await self._close(generations)
+                    if rest:
+                        await self._rest()
+                case steps.Make(image, size_bytes):
+                    self._making = asyncio.create_task(self._make(image, size_bytes, generation))
+                    await asyncio.wait({self._making}, timeout=_QUICK_S)
+                case steps.Open(wanted):
+                    await self._open(wanted)
+                case steps.Remove():
+                    await self._remove()
+                case StepDown(generations, reconnects):
+                    await self._step_down(generations, reconnects=reconnects)
+                case MakeVolume() | Grow() | RemoveVolume() | Restore():
+                    await self._tasks.start(step)
+                case Adopt():
+                    await self._tasks.abandon()
+                    await self.copy.do(step)
+                    self._closed, self._closed_ns = step.generation, time.time_ns()
+                case steps.Write() | Commit() | AmendSpec():
+                    raise AssertionError("records are written by the server")
+                case _:
+                    await self.copy.do(step)
+        except (PlasmaError, OSError) as error:
+            self._failed(error, generation)
+
+    async def reopen(self) -> None:
+        """Reopen the export after a restart, so that the guest resumes even if the store is unreachable.
+
+        This is safe because only this server could have published a higher generation than the recorded one. A disk
+        that another server may have taken over stays closed until the store has been read.
+        """
+        async with self.lock:
+            notes = self._files.notes
+            was_open = notes.generation and not notes.unopened
+            if was_open and not notes.shared and not self._lost_generation() and self.state().exists:
+                try:
+                    await self._open(notes.generation)
+                except OSError as error:
+                    log.warning("cannot reopen the NBD export of a disk", disk=self.name, problem=str(error))
+
+    def disconnect_hosts(self) -> None:
+        """Cut the exports at once, so that hosts turn to the new primary while a step still waits for a hung disk."""
+        for export in self._exports.values():
+            export.cut()
+
+    async def capture(self, label: str = "", since: str = "") -> Moment:
+        """Return a crash-consistent view of all volumes, with the chunks written ``since`` an earlier checkpoint.
+
+        With a ``label``, the in-sync secondaries capture the same moment. Raises `PlasmaError` if this server is not
+        the primary, or is changing the volumes. The caller must close the moment.
+        """
+        refusal = PlasmaError(f"the disk {self.name} is not served by this server now", hint="try again")
+        term, state = await self.pool.term_of(self.name), self.replica_state()
+        if term is None or state.copied or state.suspect or state.task or ROOT not in state.sizes:
+            raise refusal
+        try:
+            await self._files.note()
+            moment = await in_thread(self._files.group.capture, list(state.sizes), label, parse_checkpoint(since))
+        except (OSError, KeyError) as error:
+            raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
+        with contextlib.ExitStack() as unless_confirmed:
+            unless_confirmed.callback(moment.close)
+            if await self.pool.term_of(self.name) != term:  # A replaced primary has outdated data.
+                raise refusal
+            unless_confirmed.pop_all()
+        return moment
+
+    async def checkpoint(self) -> None:
+        """Record a checkpoint if a secondary would know it, so that its next resync is small."""
+        if any(mirror.state is MirrorState.READY for mirror in self.copy.mirrors.values()):
+            with contextlib.suppress(OSError):  # The replica has been told of the fault.
+                await in_thread(self._files.group.checkpoint, only_if_written=True)
+
+    async def stop(self) -> None:
+        """Close and sync the disk, so that its guest need not restart if this machine reboots. Raises ``OSError``."""
+        self.disconnect_hosts()
+        await self._leave()
+        await self.copy.stop()
+        if self._files.notes.unflushed and not self._lost_generation() and self.state().exists:
+            await in_thread(self._files.group.sync)
+            await in_thread(self._files.group.close)
+            await self._files.note(unflushed=None)
+        if self._files.has_unsaved_record:
+            await in_thread(self._files.save_record)
+
+    async def _leave(self) -> None:
+        await self._tasks.abandon()
+        if self._making is not None:
+            await cancel_all(self._making)
+
+    def _failed(self, error: Exception, generation: int) -> None:
+        before = self._problem, self._problem_of
+        self._problem = f"the pool's disk: {error.strerror or error}" if isinstance(error, OSError) else str(error)
+        self._problem_of = generation
+        self._retry_at = time.monotonic() + RETRY_S
+        if isinstance(error, OSError):
+            self.copy.cannot_write()
+        if before != (self._problem, generation):  # Log it once, not on every retry.
+            log.warning("cannot serve a disk", disk=self.name, generation=generation, problem=self._problem)
+
+    async def _open(self, generation: int) -> None:
+        assert generation == self._files.notes.generation, "an export is opened for the highest generation only"
+        assert not self._exports, "only one generation may be open"
+        await self.copy.use_again()  # This guest starts from what the files hold now.
+        # A shared directory is write-through, because another server may take it over.
+        shared = self.pool.files.shared
+        await in_thread(self._prepare, None if shared else (boot_id(), generation))
+        if ROOT not in self._files.group.volumes:
+            return
+        export = DiskExport(
+            export_name(self._vm, self._uuid, generation), self._files.group, write_through=shared, guest=self._uuid
+        )
+        self._exports[generation] = self.pool.exports[export.name] = export
+        self._opened_ns = time.time_ns()
+        self._problem = ""
+
+    def _prepare(self, unflushed: tuple[str, int] | None) -> None:
+        self._files.write_note(unflushed=unflushed, unopened=False)
+        self._files.notice_missing()
+        for volume in self._files.group.volumes.values():
+            volume.file()
+
+    async def _close(self, generations: frozenset[int]) -> None:
+        """Close these exports, and wait until none of their writes is in flight, for as long as the disk hangs."""
+        for generation in generations:
+            self._exports[generation].cut()
+        await in_thread(self._files.group.barrier)
+        for generation in generations:
+            del self.pool.exports[self._exports.pop(generation).name]
+        self._closed, self._closed_ns = max(generations, default=self._closed), time.time_ns()
+
+    async def _rest(self) -> None:
+        with contextlib.suppress(OSError):  # The replica has been told of the fault.
+            await in_thread(self._files.group.close)
+
+    async def _step_down(self, generations: frozenset[int], *, reconnects: bool) -> None:
+        """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
+        self.disconnect_hosts()
+        await self._leave()
+        await self.copy.remove_mirrors()
+        await self._close(generations)
+        if reconnects:
+            log.info("reconnecting the replicas of a disk after a network interruption", disk=self.name)
+        else:
+            log.warning("another server has taken over as the primary of this disk", disk=self.name)
+
+    async def _make(self, image: str, size_bytes: int, generation: int) -> None:
+        self._set_progress(f"creating the disk from the image {image}" if image else "creating a blank disk")
+        try:
+            async with self._files.making(ROOT) as target:
+                await self.pool.make_volume(image, size_bytes, target, self._set_progress, must_boot=True)
+        except (PlasmaError, OSError) as error:
+            self._failed(error, generation)
+        finally:
+            self._making = None
+            self._set_progress("")
+
+    def _set_progress(self, progress: str) -> None:
+        if progress != self._progress:
+            self._progress = progress
+            self.pool.changed(self._vm)
+
+    async def _remove(self) -> None:
+        await self._leave()
+        await self.copy.remove_mirrors()
+        await in_thread(self._files.remove)
+        self.copy.forget_faults()
+        log.info("deleted a replica of a disk", disk=self.name)

@@ -1,0 +1,351 @@
+"""The files of one disk on this server: its metadata, and its volumes as the data path has them open."""
+
+import contextlib
+import errno
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.vmc.model.disk_history import spliced
+from plasmacloud.vmc.model.records import Copies, disk_name
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.vm_definitions import VmDefinition
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path
+from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+_MARKS_IN_METADATA = 2
+_LOCK_S = 1.0
+_SERIAL = "serial"
+_LOST_BOOT = "lost"
+
+
+class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The attributes of a disk's `DiskFiles`."""
+
+    notes: DiskMetadata
+    linked: Mapping[str, Path] = {}
+    definition: VmDefinition | None = None
+    has_history: bool = False
+    has_unsaved_record: bool = False
+
+
+class DiskFiles:
+    """The files of a disk, whose existing volumes have these ``sizes``. Raises `ConfigError` for an invalid name.
+
+    Methods raise ``OSError``. Those that are not coroutines block, so the event loop never waits for a hung disk.
+    """
+
+    def __init__(
+        self,
+        directory: PoolDirectory,
+        notes: DiskMetadata,
+        sizes: Mapping[str, int],
+        on_fault: Callable[[Fault, OSError], None],
+    ) -> None:
+        self.name = disk_name(notes.vm, notes.uuid)
+        self.notes = notes
+        self.directory = directory
+        self.linked = directory.linked.pop(self.name, {})
+        """The files of the volumes on further drives, available or not. The dictionary is replaced, never changed."""
+        self._drives = directory.drives
+        self._locating = threading.Lock()
+        self._stamping = threading.Lock()  # keeps a new file from missing a serial number; taken before `_writing`
+        self.group = VolumeGroup(on_fault)
+        self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
+        self.record = directory.read_beside(self.name, ".history", Copies) if notes.marks else None
+        """The last record with which this replica was in sync."""
+        self.history = spliced(self.record.history if self.record else (), notes.marks)
+        self.definition = directory.read_beside(self.name, ".vm", VmDefinition) if notes.marks else None
+        self._saved_record = self.record
+        self._writing = threading.RLock()
+        self._saving = threading.RLock()  # for the other two files, which a fence does not wait for; taken first
+        if not (sizes or self.linked or notes.serial):
+            self.notes = msgspec.structs.replace(notes, serial=_first_serial())
+        for volume, size_bytes in sizes.items():
+            self.group.add(volume, directory.path(self.name, volume), size_bytes)
+            if volume in self.linked:
+                self.notes = msgspec.structs.replace(self.notes, serial=self._serial_of(volume))
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {name: volume.size_bytes for name, volume in self.group.volumes.items()}
+
+    async def note(self, **changes: object) -> None:
+        """Change the metadata durably."""
+        await in_thread(self.write_note, **changes)
+
+    def write_note(self, **changes: object) -> None:
+        with self._writing:
+            if not self.notes.tracked:
+                self.staged.discard()
+                for volume in self.group.volumes.values():
+                    volume.forget_changes()
+            notes = msgspec.structs.replace(self.notes, tracked=True, **changes)
+            if notes.marks and not notes.serial:
+                # A volume on a further drive counts as 1 until `write_serial` has reached that drive.
+                notes = msgspec.structs.replace(notes, serial=1 if self._drives.all else _first_serial())
+            if notes != self.notes:
+                self.group.activity.call(self.directory.write_notes, self.name, notes)
+                self.notes = notes
+
+    def write_serial(self, serial: int) -> None:
+        """Record a serial number on each drive of the replica, because each may go back in time by itself."""
+        if self.unavailable or any(map(self._drives.has_failed, self.linked.values())):
+            return
+        with self._stamping:
+            for target in self.linked.values():
+                _stamp(target, serial)
+            with self._writing:
+                if self.notes.marks:  # Otherwise the replica may have been removed.
+                    self.write_note(serial=serial)
+
+    def write_history(self, record: Copies | None, **changes: object) -> None:
+        """Change the metadata durably, and note that the replica has the history and volumes of ``record``, if given.
+
+        Unless the volumes have changed, this writes one sector, and leaves the rest to a later `save_record`.
+        """
+        if record is None:
+            self.write_note(**changes)
+            return
+        if self.record is None or self.record.contents != record.contents:
+            with self._saving:
+                try:
+                    self._write_record(record)
+                except OSError:
+                    if record.restoring:
+                        raise
+                    # A full pool must still serve disks and delete volumes. No record is better than a wrong one.
+                    self.directory.path(self.name).with_suffix(".history").unlink(missing_ok=True)
+                self.record = record
+        self.write_note(marks=record.history[-_MARKS_IN_METADATA:], **changes)
+        self.record, self.history = record, record.history
+
+    @property
+    def has_unsaved_record(self) -> bool:
+        return self.record is not self._saved_record
+
+    def save_record(self) -> None:
+        with self._saving:
+            if self.record is not None and self.has_unsaved_record:
+                self._write_record(self.record)
+
+    def _write_record(self, record: Copies) -> None:
+        self.group.activity.call(self.directory.write_beside, self.name, ".history", msgspec.json.encode(record))
+        self._saved_record = record
+
+    def save_definition(self, definition: VmDefinition) -> None:
+        with self._saving:
+            if self.history:  # Otherwise the replica has been removed.
+                self.directory.write_beside(self.name, ".vm", msgspec.json.encode(definition))
+                self.definition = definition
+
+    def resize_for_resync(self, name: str, volume: Volume, size_bytes: int) -> None:
+        """Give a volume its primary's size. One that is known not to be truncated keeps its change log if it grows."""
+        if self.record is not None and recorded_sizes(self.record).get(name) == volume.size_bytes:
+            volume.grow(size_bytes)
+        volume.resize_for_resync(size_bytes)
+
+    def create(self, volume: str, size_bytes: int) -> Volume:
+        """Create a sparse volume with a durable name."""
+        try:
+            path = self.directory.path(self.name, volume)
+        except ConfigError as error:
+            raise OSError(errno.EINVAL, str(error)) from error
+        path.with_suffix(".changes").unlink(missing_ok=True)
+        if (draft := self._begin_draft(volume)) is None:
+            _create_sparse(path, size_bytes)
+            self.group.activity.call(self.directory.sync)
+        else:
+            try:
+                _create_sparse(draft.file, size_bytes)
+                self.group.activity.call(self.publish, volume, draft)
+            finally:
+                self._drives.links.release(draft)
+        return self.group.add(volume, path, size_bytes)
+
+    @contextlib.asynccontextmanager
+    async def making(self, volume: str) -> AsyncIterator[Path]:
+        """Yield the path at which the block must make a new volume durably, and then start to use that volume."""
+        draft = await in_thread(self._begin_draft, volume) if self._drives.all else None
+        try:
+            yield self.directory.path(self.name, volume) if draft is None else draft.file
+        except BaseException:
+            if draft is not None:
+                self._drives.links.release(draft)
+            raise
+        await in_thread(self._finish_making, volume, draft)
+
+    def _finish_making(self, volume: str, draft: Draft | None) -> None:
+        if draft is None:
+            self.adopt(volume)
+            return
+        path = self.directory.path(self.name, volume)
+        try:
+            with self.group.lock:
+                if volume in self.group.volumes:
+                    raise FileExistsError(errno.EEXIST, "the volume has appeared while it was being created")
+                if volume in self.linked:  # Its drive may return with the only copy of the earlier volume.
+                    path.rename(_aside(path))
+                self.group.activity.call(self.publish, volume, draft)
+                self.adopt(volume)
+        finally:
+            self._drives.links.release(draft)
+
+    def _begin_draft(self, volume: str) -> Draft | None:
+        """Choose the drive of a new volume. A server without further drives needs no draft."""
+        if not self._drives.all:
+            return None
+        beside = self._drives.holding(self.linked.get(ROOT)) if ROOT in self.group.volumes else None
+        folder = self._drives.allocate(self._drives.request_of(self.name, volume), beside)
+        return self._drives.links.begin(folder, self.directory.path(self.name, volume).name)
+
+    def adopt(self, volume: str) -> None:
+        """Start to use a volume that was just made from an image."""
+        path = self.directory.path(self.name, volume)
+        path.with_suffix(".changes").unlink(missing_ok=True)
+        self.directory.sync()
+        self.group.add(volume, path, path.stat().st_size)
+
+    def notice_missing(self) -> None:
+        """Forget the volumes whose files were deleted behind this server's back."""
+        for name, volume in self.group.volumes.items():
+            if not volume.path.exists():
+                with self.group.lock:
+                    if not volume.path.exists():  # It may just have moved to another drive.
+                        self.group.retire(name)
+
+    def remove_volume(self, volume: str, writer: Writer | None = None, *, keep_aside: bool = False) -> None:
+        """Delete a volume, unless ``writer`` is closed. With ``keep_aside``, it is kept until the VM is deleted."""
+        path = self.directory.path(self.name, volume)
+        aside = _aside(path)
+        with self.group.lock:
+            if volume not in self.group.volumes or (writer is not None and writer.closed):
+                return
+            self.group.retire(volume)
+            path.rename(aside)
+            self.locate(volume)
+        if not keep_aside:
+            self._drives.links.discard(aside)  # This can take seconds, so writes do not wait for it.
+        self.directory.sync()
+
+    def remove(self) -> None:
+        """Delete all volumes and the metadata."""
+        with self.group.lock:
+            for volume in self.group.volumes:
+                self.group.retire(volume)
+        with self._saving, self._writing:
+            self.directory.remove(self.name)
+            self.history = ()
+            self.linked = {}
+            self.record = self._saved_record = self.definition = None
+            self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid, serial=_first_serial())
+
+    # -- volumes on further drives ----------------------------------------------------------------------------------
+
+    @property
+    def unavailable(self) -> set[str]:
+        """The volumes whose drive has failed, is not mounted or was replaced."""
+        return self.linked.keys() - self.group.volumes.keys()
+
+    def publish(self, volume: str, draft: Draft) -> None:
+        """Make a finished draft the volume's file. On a further drive, it gets the replica's serial number first."""
+        with self._stamping:
+            if draft.file != draft.entry:
+                _stamp(draft.file, self.notes.serial)
+            try:
+                self._drives.links.publish(draft, self.directory.path(self.name, volume))
+            finally:
+                self.locate(volume)
+
+    def locate(self, volume: str) -> None:
+        """Update `linked` after a volume's path has changed."""
+        path = self.directory.path(self.name, volume)
+        with self._locating:
+            self.linked = {name: it for name, it in {**self.linked, volume: data_path(path)}.items() if it != path}
+
+    def leave_failed_drives(self) -> None:
+        """Stop using the volumes on failed drives. The replica must not be in sync."""
+        for name, target in self.linked.items():
+            if self._drives.has_failed(target) and (volume := self.group.volumes.get(name)):
+                if not self.group.lock.acquire(timeout=_LOCK_S):
+                    raise OSError(errno.EBUSY, "a write to the failed drive has not returned")
+                try:
+                    if volume.is_dirty:
+                        volume.on_fault(Fault.SYNC, OSError(errno.EIO, "its drive has failed"))
+                    self.group.retire(name)
+                finally:
+                    self.group.lock.release()
+
+    def prepare_rebuild(self) -> None:
+        """Leave the failed drives before a resync. Raise unless other drives can take their volumes."""
+        self.leave_failed_drives()
+        for name in self.unavailable:
+            if self._drives.has_failed(self.linked[name]) or not self.reattach(name):
+                self._drives.candidates(self._drives.request_of(self.name, name).drive_class)
+
+    def discard_unavailable(self) -> None:
+        """Delete the volumes that are still unavailable after a resync, because the primary no longer has them."""
+        for name in self.unavailable:
+            with self.group.lock:
+                if name in self.unavailable:
+                    self._drives.links.discard(self.directory.path(self.name, name))
+                    self.locate(name)
+
+    def reattach(self, volume: str) -> bool:
+        """Use an unavailable volume again if its file is back, and return whether it is.
+
+        The drive may have lost unflushed writes while it was away, so this counts as a power cut.
+        """
+        path = self.directory.path(self.name, volume)
+        if not path.exists():
+            return False
+        with self.group.lock:
+            if volume not in self.unavailable:
+                return False
+            unflushed = self.notes.unflushed and ("", self.notes.unflushed[1])
+            self.write_note(unflushed=unflushed, boot_id=self.notes.boot_id and _LOST_BOOT)
+            if self.notes.shared and self._serial_of(volume) < self.notes.serial:
+                path.with_suffix(".changes").unlink(missing_ok=True)
+                self.directory.sync()
+                self.write_note(suspect=True)
+            self.group.add(volume, path, path.stat().st_size)
+        return True
+
+    def _serial_of(self, volume: str) -> int:
+        """Return the replica's serial number, or the lower one beside a volume on a further drive."""
+        try:
+            serial = int(self.linked[volume].with_name(_SERIAL).read_bytes())
+        except (OSError, ValueError):
+            serial = 0  # The drive may have gone back to a time when the file was still a draft.
+        return min(self.notes.serial, max(1, serial))  # A replica with the number 0 would not be checked.
+
+
+def _first_serial() -> int:
+    """Return the serial number of a new replica, which is at least that of any earlier replica of the disk.
+
+    The number 0 would exempt a copy of its first files from the check, because it marks files of earlier releases.
+    """
+    return int(time.time()) + 1
+
+
+def _stamp(file: Path, serial: int) -> None:
+    write_durably(file.with_name(_SERIAL), str(serial).encode())
+
+
+def _aside(path: Path) -> Path:
+    return path.with_suffix(f".aside-{time.time_ns()}")
+
+
+def _create_sparse(path: Path, size_bytes: int) -> None:
+    with path.open("wb") as file:
+        file.truncate(size_bytes)

@@ -1,0 +1,78 @@
+"""The control loop's interface to a disk, which may live in the same process or in a worker."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Concatenate, ParamSpec, Protocol, TypeVar
+
+import msgspec
+
+from plasmacloud.vmc.model.scrubs import DataDamage
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
+from plasmacloud.vmc.storage.builtin.disk.moments import Moment
+from plasmacloud.vmc.storage.builtin.replication.mirrors import MirrorStatus
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class DiskHandle(Protocol):
+    """`Disk` implements this directly. For a disk in a worker, the state is that of the worker's last report.
+
+    The functions that `run`, `post` and `stream` take are executed in the disk's process, so they must be importable
+    by name. A call to a worker that is not ready, or that ends meanwhile, raises ``OSError``.
+    """
+
+    name: str
+    lock: asyncio.Lock
+    """It is held from the choice of a step until that step is done."""
+
+    @property
+    def incarnation(self) -> str:
+        """A random ID that changes whenever the disk is loaded from its files. It is empty before the first time."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a live process has loaded the disk."""
+
+    @property
+    def is_blank(self) -> bool: ...
+    def state(self) -> DiskState: ...
+    def replica_state(self) -> ReplicaState: ...
+    def file_status(self) -> FileStatus: ...
+    def mirrors(self) -> Mapping[str, MirrorStatus]: ...
+    def volumes(self) -> Mapping[str, Path]: ...
+    def damage(self) -> list[DataDamage]: ...
+    async def capture(self, label: str = "", since: str = "") -> Moment: ...
+
+    async def confirm(self) -> bool:
+        """Return whether the disk really has the state that this handle showed when the call began."""
+
+    async def do(self, step: Step, generation: int) -> None:
+        """Execute a step, unless the disk no longer has the state that this handle showed when the call began."""
+
+    async def run(
+        self, function: Callable[Concatenate[Disk, P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
+    ) -> T:
+        """Return the result of a function. The handle then shows the state that the function has left."""
+
+    def post(self, function: Callable[Concatenate[Disk, P], None], *arguments: P.args, **keywords: P.kwargs) -> None:
+        """Call a function that does not block, without waiting for it. This does not raise."""
+
+    def stream(
+        self,
+        function: Callable[Concatenate[Disk, P], AsyncGenerator[T, None]],
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> AsyncGenerator[T, None]:
+        """Yield the items of a generator. The caller must close the result."""
+
+
+def read_states(disk: DiskHandle) -> tuple[DiskState, ReplicaState]:
+    """Return two states that agree on the root volume, which another thread may add or remove between the reads."""
+    replica = disk.replica_state()
+    return msgspec.structs.replace(disk.state(), exists=ROOT in replica.sizes), replica

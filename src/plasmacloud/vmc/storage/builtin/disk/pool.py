@@ -1,0 +1,62 @@
+"""What the disks of a storage server share."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.disk.moments import Moment
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
+from plasmacloud.vmc.storage.shared.images.provisioning import Progress, make_disk
+from plasmacloud.vmc.storage.shared.tls import PoolTls
+
+
+async def _no_term(_disk: str) -> None:
+    return None
+
+
+async def _no_snapshots(_disk: str, _rollback: str) -> tuple[Mapping[str, Path], str]:
+    raise PlasmaError("this server has no snapshots")
+
+
+@dataclass(kw_only=True)
+class Pool:
+    files: PoolDirectory
+    qemu: Qemu
+    changed: Callable[[str], None]
+    """Called with a VM whose disk may need another step."""
+    term_of: Callable[[str], Awaitable[int | None]] = _no_term
+    """Reads from the store the term in which this server is a disk's primary, or None. Raises `PlasmaError`."""
+    exports: dict[str, DiskExport] = field(default_factory=dict)
+    """The open exports by name, which the listener reads."""
+    tls: PoolTls = field(default_factory=PoolTls)
+    stored: StoredFiles | None = None
+    """Verifies and repairs the snapshots and images that are read."""
+    limit: RateLimit = field(default_factory=lambda: RateLimit(0))
+    checksum_limit: RateLimit = field(default_factory=lambda: RateLimit(0))
+    captured: Callable[[str, str, Moment], None] = lambda _disk, _label, moment: moment.close()
+    """Called on a secondary with a disk, the label of its primary's capture, and the moment, which it must close."""
+    snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots
+    """Returns the volumes and the checkpoint of the snapshot that a disk's rollback names. Raises `PlasmaError`."""
+
+    async def make_volume(
+        self, image: str, size_bytes: int, target: Path, progress: Progress, *, must_boot: bool
+    ) -> None:
+        """Create a volume from an image or a snapshot of this pool. Raises `ImageError`."""
+        await make_disk(
+            self.qemu,
+            self.files.images,
+            image,
+            size_bytes,
+            target,
+            progress=progress,
+            lock=self.files.lock,
+            must_boot=must_boot,
+            verifier=self.stored,
+            await_snapshot=SnapshotFiles(self.files.directory).await_volume,
+        )

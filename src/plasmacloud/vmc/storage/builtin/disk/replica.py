@@ -1,0 +1,361 @@
+"""This server's replica of one disk. It executes the replication steps of a primary or a secondary."""
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections.abc import Awaitable, Collection, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from plasmacloud.base.boot_id import boot_id
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import backoff_s
+from plasmacloud.vmc.model.records import Copies, copy_name
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.builtin.decisions.state import (
+    Adopt,
+    Attach,
+    CloseIncoming,
+    Detach,
+    MirrorState,
+    MirrorView,
+    OpenIncoming,
+    ReplicaState,
+    SaveHistory,
+    Share,
+)
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
+from plasmacloud.vmc.storage.builtin.engine.moment import Moment
+from plasmacloud.vmc.storage.builtin.engine.volume import Fault
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
+from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, SLOW_S, HangDetector
+from plasmacloud.vmc.storage.builtin.replication.mirrors import Mirror
+from plasmacloud.vmc.storage.shared.disks.membership import secondaries
+from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
+
+_PAUSE_S: Final = 1.0
+_LONGEST_PAUSE_S: Final = 60.0
+_FORGIVE_S: Final = 600.0
+
+log = get_logger("pool")
+
+
+class Replica:
+    """The local replica of a disk, whose existing volumes have these ``sizes``."""
+
+    def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int]) -> None:
+        self.files = DiskFiles(pool.files, notes, sizes, self._on_fault)
+        self.mirrors: dict[str, Mirror] = {}
+        self.lost_writes = False
+        """A sync has failed, so writes that a guest has not flushed may be gone."""
+        self._pool = pool
+        self._changed = functools.partial(pool.changed, notes.vm)
+        self._loop = asyncio.get_running_loop()
+        self._incoming: dict[int, Receiver] = {}
+        self._failed = notes.failed
+        self._cannot_write = False
+        self._hangs = False
+        self._is_syncing = False
+        self._detector = HangDetector()
+        self._term: int | None = None
+        self._synced = 0  # the number of in-sync secondaries in this primary's last commit
+        self._fresh: dict[str, int] = {}
+        self._failures: dict[str, tuple[int, float]] = {}  # by server: failures in a row, and when to try it again
+        self._again_at = 0.0
+        self._problem = ""  # the last logged error
+
+    def state(self) -> ReplicaState:
+        """Return the state on which `steps.next_step` decides, without that of the volumes' tasks."""
+        notes, now = self.files.notes, time.monotonic()
+        return ReplicaState(
+            sizes=self.files.sizes,
+            has_unavailable_volumes=bool(self.files.unavailable),
+            incoming=frozenset(self._incoming),
+            epoch=notes.epoch,
+            copied=notes.copied,
+            intact=notes.boot_id in ("", boot_id()),
+            failed=self._failed,
+            partial=notes.partial,
+            ailing=self._cannot_write or self._hangs,
+            shared=notes.shared,
+            term=self._term,
+            mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in self.mirrors.items()},
+            fresh=self._fresh,
+            avoided=frozenset(name for name, (_, retry_at) in self._failures.items() if now < retry_at),
+            pausing=now < self._again_at,
+            history=self.files.history,
+            record=self.files.record,
+            suspect=notes.suspect,
+        )
+
+    def receivers(self) -> list[Receiver]:
+        return list(self._incoming.values())
+
+    def committed(self, before: Copies | None, copies: Copies) -> None:
+        """Record that this server has committed ``copies``, in which it is the primary."""
+        self._synced = len(copies.synced)
+        if before is None or copies.term != before.term:
+            self._term, self._fresh = copies.term, {}
+        new = (name for name in secondaries(copies) if before is None or copies.link_epoch(name) > before.epoch)
+        self._fresh = self._fresh | {name: copies.link_epoch(name) for name in new}
+
+    # -- faults -----------------------------------------------------------------------------------------------------
+
+    def watch_for_hangs(self, silent: Collection[str] = ()) -> None:
+        """Compare the progress of the replicas, except those on ``silent`` servers. Call this every `hangs.TICK_S`."""
+        working = {name: each for name, each in self.mirrors.items() if each.state is not MirrorState.BROKEN}
+        waiting_s = {LOCAL: self.files.group.activity.oldest_s()} | {n: it.oldest_s() for n, it in working.items()}
+        if max(waiting_s.values()) >= SLOW_S:  # Give the others the same work, in case all disks are slow.
+            self.sync_in_background()
+            for mirror in working.values():
+                mirror.probe()
+        hung = self._detector.observe(waiting_s, silent)
+        for name in hung & working.keys():
+            working[name].break_off(f"its disk has not responded for {failure_timeout_s(HUNG_S):g} s")
+        if self._hangs != (LOCAL in hung):
+            self._hangs = LOCAL in hung
+            if self._hangs:
+                log.warning(
+                    "the local replica of a disk does not respond",
+                    disk=self.files.name,
+                    for_s=failure_timeout_s(HUNG_S),
+                )
+            self._changed()
+
+    def sync_in_background(self) -> None:
+        """Start to sync, so that a takeover has little left to sync and a failing disk is noticed."""
+
+        def sync() -> None:
+            for volume in self.files.group.volumes.values():
+                volume.sync_quietly()
+            self._is_syncing = False
+
+        if not self._is_syncing and any(volume.is_dirty for volume in self.files.group.volumes.values()):
+            self._is_syncing = True
+            spawn(sync)
+
+    def _on_fault(self, fault: Fault, error: OSError) -> None:
+        """Note a fault of the local disk. This runs in the thread that met it, before a client learns of it."""
+        is_new = not self._cannot_write if fault is Fault.WRITE else not self._failed
+        if is_new:
+            problem = f"{fault.value}: {error.strerror or error}"
+            log.error("the local replica of a disk has failed", disk=self.files.name, error=problem)
+        if fault is Fault.WRITE:
+            self._cannot_write = True
+        elif is_new or (fault is Fault.SYNC and not self.lost_writes):
+            self._failed = True
+            self.lost_writes |= fault is Fault.SYNC
+            spawn(self._note_failure)
+        with contextlib.suppress(RuntimeError):  # The event loop has ended.
+            self._loop.call_soon_threadsafe(self._changed)
+
+    def _note_failure(self) -> None:
+        unflushed = self.files.notes.unflushed
+        lost = {"unflushed": ("", unflushed[1])} if self.lost_writes and unflushed else {}  # as after a power cut
+        try:
+            self.files.write_note(failed=True, **lost)
+        except OSError as error:
+            log.error("the failure of a replica cannot be recorded beside it", disk=self.files.name, error=str(error))
+
+    async def distrust(self, serial: int) -> None:
+        """Note that the files are older than their reported ``serial``. Only a resync or a promotion ends this."""
+        self._failed = True
+        try:
+            await self.files.note(suspect=True, failed=True, shared=True, serial=serial)
+        except OSError:
+            self.files.notes = replace(self.files.notes, suspect=True, failed=True, shared=True, serial=serial)
+
+    def cannot_write(self) -> None:
+        """Note that a step has failed on the local disk, which is a reason to let another replica take over."""
+        self._cannot_write = True
+
+    def forget_faults(self) -> None:
+        """Start afresh, because the files were deleted or are about to be resynced."""
+        self._failed = self.lost_writes = self._cannot_write = False
+
+    async def use_again(self) -> None:
+        """Let a new guest start from what the files hold after a failed sync. Raises ``OSError``."""
+        if self.lost_writes:
+            await in_thread(self.files.group.reset)
+            self.lost_writes = False
+
+    # -- steps ------------------------------------------------------------------------------------------------------
+
+    async def do(self, step: OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach) -> None:
+        """Execute a step. A failed step is retried."""
+        try:
+            await self._do(step)
+            self._problem = ""
+        except (PlasmaError, OSError) as error:
+            self._again_at = self._remind(_PAUSE_S)
+            if isinstance(step, Share) and step.shared:
+                for mirror in self.mirrors.values():  # Only the joining secondary has one.
+                    mirror.break_off(f"cannot write the disk's metadata: {error}")
+            if isinstance(step, Adopt | SaveHistory):
+                self._cannot_write = True
+            if str(error) != self._problem:
+                self._problem, name = str(error), type(step).__name__
+                log.warning("a replication step failed; retrying", disk=self.files.name, step=name, problem=str(error))
+
+    def _do(
+        self, step: OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach
+    ) -> Awaitable[None]:
+        match step:
+            case Share(shared):
+                return self.files.note(shared=shared)
+            case SaveHistory(record):
+                return in_thread(self.files.write_history, record)
+            case OpenIncoming():
+                return self._open_incoming(step)
+            case CloseIncoming(epochs):
+                return self._close_incoming(epochs)
+            case Adopt():
+                return self._adopt(step)
+            case Attach():
+                return self._attach(step)
+            case Detach(replica):
+                return self._detach(replica)
+
+    def break_off(self, server: str) -> None:
+        """Stop waiting for a server that is unreachable. It may be tried again as soon as it returns."""
+        self._failures.pop(server, None)
+        if (mirror := self.mirrors.get(server)) is not None:
+            mirror.break_off("its server does not respond")
+            mirror.is_peers_fault = False
+
+    def forgive(self, server: str) -> None:
+        """Allow a resync at once to a server that has returned."""
+        self._failures.pop(server, None)
+
+    async def remove_mirrors(self) -> None:
+        """Stop being the primary. The hosts must have been disconnected, because held writes are released."""
+        self._term, self._fresh = None, {}
+        while self.mirrors:
+            await self.mirrors.popitem()[1].close()
+
+    async def stop(self) -> None:
+        """Close everything at shutdown, so that this replica is whole even after a reboot. Raises ``OSError``."""
+        await self.remove_mirrors()
+        await self._close_incoming(frozenset(self._incoming))
+        await in_thread(self.files.group.close)
+        if self.files.notes.boot_id == boot_id() and not self._failed:
+            await self.files.note(boot_id="")
+
+    async def _attach(self, step: Attach) -> None:
+        self._fresh = {name: epoch for name, epoch in self._fresh.items() if name != step.replica}
+        await self.files.note()  # discards the change logs that release 0.2.0 has made invalid
+        if not self.mirrors:
+            self._cannot_write = False  # Nothing has diverged, and the next write will tell.
+            await self.use_again()
+        pool = self._pool
+        self.mirrors[step.replica] = Mirror(
+            self.files.name, self.files.group, step, pool.tls, pool.limit, self._changed, lambda: self._synced
+        )
+
+    async def _detach(self, server: str) -> None:
+        mirror = self.mirrors.pop(server)
+        await mirror.close()
+        count, last_at = self._failures.get(server, (0, 0.0))
+        count = count + 1 if mirror.is_peers_fault and time.monotonic() < last_at + _FORGIVE_S else 0
+        self._failures[server] = count, self._remind(backoff_s(count, _PAUSE_S, _LONGEST_PAUSE_S))
+        log.info("removed a secondary replica", disk=self.files.name, server=server, secondaries=len(self.mirrors))
+
+    async def _close_incoming(self, epochs: frozenset[int]) -> None:
+        for epoch in epochs:
+            receiver = self._incoming[epoch]
+            receiver.cut()
+            self._pool.exports.pop(receiver.name, None)
+            await in_thread(receiver.drop_unfinished_moments)  # This also waits for the last write.
+            del self._incoming[epoch]
+        if epochs:
+            spawn(self._recover_quietly)
+
+    def _recover_quietly(self) -> None:
+        with contextlib.suppress(OSError):  # It is repeated before the replica is used.
+            self.files.staged.recover(unless=lambda: bool(self._incoming))
+
+    def _check(self) -> None:
+        """Complete an interrupted resync, and sync. A failed sync marks the replica as failed."""
+        self.files.write_note()
+        self.files.notice_missing()
+        if self.files.unavailable and self.files.staged.is_sealed():
+            self.files.write_note(partial=True)  # The resync can be completed on only some of the volumes.
+        with contextlib.suppress(OSError):
+            self.files.group.sync()
+        if not self._failed:
+            self.files.staged.recover()
+
+    async def _adopt(self, step: Adopt) -> None:
+        await self._close_incoming(step.epochs)
+        await in_thread(self._check)
+        if step.forced and self._failed:
+            await in_thread(self.files.group.reset)
+            await in_thread(self.files.staged.recover)
+            self.forget_faults()
+        if self._failed or ROOT not in self.files.sizes:
+            return  # The disk is handed back, or waits for the operator.
+        unflushed = ("", step.lost_generation) if step.lost_generation else None
+        role = {"epoch": step.epoch, "boot_id": "", "copied": False, "unflushed": unflushed}
+        await in_thread(self.files.write_history, step.record, failed=False, suspect=False, **role)
+        self._cannot_write = False
+
+    async def _open_incoming(self, step: OpenIncoming) -> None:
+        files = self.files
+        unavailable = files.unavailable  # An in-sync replica does not need these, or it would have left.
+        if files.linked and not step.in_sync:
+            await in_thread(files.prepare_rebuild)
+        await in_thread(self._check)
+        if step.in_sync and (self._failed or ROOT not in files.sizes or files.unavailable - unavailable):
+            return  # It now leaves the in-sync set.
+        notes, exists = files.notes, ROOT in files.sizes and not files.unavailable
+        intact = notes.boot_id in ("", boot_id())
+        if self._failed:
+            await in_thread(files.group.reset)
+            await in_thread(files.staged.recover)
+        staged = step.keep_usable and exists and not notes.partial
+        staged = staged and not await in_thread(files.staged.choose_in_place)
+        await files.note(
+            epoch=step.epoch,
+            boot_id=notes.boot_id if step.in_sync and not intact else boot_id(),
+            copied=True,
+            shared=True,
+            unflushed=None,
+            failed=False,
+            suspect=notes.suspect or self._failed,
+            partial=not (step.in_sync or staged),
+        )
+        self.forget_faults()
+        self._term, self._fresh = None, {}
+        await in_thread(self._prepare_root, step.size_bytes)
+        receiver = Receiver(copy_name(files.name, step.epoch), files, self._resynced, self._captured)
+        self._incoming[step.epoch] = receiver
+        try:
+            if staged:
+                await in_thread(files.staged.begin)
+        except OSError:
+            del self._incoming[step.epoch]
+            raise
+        self._pool.exports[receiver.name] = receiver
+
+    def _prepare_root(self, size_bytes: int) -> None:
+        with self.files.group.lock:
+            root = self.files.group.volumes.get(ROOT) or self.files.create(ROOT, 0)
+            self.files.resize_for_resync(ROOT, root, max(size_bytes, root.size_bytes))
+
+    def _resynced(self) -> None:
+        self.files.discard_unavailable()
+        self.files.write_note(partial=False, suspect=False, boot_id=boot_id())
+
+    def _captured(self, label: str, moment: Moment) -> None:
+        self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, moment)
+
+    def _remind(self, after_s: float) -> float:
+        """Have the disk checked again after a pause, and return the end of that pause."""
+        self._loop.call_later(after_s + 0.01, self._changed)
+        return time.monotonic() + after_s

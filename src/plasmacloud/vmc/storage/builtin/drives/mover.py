@@ -1,0 +1,150 @@
+"""Finds the files that are on a draining drive or on the wrong class, and moves them one at a time."""
+
+import asyncio
+import errno
+import time
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.model.drives import VolumeMove
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.drives.move import Move
+from plasmacloud.vmc.storage.builtin.files.drive import Drive
+from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
+from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+_LOOK_S: Final = 1.0
+_RETRY_S: Final = 30.0
+_ATTEMPTS: Final = 3
+"""After this many failures a disk counts as stranded, which may move its whole replica to another server."""
+_PERCENT_STEP: Final = 5
+
+log = get_logger("pool")
+
+
+class _Misplaced(NamedTuple):
+    """A file that should leave ``source``. ``disk`` is empty unless it is the volume of a replica."""
+
+    path: Path
+    source: Drive
+    drive_class: str = ""
+    disk: str = ""
+    volume: str = ""
+
+
+class _Failure(NamedTuple):
+    attempts: int = 0
+    retry_at: float = 0.0
+    problem: str = ""
+
+
+class Mover:
+    """``moving`` and ``stranded`` are the fields of `DiskServer`."""
+
+    def __init__(self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit) -> None:
+        self.moving: VolumeMove | None = None
+        self.stranded: dict[str, str] = {}
+        self._drives, self._disks, self._limit = drives, disks, limit
+        self._failures: dict[_Misplaced, _Failure] = {}
+
+    async def run(self) -> None:
+        while True:
+            if (chosen := self._choose()) is None:
+                await asyncio.sleep(_LOOK_S)
+            else:
+                await self._move(*chosen)
+
+    def _misplaced(self) -> Iterator[_Misplaced]:
+        in_use = set()
+        for disk in self._disks.values():
+            for name, path in disk.volumes().items():
+                source = self._drives.holding(disk.file_status().linked.get(name))
+                drive_class = self._drives.request_of(disk.name, name).drive_class
+                in_use.add(source)
+                if (source.draining or not source.has_class(drive_class)) and not source.health.problem:
+                    yield _Misplaced(path, source, drive_class, disk.name, name)
+        for source in self._drives.all:
+            # Snapshots go last, because those of a replica that leaves this server need not move.
+            if source.draining and source not in in_use and not source.health.problem:
+                yield from (_Misplaced(path, source) for path in source.files if _is_immutable(path))
+
+    def _choose(self) -> tuple[_Misplaced, Drive] | None:
+        now, chosen, stranded = time.monotonic(), None, {}
+        self._failures = {file: self._failures.get(file, _Failure()) for file in self._misplaced()}
+        for file, failure in self._failures.items():
+            if (data_bytes := file.source.files.get(file.path)) is None:
+                continue  # It is too new to have been measured.
+            target = self._drives.move_target(file.source, file.drive_class, data_bytes)
+            if target is None:
+                kind = f"{file.drive_class} drive" if file.drive_class else "drive"
+                stranded[file.disk] = f"no other {kind} is available that has enough free space"
+                continue
+            if failure.attempts >= _ATTEMPTS:
+                stranded[file.disk] = failure.problem
+            if now >= failure.retry_at:
+                chosen = chosen or (file, target)
+        self.stranded = {disk: reason for disk, reason in stranded.items() if disk}
+        return chosen
+
+    async def _move(self, file: _Misplaced, target: Drive) -> None:
+        data_bytes = file.source.files[file.path]
+        facts = {"file": str(file.path), "source": str(file.source.path), "target": str(target.path)}
+        log.info("moving a volume to another drive", **facts)
+        progress = self._begin(file, target)
+        try:
+            async for copied_bytes in progress:
+                if not target.is_usable or file not in self._misplaced():
+                    return  # The thread is not awaited, because a hung drive must not hold up the other moves.
+                percent = min(99, 100 * copied_bytes // max(1, data_bytes)) // _PERCENT_STEP * _PERCENT_STEP
+                if file.disk:
+                    self.moving = VolumeMove(
+                        disk=file.disk, volume=file.volume, target=str(target.path), percent=percent
+                    )
+            log.info("moved a volume to another drive", **facts)
+        except OSError as error:
+            log.warning("cannot move a volume to another drive; retrying", **facts, error=str(error))
+            if error.errno not in (errno.ECANCELED, errno.ECONNRESET):  # The end of a worker is no fault of a drive.
+                attempts = self._failures[file].attempts + (error.errno != errno.EBUSY)
+                problem = f"the copy to {target.path} failed: {error.strerror}"
+                self._failures[file] = _Failure(attempts, time.monotonic() + _RETRY_S, problem)
+        finally:
+            self.moving = None
+            await progress.aclose()
+        await asyncio.sleep(_LOOK_S)  # The drives are measured again meanwhile.
+
+    def _begin(self, file: _Misplaced, target: Drive) -> AsyncGenerator[int, None]:
+        if file.disk:
+            return self._disks[file.disk].stream(_move_volume, file.volume, target.folder)
+        move = Move(self._drives.links, target.folder, self._limit)
+        return _execute(move, lambda: move.stored_file(file.path))
+
+
+def _move_volume(disk: Disk, name: str, folder: Path | None) -> AsyncGenerator[int, None]:
+    move, files = Move(disk.pool.files.drives.links, folder, disk.pool.limit), disk.copy.files
+
+    def work() -> None:
+        if (volume := files.group.volumes.get(name)) is not None:
+            move.volume(files, name, volume)
+
+    return _execute(move, work)
+
+
+async def _execute(move: Move, work: Callable[[], None]) -> AsyncGenerator[int, None]:
+    """Do the work of a move in a thread, and yield the copied bytes periodically. Closing this cancels the move."""
+    running = asyncio.ensure_future(in_thread(work))
+    try:
+        while not (await asyncio.wait({running}, timeout=_LOOK_S))[0]:
+            yield move.copied_bytes
+        running.result()
+    finally:
+        move.cancelled = True
+        running.cancel()
+
+
+def _is_immutable(path: Path) -> bool:
+    """Return whether a file belongs to a finished snapshot, or was set aside."""
+    return path.suffix != ".raw" if path.parent.name == "disks" else not path.parent.suffix

@@ -1,0 +1,1 @@
+"""The directories, drives and file formats of a storage server."""

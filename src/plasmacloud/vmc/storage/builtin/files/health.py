@@ -1,0 +1,117 @@
+"""Watches the file system of a drive: its space, and whether it still completes writes."""
+
+import asyncio
+import errno
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.logging import get_logger
+from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+_EVERY_S: Final = 1.0
+_WRITE_EVERY_S: Final = 5.0
+_HUNG_S: Final = 15.0
+"""This is far longer than a replica may hang, because no other disk serves as a comparison here."""
+_FULL_SHARE: Final = 0.02
+_FULL_BYTES: Final = 1 << 30
+"""A file system is full if it has less free space than both this size and the share above."""
+_STEP_BYTES: Final = 1 << 30
+
+log = get_logger("pool")
+
+
+class DriveHealth:
+    """The latest observations, which `run` keeps up to date. An idle disk fails unnoticed without its test writes.
+
+    ``check_mount`` blocks, and returns why ``directory`` must not be used, or an empty string.
+    """
+
+    def __init__(self, directory: Path, check_mount: Callable[[], str] = str) -> None:
+        self._directory = directory
+        self._check_mount = check_mount
+        self._checking: asyncio.Future[str] | None = None
+        self.free_bytes = self.total_bytes = self.device = 0
+        self.problem = ""
+        self._written_at = 0.0
+
+    @property
+    def is_full(self) -> bool:
+        return self.free_bytes < min(_FULL_BYTES, self.total_bytes * _FULL_SHARE)
+
+    @property
+    def spare_bytes(self) -> int:
+        """The free space that background work may use."""
+        return self.free_bytes - reserve.size_for(self.total_bytes)
+
+    @property
+    def rounded_free_bytes(self) -> int:
+        """The free space in steps, so that a record does not change with every write."""
+        step = min(_STEP_BYTES, max(1, self.total_bytes // 100))
+        return self.free_bytes // step * step
+
+    async def run(self) -> None:
+        try:
+            while True:
+                await self.check()
+                await asyncio.sleep(_EVERY_S)
+        finally:
+            if self._checking is not None:
+                self._checking.cancel()
+
+    async def check(self) -> None:
+        """Update the observations. If the drive hangs, the next call waits for the same test."""
+        check = self._checking = self._checking or asyncio.ensure_future(in_thread(self._check))
+        for _ in range(
+            round(failure_timeout_s(_HUNG_S) / _EVERY_S)
+        ):  # counted, so that a frozen process does not blame the disk
+            if (await asyncio.wait({check}, timeout=_EVERY_S))[0]:
+                self._checking = None
+                self._set(check.result())
+                return
+        self._set(f"its disk has not responded for {failure_timeout_s(_HUNG_S):g} s")
+
+    def _set(self, problem: str) -> None:
+        if problem and problem != self.problem:
+            log.error("the pool's disk is failing", directory=str(self._directory), problem=problem)
+        elif self.problem and not problem:
+            log.info("the pool's disk works again", directory=str(self._directory))
+        self.problem = problem
+
+    def _check(self) -> str:
+        try:
+            if problem := self._check_mount():
+                return problem
+            self._measure()
+            reserve.reclaim_if_low(self._directory / "disks")
+            if self.problem or time.monotonic() > self._written_at + _WRITE_EVERY_S:
+                self._write()
+                self._written_at = time.monotonic()
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                return f"a test write failed: {error.strerror}"
+        return ""
+
+    def _measure(self) -> None:
+        space, self.device = os.statvfs(self._directory / "disks"), self._directory.stat().st_dev
+        self.free_bytes, self.total_bytes = space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize
+
+    def _write(self) -> None:
+        file = os.open(self._directory / "probe", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            os.pwrite(file, bytes(4096), 0)
+            os.fdatasync(file)
+        finally:
+            os.close(file)
+
+
+class DiskHealth(DriveHealth):
+    """The health of the data directory, whose space is known from the start."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._measure()

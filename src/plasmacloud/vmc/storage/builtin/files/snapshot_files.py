@@ -1,0 +1,164 @@
+"""The files of snapshots in a pool's directory.
+
+::
+
+    DIR/snapshots/ID/disk               the name of the disk that it was taken of
+    DIR/snapshots/ID/root.raw           the root volume
+    DIR/snapshots/ID/volume-NAME.raw    each other volume
+    DIR/snapshots/ID/*.sums             the checksums of each volume
+
+A snapshot is written to the directory ``ID.new``, which is renamed when all of it is on stable storage.
+A volume on a further drive is a symbolic link; see `drives.links`.
+"""
+
+import asyncio
+import contextlib
+import re
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.durable_file import sync_directory, write_durably
+from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID
+from plasmacloud.vmc.storage.builtin.files.checksum_file import SUFFIX
+from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
+from plasmacloud.vmc.storage.builtin.files.file_copy import copy_file
+from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
+from plasmacloud.vmc.storage.shared.images.formats import ImageError
+
+_ARRIVE_S: Final = 20.0
+"""The time within which this server starts to fetch the snapshot of a clone."""
+_POLL_S: Final = 0.2
+
+_VOLUME: Final = re.compile(r"[a-z0-9_.-]*")
+
+
+def volume_of_file(path: Path) -> str:
+    return "" if path.stem == "root" else path.stem.removeprefix("volume-")
+
+
+class SnapshotFiles:
+    """The snapshots below a pool's directory. Methods block, and raise `OSError`, or `ConfigError` for a bad name."""
+
+    def __init__(self, pool_directory: Path, drives: DriveSet | None = None) -> None:
+        self.drives = drives or DriveSet(pool_directory)
+        self.directory = pool_directory / "snapshots"
+
+    def path(self, snapshot_id: str, volume: str, *, draft: bool = False) -> Path:
+        if not _VOLUME.fullmatch(volume):
+            raise ConfigError(f"{volume!r} is not a valid volume name")
+        return self._directory_of(snapshot_id, draft=draft) / (f"volume-{volume}.raw" if volume else "root.raw")
+
+    async def await_volume(self, snapshot_id: str, volume: str, progress: Callable[[str], None]) -> Path:
+        """Return a volume of a snapshot, once this server has it. A transfer that stalls ends by its own deadline."""
+        path, deadline = self.path(snapshot_id, volume), time.monotonic() + _ARRIVE_S
+        while not path.exists():
+            if self.is_arriving(snapshot_id):
+                deadline = time.monotonic() + _ARRIVE_S
+            elif time.monotonic() > deadline:
+                raise ImageError(
+                    "the snapshot that this VM is cloned from is deleted, or no server that has it is online"
+                )
+            progress("copying the snapshot from another server")
+            await asyncio.sleep(_POLL_S)
+        return path
+
+    def is_arriving(self, snapshot_id: str) -> bool:
+        """Return whether the snapshot is being written."""
+        return self._directory_of(snapshot_id, draft=True).exists()
+
+    def stored(self, sizes: Mapping[str, Mapping[str, int]] | None = None) -> dict[str, tuple[str, frozenset[str]]]:
+        """Return, by ID, the disk of each snapshot and the volumes whose files are not shorter than ``sizes``."""
+        found = {}
+        for marker in self.directory.glob("*/disk"):
+            if not SNAPSHOT_ID.fullmatch(marker.parent.name):
+                continue
+            with contextlib.suppress(OSError):  # An unreadable snapshot is fetched again, like a missing one.
+                expected = (sizes or {}).get(marker.parent.name, {})
+                actual = {volume_of_file(path): self._size_of(path) for path in marker.parent.glob("*.raw")}
+                volumes = frozenset(name for name, size in actual.items() if size >= expected.get(name, 0))
+                found[marker.parent.name] = marker.read_text(errors="replace").strip(), volumes
+        return found
+
+    def volumes(self, snapshot_id: str) -> frozenset[str]:
+        """Return all volumes of a snapshot, including those on a drive that is not available."""
+        return frozenset(map(volume_of_file, self._directory_of(snapshot_id).glob("*.raw")))
+
+    def begin(self, snapshot_id: str, disk: str) -> None:
+        """Create an empty draft."""
+        self.discard(snapshot_id)
+        draft = self._directory_of(snapshot_id, draft=True)
+        draft.mkdir(parents=True)
+        write_durably(draft / "disk", f"{disk}\n".encode())
+
+    def allocate(
+        self, snapshot_id: str, disk: str, sizes: Mapping[str, int], originals: Mapping[str, Path] | None = None
+    ) -> dict[str, Path]:
+        """Return the paths to write a draft's volumes to. Each is on the drive of its original, to allow reflinks."""
+        paths = {volume: self.path(snapshot_id, volume, draft=True) for volume in sizes}
+        for volume, path in paths.items() if self.drives.all else ():
+            request, beside = VolumeRequest(self.drives.request_of(disk, volume).drive_class, sizes[volume]), None
+            if originals and (original := originals.get(volume)):
+                request, target = VolumeRequest(request.drive_class), data_path(original)
+                beside = self.drives.holding(None if target == original else target)
+            if (folder := self.drives.allocate(request, beside)) is not None:
+                with self.drives.links.drafting(folder, path.name) as draft:
+                    self.drives.links.publish(draft, path)
+                paths[volume] = draft.file
+        return paths
+
+    def publish(self, snapshot_id: str) -> None:
+        """Make a draft, whose files must be synced, the snapshot. It replaces what is left of a damaged copy."""
+        draft, final = self._directory_of(snapshot_id, draft=True), self._directory_of(snapshot_id)
+        for path in draft.glob("*.raw"):
+            if (target := data_path(path)) != path:
+                if (checksums := target.with_suffix(SUFFIX)).exists():  # They belong beside the link.
+                    copy_file(SharedFile(checksums), SharedFile(path.with_suffix(SUFFIX), create=True))
+                    checksums.unlink()
+                sync_directory(target.parent)
+        sync_directory(draft)
+        self._delete(final)
+        draft.rename(final)
+        sync_directory(self.directory)
+        sync_directory(self.directory.parent)
+
+    def discard(self, snapshot_id: str) -> None:
+        """Delete a draft, or as much of it as a failing drive allows."""
+        self._delete(self._directory_of(snapshot_id, draft=True))
+
+    def drafts(self) -> list[str]:
+        """Return the IDs of the snapshots that have a draft."""
+        return [draft.stem for draft in self.directory.glob("*.new") if SNAPSHOT_ID.fullmatch(draft.stem)]
+
+    def discard_drafts(self) -> None:
+        for draft in self.directory.glob("*.new"):
+            self._delete(draft)
+
+    def remove(self, snapshot_id: str) -> None:
+        """Delete a snapshot. It becomes a draft first, so that a crash leaves no partial snapshot."""
+        self.discard(snapshot_id)
+        if (final := self._directory_of(snapshot_id)).exists():
+            final.rename(self._directory_of(snapshot_id, draft=True))
+            sync_directory(self.directory)
+            self.discard(snapshot_id)
+
+    def _size_of(self, path: Path) -> int:
+        """Return the size of a volume, or -1 if its drive does not have it now."""
+        if (target := data_path(path)) != path and (self.drives.has_failed(target) or not path.exists()):
+            return -1
+        return path.stat().st_size
+
+    def _delete(self, directory: Path) -> None:
+        with contextlib.suppress(OSError):
+            for path in list(directory.glob("*.raw")):
+                self.drives.links.discard(path)
+        shutil.rmtree(directory, ignore_errors=True)
+
+    def _directory_of(self, snapshot_id: str, *, draft: bool = False) -> Path:
+        if not SNAPSHOT_ID.fullmatch(snapshot_id):
+            raise ConfigError(f"{snapshot_id!r} is not a valid snapshot ID")
+        return self.directory / (f"{snapshot_id}.new" if draft else snapshot_id)

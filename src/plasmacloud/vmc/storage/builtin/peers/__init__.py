@@ -1,0 +1,1 @@
+"""Watches the other servers of the pool, and decides which side of a network fault is to blame."""

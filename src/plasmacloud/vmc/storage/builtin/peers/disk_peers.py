@@ -1,0 +1,90 @@
+"""What a server remembers about the other replicas of one disk, and about its VM's host. It does no I/O."""
+
+from collections import Counter
+from collections.abc import Collection
+from typing import Final
+
+from plasmacloud.vmc.model.records import Copies
+from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
+from plasmacloud.vmc.storage.builtin.peers.peers import Peers
+from plasmacloud.vmc.storage.shared.disks.membership import members, secondaries
+
+_CATCH_UP_ATTEMPTS: Final = 3
+"""After this many failed resyncs, an outdated replica no longer delays or interrupts a full copy."""
+_HOST_RETRY_S: Final = 4.0
+"""The time in which a host withdraws its report after an interruption has ended."""
+
+
+class DiskPeers:
+    """Follows the record of one disk. After a restart, every holder of a file is assumed to have a whole replica."""
+
+    def __init__(self, copies: Copies) -> None:
+        self.partners: frozenset[str] = frozenset()
+        """The servers that have to be probed for this disk."""
+        self._once_complete = set(copies.holders) - {copies.joining}
+        self._attempts = Counter[str]()
+        self._resync = ("", 0)  # the server and the epoch of the last resync
+        self._missing_since: dict[str, float] = {}
+        self._excused_at: dict[str, float] = {}
+        self._host_cut_off_since: float | None = None
+
+    def observe(self, copies: Copies, copy: ReplicaState, view: PoolView, now: float) -> None:
+        """Note the current record."""
+        if copies.joining and self._resync != (resync := (copies.joining, copies.joined_in(copies.joining))):
+            self._resync = resync
+            self._attempts[copies.joining] += 1
+        for name in copies.complete:
+            del self._attempts[name]
+        self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
+        missing = set(copies.holders) - members(copies) - copies.diverged.keys()
+        self._missing_since = {name: self._missing_since.get(name, now) for name in missing}
+        self.partners = frozenset(self._partners(copies, copy, view)) - {view.name}
+
+    def _partners(self, copies: Copies, copy: ReplicaState, view: PoolView) -> Collection[str]:
+        if copies.server != view.name:
+            return copies.complete
+        candidates: list[str] = []
+        usable = 0
+        for name in view.order:
+            if usable < view.wanted or name in copies.holders:
+                candidates.append(name)
+                is_reachable = name in view.linked or name in view.unprobed
+                is_eligible = not (name in copy.avoided or name in view.poorly_connected)
+                usable += name in copies.complete or (is_reachable and is_eligible)
+        return (*secondaries(copies), *candidates)
+
+    def outdated(self, copies: Copies) -> frozenset[str]:
+        """Return the servers whose replica was once in sync, and so needs only the changes."""
+        return frozenset(
+            name
+            for name in self._once_complete.difference(copies.complete, copies.diverged)
+            if self._attempts[name] < _CATCH_UP_ATTEMPTS or name == copies.joining
+        )
+
+    def expected(self, peers: Peers, candidates: Collection[str], now: float) -> frozenset[str]:
+        """Return the missing servers that are still waited for. A live one must be among the ``candidates``."""
+        expected = set()
+        for name, since in self._missing_since.items():
+            if self._attempts[name] >= _CATCH_UP_ATTEMPTS or (name in peers.alive and name not in candidates):
+                continue
+            if peers.is_in_maintenance(name, now - since):
+                self._excused_at[name] = now
+            if now < max(since, self._excused_at.get(name, since)) + peers.rebuild_delay_s(name):
+                expected.add(name)
+        return frozenset(expected)
+
+    def host_reaches(self, host: str, copies: Copies, view: PoolView, peers: Peers, now: float) -> dict[str, bool]:
+        """Return which replicas the VM's host reaches. Its complaint about this server counts once it has lasted."""
+        record = peers.hosts[host].record if host in peers.hosts and peers.hosts[host].ready else None
+        by_address = record.reaches if record is not None else {}
+        addresses = {name: peers.alive[name].address for name in copies.synced if name in peers.alive}
+        reaches = {name: by_address[address] for name, address in addresses.items() if address in by_address}
+        if copies.server != view.name or by_address.get(view.address, True) or not view.settled:
+            self._host_cut_off_since = None
+            return reaches
+        if self._host_cut_off_since is None:
+            self._host_cut_off_since = now
+        is_last_chance = any(peers.is_overdue(name, now) for name in addresses)
+        if is_last_chance or now >= self._host_cut_off_since + max(_HOST_RETRY_S, peers.tolerance_s):
+            reaches[view.name] = False
+        return reaches

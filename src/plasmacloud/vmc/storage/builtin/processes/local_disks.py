@@ -1,0 +1,57 @@
+"""The disks that one process serves, and their periodic upkeep."""
+
+import asyncio
+import itertools
+from collections.abc import Callable, Collection, Mapping
+from typing import Final
+
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
+from plasmacloud.vmc.storage.builtin.replication import hangs
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import Checksummer
+
+_FLUSH_S: Final = 5.0
+_CHECKPOINT_S: Final = 300.0
+
+
+class LocalDisks:
+    """The disks of a worker, or of a server without workers. ``silent`` returns the servers that do not answer."""
+
+    def __init__(self, pool: Pool, silent: Callable[[], Collection[str]]) -> None:
+        self.disks: dict[str, Disk] = {}
+        self._pool, self._silent = pool, silent
+
+    def add(self, name: str, notes: DiskMetadata, sizes: Mapping[str, int]) -> None:
+        """Add a disk. Raises `ConfigError` for an invalid name."""
+        self.disks[name] = Disk(self._pool, notes, sizes)
+
+    def remove(self, name: str) -> None:
+        """Forget a blank disk."""
+        self.disks.pop(name, None)
+
+    async def reopen(self) -> None:
+        await asyncio.gather(*(disk.reopen() for disk in self.disks.values()))
+
+    async def run(self) -> None:
+        """Do the upkeep until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._watch())
+            tasks.create_task(self._record_checkpoints())
+            tasks.create_task(Checksummer(self.disks, None, self._pool.checksum_limit).run())
+
+    async def _watch(self) -> None:
+        """Look for hung replicas, and sync the local ones periodically."""
+        for tick in itertools.count(1):
+            await asyncio.sleep(hangs.TICK_S)
+            silent = self._silent()
+            for disk in self.disks.values():
+                disk.copy.watch_for_hangs(silent)
+                if tick % round(_FLUSH_S / hangs.TICK_S) == 0:
+                    disk.copy.sync_in_background()
+
+    async def _record_checkpoints(self) -> None:
+        while True:
+            await asyncio.sleep(_CHECKPOINT_S)
+            for disk in tuple(self.disks.values()):
+                await disk.checkpoint()

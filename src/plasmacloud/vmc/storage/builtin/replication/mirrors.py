@@ -1,0 +1,229 @@
+"""A primary's connection to one secondary replica, for one epoch: its links, its resync, and its state."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.model.records import copy_name
+from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
+from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
+from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, NoSuchExport, dial
+from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
+from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
+from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
+
+_OPEN_S: Final = 3.0
+"""How long the secondary may take to open its export, which it does as soon as it sees the record."""
+_RETRY_S: Final = 0.02
+_REPORT_AFTER_S: Final = 1.0
+
+log = get_logger("pool")
+
+
+class MirrorStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The attributes of a `Mirror`. Its times are monotonic, and so mean the same in all processes of a machine."""
+
+    state: MirrorState
+    is_strict: bool
+    created_at: float
+    broken_at: float
+    is_joining: bool
+    """Whether the secondary was not in sync when the mirror was made, and its resync has not ended."""
+    progress: ResyncProgress | None
+    """The progress of that resync, once it has run for long enough to be worth a record."""
+
+
+class Mirror:
+    """Keeps a secondary equal to ``group``, from its creation until `close`. ``changed`` follows each new state.
+
+    ``synced`` returns the number of the disk's in-sync secondaries.
+    """
+
+    def __init__(
+        self,
+        disk: str,
+        group: VolumeGroup,
+        to: Attach,
+        tls: PoolTls,
+        limit: RateLimit,
+        changed: Callable[[], None],
+        synced: Callable[[], int] = int,
+    ) -> None:
+        self.to = to
+        self.progress = Progress()
+        self.created_at = time.monotonic()
+        self.broken_at = 0.0
+        self.is_peers_fault = False
+        """Whether it broke although the peer's server was reachable, for example because its disk is full."""
+        self._disk, self._group, self._tls, self._limit, self._changed = disk, group, tls, limit, changed
+        self._synced = synced
+        self._loop = asyncio.get_running_loop()
+        self._links: dict[Volume, Link] = {}
+        self._strict = to.in_sync
+        self._equal: set[Volume] | None = None  # the volumes of the last finished resync
+        self._linked = False
+        self._broken = False
+        self._probing = False
+        self._wake = asyncio.Event()
+        self._task = asyncio.create_task(self._run())
+
+    @property
+    def state(self) -> MirrorState:
+        if self._broken:
+            return MirrorState.BROKEN
+        if self._equal is not None and self._equal.issuperset(self._group.volumes.values()):
+            return MirrorState.READY
+        return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the secondary may be recorded as in sync."""
+        return self._strict
+
+    def status(self) -> MirrorStatus:
+        state = self.state
+        is_joining = state is not MirrorState.READY and not self.to.in_sync
+        is_lengthy = state is MirrorState.COPYING and time.monotonic() > self.progress.began + _REPORT_AFTER_S
+        return MirrorStatus(
+            state=state,
+            is_strict=self.is_strict,
+            created_at=self.created_at,
+            broken_at=self.broken_at,
+            is_joining=is_joining,
+            progress=self.progress.report(self.to.replica) if is_joining and is_lengthy else None,
+        )
+
+    def volumes_changed(self) -> None:
+        """Replicate new volumes, and delete removed ones on the secondary."""
+        self._wake.set()
+
+    def oldest_s(self) -> float:
+        """Return for how long the secondary has owed a reply."""
+        return max((link.oldest_s() for link in self._links.values()), default=0.0)
+
+    def probe(self) -> None:
+        """Make the secondary sync, which shows whether its disk keeps up."""
+
+        def flush(links: list[Link]) -> None:
+            with contextlib.suppress(OSError):
+                for answer in [link.ask(wire.FLUSH) for link in links]:
+                    answer.get()
+            self._probing = False
+
+        if not self._probing:
+            self._probing, links = True, list(self._links.values())
+            spawn(lambda: flush(links))
+
+    def break_off(self, problem: str) -> None:
+        """Stop waiting for the secondary. Requests that need it are held until `close`."""
+        if not self._broken:
+            self._broken = self.is_peers_fault = True
+            self.broken_at = time.monotonic()
+            what = "secondary replica failed" if self._strict else "replica resync failed; it will be retried"
+            log.warning(what, disk=self._disk, server=self.to.replica, error=problem)
+            self._task.cancel()
+            for link in self._links.values():
+                link.fail(problem)
+            self._changed()
+
+    async def close(self) -> None:
+        """Remove the mirror. From now on, requests complete without this secondary, including those that are held."""
+        self._broken = True
+        for volume, link in self._links.items():
+            self._group.unlink(volume, link)
+        await cancel_all(self._task)
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                self._wake.clear()
+                await self._catch_up(dict(self._group.volumes))
+                self._changed()
+                await self._wake.wait()
+        except OSError as error:
+            self.break_off(str(error) or "timeout")
+        except Exception as error:
+            log.error("internal error in a resync", disk=self._disk, exc_info=error)
+            self.break_off("internal error")
+
+    async def _catch_up(self, volumes: dict[str, Volume]) -> None:
+        for volume in self._links.keys() - set(volumes.values()):
+            self._group.unlink(volume, self._links.pop(volume))
+        new = {name: volume for name, volume in volumes.items() if volume not in self._links}
+        for name, volume in new.items():
+            await self._connect(name, volume)
+        self._linked = True
+        self._changed()
+        if self.to.in_sync and self._equal is None:
+            await self._await_other_secondaries()
+        self.progress = progress = Progress()
+        resyncs = [
+            await in_thread(VolumeResync, self._group, volume, self._links[volume], self._limit, progress)
+            for volume in new.values()
+        ]
+        facts = {"disk": self._disk, "server": self.to.replica, "epoch": self.to.epoch}
+        if new:
+            log.info("starting a replica resync", **facts, what="whole disk" if progress.whole else "changes")
+        for resync in resyncs:
+            await in_thread(resync.run)
+        await in_thread(_ask, lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))))
+        # From here on the secondary may be recorded as in sync. Earlier flushes are covered by the next one.
+        self._strict = True
+        for link in self._links.values():
+            link.strict = link.identical = True
+        await in_thread(self._group.barrier)
+        for link in self._links.values():
+            await in_thread(_ask, lambda link=link: link.ask(wire.FLUSH))  # type: ignore[misc]
+        if new:
+            await in_thread(self._group.checkpoint)
+            took_s, sent = round(time.monotonic() - progress.began, 2), format_size(progress.sent_bytes)
+            log.info(
+                "finished a replica resync", **facts, compared=format_size(progress.done_bytes), sent=sent, s=took_s
+            )
+        self._equal = set(volumes.values())
+
+    async def _await_other_secondaries(self) -> None:
+        """Overwrite nothing before all in-sync secondaries are linked, because they can outvote the primary."""
+        deadline = time.monotonic() + 3 * _OPEN_S
+        while time.monotonic() < deadline:
+            if all(len(self._group.links(volume)) >= self._synced() for volume in self._links):
+                return
+            await asyncio.sleep(_RETRY_S)
+
+    def _link_broke(self, volume: Volume, problem: str) -> None:
+        if volume in self._links:  # Otherwise the volume was removed.
+            self.break_off(problem)
+
+    async def _connect(self, name: str, volume: Volume) -> None:
+        address, secure = parse_server(self.to.address)
+        export = volume_export_name(copy_name(self._disk, self.to.epoch), name)
+        deadline = time.monotonic() + _OPEN_S
+        while True:
+            try:
+                channel = await in_thread(dial, address, export, self._tls.context() if secure else None)
+                break
+            except NoSuchExport:
+                if time.monotonic() > deadline:
+                    raise
+                await asyncio.sleep(_RETRY_S)
+
+        def broke(problem: str) -> None:
+            with contextlib.suppress(RuntimeError):  # The event loop has ended.
+                self._loop.call_soon_threadsafe(self._link_broke, volume, problem)
+
+        link = self._links[volume] = Link(channel, broke, strict=self._strict)
+        await in_thread(self._group.link, volume, link)
+
+
+def _ask(request: Callable[[], Answer]) -> None:
+    request().get()

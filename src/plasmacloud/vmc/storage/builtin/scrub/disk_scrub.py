@@ -1,0 +1,64 @@
+"""The parts of a scrub that run in the process of a disk. The functions raise ``OSError``."""
+
+from collections.abc import AsyncGenerator
+from typing import NamedTuple
+
+from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.engine.link import Link
+from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
+from plasmacloud.vmc.storage.builtin.scrub.walks import Walk, walk_volume
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+
+class WalkProgress(NamedTuple):
+    """The bytes that one step has read, and the findings since the walk began."""
+
+    region: int
+    read_bytes: int
+    repaired_chunks: int
+    damage: DataDamage | None
+    secondaries: int = 0
+    """The number of secondaries that take part."""
+
+
+async def follow_walk(
+    subject: ScrubSubject, walk: Walk, damage: DamageLog, region: int
+) -> AsyncGenerator[WalkProgress, None]:
+    """Take the steps of a walk that begins at ``region``. Yield the progress after each, and once more at the end."""
+    earlier_repairs, is_done = damage.repaired_chunks, False
+    while not is_done:
+        step = await in_thread(lambda: next(walk, None))
+        (region, read_bytes), is_done = step or (region, 0), step is None
+        yield WalkProgress(region, read_bytes, damage.repaired_chunks - earlier_repairs, damage.summary(subject))
+
+
+async def count_secondaries(disk: Disk, volume: str) -> int:
+    """Return the number of secondaries that are connected and have finished their resync."""
+    return len(_identical_links(disk, _find(disk, volume)))
+
+
+async def discard_invalid_checksums(disk: Disk, volume: str) -> None:
+    """Discard the checksums that release 0.2.0 has made invalid. The caller holds the lock of the disk's handle."""
+    _find(disk, volume)
+    await disk.copy.files.note()
+
+
+async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
+    group, volume = disk.copy.files.group, _find(disk, subject.volume)
+    links = _identical_links(disk, volume)
+    async for progress in follow_walk(subject, walk_volume(group, volume, links, region), volume.damage, region):
+        yield progress._replace(secondaries=len(links))
+    if not (disk.state().open or disk.copy.mirrors or disk.replica_state().incoming):
+        await in_thread(group.close)
+
+
+def _find(disk: Disk, name: str) -> Volume:
+    if (volume := disk.copy.files.group.volumes.get(name)) is None:
+        raise FileNotFoundError
+    return volume
+
+
+def _identical_links(disk: Disk, volume: Volume) -> list[Link]:
+    return [link for link in disk.copy.files.group.links(volume) if link.identical]

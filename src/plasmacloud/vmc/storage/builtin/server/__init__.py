@@ -1,0 +1,1 @@
+"""The storage server's main process: its lease, its records and its control loop."""

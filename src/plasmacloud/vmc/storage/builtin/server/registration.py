@@ -1,0 +1,182 @@
+"""Registers a storage server in the store, under a lease.
+
+Each server of a pool has its own record, and works only while that record exists. One server also holds the pool's
+record, which advertises the images and the settings. A server never replaces another's
+record. It recognises a record left from before its own restart by the address.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.logging import get_logger
+from plasmacloud.client import Client, ClientError, Txn
+from plasmacloud.client.leases import Lease
+from plasmacloud.client.ops import mod_revision, put
+from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
+from plasmacloud.vmc.model.scrubs import ScrubStatus
+from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.images.unbootable import UnbootableImages
+from plasmacloud.vmc.storage.builtin.settings import LEASE_S, PoolSettings
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.images.provisioning import default_memory, list_images, minimum_memory
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+_RETRY_S = 0.5
+_UPDATE_S = 1.0
+
+log = get_logger("pool")
+
+
+class Registration:
+    """Maintains the records of ``server``, of which the changing fields are filled in here.
+
+    ``held`` is set while the server is registered, and ``leads`` is true while it also holds the pool's record.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        server: DiskServer,
+        files: PoolDirectory,
+        health: DiskHealth,
+        settings: PoolSettings,
+        resyncs: Callable[[], dict[str, ResyncProgress]],
+        scrub: Callable[[], ScrubStatus | None] = lambda: None,
+        links: Callable[[], dict[str, str]] = dict,
+        with_drives: Callable[[DiskServer], DiskServer] = lambda server: server,
+    ) -> None:
+        self.held = asyncio.Event()
+        self.leads = False
+        self.store_id = 0
+        """The cluster ID of the store in which the server is registered."""
+        self._held_since = 0.0
+        self._first_held_at: float | None = None
+        self._client = client
+        self._own = server
+        self._name, self._server, self._address = server.pool, server.name, server.address
+        self._images = files.images
+        self._health = health
+        self._resyncs = resyncs
+        self._scrub = scrub
+        self._links = links
+        self._with_drives = with_drives
+        self._pool = PoolRecord(
+            name=server.pool,
+            address=server.address,
+            tls=server.tls,
+            replicas=settings.replicas,
+            overcommit=settings.overcommit,
+        )
+        self._list_images()
+        self._errors = ErrorThrottle("register with the pool")
+
+    @property
+    def held_s(self) -> float:
+        """How long the server has been registered without interruption."""
+        return time.monotonic() - self._held_since if self.held.is_set() else 0.0
+
+    @property
+    def age_s(self) -> float:
+        """How long ago this process first registered, whether or not it has kept its lease since."""
+        return 0.0 if self._first_held_at is None else time.monotonic() - self._first_held_at
+
+    async def run(self) -> None:
+        """Keep the records until cancelled, and then remove them."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._scan_images())
+            await self._register()
+
+    async def _scan_images(self) -> None:
+        """Inspect the images in a separate task, so that a slow disk does not delay the registration."""
+        images = UnbootableImages(self._images)
+        while True:
+            unbootable = await in_thread(images.scan)
+            found = {"isos": images.isos, "uefi_only": images.uefi_only, "image_bytes": images.disk_bytes}
+            await in_thread(self._list_images, unbootable=unbootable, **found)
+            await asyncio.sleep(_UPDATE_S / 2)
+
+    def _list_images(self, **findings: object) -> None:
+        self._pool = msgspec.structs.replace(
+            self._pool,
+            images=list_images(self._images),
+            min_memory_mib=minimum_memory(self._images),
+            default_memory_mib=default_memory(self._images),
+            **findings,
+        )
+
+    async def _register(self) -> None:
+        while True:
+            try:
+                async with self._client.lease(failure_timeout_s(LEASE_S)) as lease:
+                    await self._keep(lease)
+            except ClientError as error:
+                self._errors.failed(error)
+            finally:
+                self.held.clear()
+                self.leads = False
+            await asyncio.sleep(_RETRY_S)
+
+    async def _keep(self, lease: Lease) -> None:
+        told: tuple[DiskServer, PoolRecord] | None = None
+        while not lease.lost.is_set():
+            server, pool = self._records()
+            outdated = (server, pool) != told or not self.leads
+            if outdated and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
+                self._registered(await self._write(POOLS + self._name, pool, lease))
+                told = server, pool
+            try:
+                async with asyncio.timeout(_UPDATE_S if self.leads else _RETRY_S):
+                    await lease.lost.wait()
+            except TimeoutError:
+                pass
+
+    def _registered(self, leads: bool) -> None:
+        if leads != self.leads or not self.held.is_set():
+            role = "advertises the pool" if leads else "holds replicas; another server advertises the pool"
+            log.info("registered with the pool", pool=self._name, server=self._server, address=self._address, role=role)
+        self._errors.succeeded()
+        self.leads = leads
+        if not self.held.is_set():
+            self._held_since = time.monotonic()
+            self._first_held_at = self._first_held_at or self._held_since
+            self.held.set()
+
+    def _records(self) -> tuple[DiskServer, PoolRecord]:
+        health = self._health
+        server = msgspec.structs.replace(
+            self._own,
+            free_bytes=health.rounded_free_bytes,
+            total_bytes=health.total_bytes,
+            full=health.is_full,
+            problem=health.problem,
+            resyncs=self._resyncs(),
+            scrub=self._scrub(),
+            links=self._links(),
+            images=self._pool.images,
+        )
+        server = self._with_drives(server)
+        return server, msgspec.structs.replace(self._pool, free_bytes=server.free_bytes)
+
+    async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
+        """Write a record under the lease, and return False if the key belongs to another server."""
+        answer = await self._client.get(key)
+        found, self.store_id = answer.first, answer.header.cluster_id
+        if found is not None:
+            if found.lease == lease.id and found.value == encode_record(record):
+                return True
+            other = decode_record(found.value, PoolRecord).address  # Both record types have this field.
+            if other != self._address:
+                if isinstance(record, DiskServer):
+                    self._errors.failed(
+                        f"the server {self._server!r} already runs at {other}; is this a copy of its directory?"
+                    )
+                return False
+        unchanged = mod_revision(key) == (found.mod_revision if found is not None else 0)
+        written = put(key, encode_record(record), lease=lease.id)
+        return (await self._client.txn(Txn().when(unchanged).then(written))).succeeded

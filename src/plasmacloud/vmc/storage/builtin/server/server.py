@@ -1,0 +1,561 @@
+"""The storage server: watches the records, and executes for each VM the steps that `replication.steps` chooses.
+
+Each VM has its own task, so that a failover never waits for another VM's disk. The event loop touches no disk.
+The disks live in worker processes (see `processes`), or else in threads of this process.
+"""
+
+import asyncio
+import contextlib
+import functools
+import time
+from collections.abc import Coroutine, Mapping
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import Client, ClientError
+from plasmacloud.client.mirror import Mirror
+from plasmacloud.client.ops import Compare
+from plasmacloud.client.types import KeyValue
+from plasmacloud.vmc.model.drives import DRIVE_DRAINS
+from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
+from plasmacloud.vmc.model.grants import GRANT_OPTION
+from plasmacloud.vmc.model.inventory import InventoryReader
+from plasmacloud.vmc.model.records import (
+    ALIVE,
+    COPIES,
+    DEATHS,
+    EXPORTS,
+    HOSTS,
+    OWNERS,
+    REPORTS,
+    VMS,
+    Copies,
+    DiskServer,
+    Export,
+    decode_record,
+)
+from plasmacloud.vmc.model.replica_status import replica_status_in
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, ResyncProgress
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
+from plasmacloud.vmc.storage.builtin.decisions.steps import hand_over_unloaded, is_surplus, next_step
+from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
+from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.storage.builtin.files.shared_directory import watch_lock
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.peers.peer_monitor import PeerMonitor
+from plasmacloud.vmc.storage.builtin.peers.peers import SETTLE_S
+from plasmacloud.vmc.storage.builtin.processes.local_disks import LocalDisks
+from plasmacloud.vmc.storage.builtin.processes.messages import DriveView, ServerView
+from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner
+from plasmacloud.vmc.storage.builtin.processes.worker_pool import WorkerPool
+from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import Checksummer
+from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
+from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
+from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
+from plasmacloud.vmc.storage.builtin.server.registration import Registration
+from plasmacloud.vmc.storage.builtin.server.serials import Serials
+from plasmacloud.vmc.storage.builtin.settings import PoolSettings
+from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
+from plasmacloud.vmc.storage.shared.disks import placement
+from plasmacloud.vmc.storage.shared.disks.membership import members
+from plasmacloud.vmc.storage.shared.disks.record_view import RETRY_S, RecordView, vm_of
+from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write
+from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
+from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.tls import PoolTls, log_hosts_without_certificates
+
+_PREFIXES: Final = (*placement.PREFIXES, ALIVE, DEATHS, DRIVE_DRAINS, EXPORTS, FAILOVER, HOSTS, REPLICA_HOLD)
+_VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
+_LOOK_S: Final = 1.0
+_PAUSE_WITHIN_S: Final = 2.0
+_RESYNCS_AT_ONCE: Final = 8
+_STOP_S: Final = 20.0
+_AWAIT_PEERS_S: Final = 600.0
+"""How long a disk waits for its other replicas after a restore of the store."""
+_QUARANTINE_S: Final = 24 * 3600.0
+"""How long a replica is kept that was already surplus when this server started. The store might have been restored."""
+
+log = get_logger("pool")
+
+
+class PoolServer:
+    """Serves the pool ``name`` from its directory through ``listener``, which hosts reach at ``address``."""
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        address: str,
+        files: PoolDirectory,
+        qemu: Qemu,
+        listener: NbdListener,
+        tls: PoolTls,
+        host: str = "",
+        settings: PoolSettings | None = None,
+        spawner: Spawner | None = None,
+    ) -> None:
+        settings = settings or PoolSettings()
+        self._client = client
+        self._name = name
+        self._address = address
+        self._listener = listener
+        self._wake = asyncio.Event()
+        self._pool = Pool(
+            files=files,
+            qemu=qemu,
+            changed=self._mark_due,
+            exports=listener.exports,
+            tls=tls,
+            limit=RateLimit(settings.resync_rate),
+            checksum_limit=RateLimit(settings.scrub_rate),
+        )
+        self._server = files.server_name()
+        self._health = DiskHealth(files.directory)
+        own = DiskServer(name=self._server, pool=name, address=address, host=host, tls=tls.required)
+        self._guest_authorities = frozenset[str]()
+        self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
+        self._disk_set = self._workers or LocalDisks(self._pool, self._silent_servers)
+        self.disks: Mapping[str, DiskHandle] = self._disk_set.disks
+        self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
+        self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
+        self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
+        self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
+        self._registration = Registration(
+            client,
+            own,
+            files,
+            self._health,
+            settings,
+            self._resyncs,
+            self._scrubber.status,
+            self._monitor.peers.report,
+            with_drives=self._drives.describe,
+        )
+        self._errors = ErrorThrottle("read the store")
+        self.snapshots = SnapshotManager(
+            client, name, self._server, files.directory, qemu, tls, self.disks, self.stored, files.drives
+        )
+        self._pool.term_of = self._read_term
+        self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
+        self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
+        self._records = RecordView(client, self._grants.before_write)
+        self._serials = Serials(client, self._server, self.disks)
+        self._definitions = Definitions(client, self._server, self.disks, lambda: (self._looked_at, self._placement))
+        self._working: dict[str, asyncio.Task[None]] = {}  # by VM
+        self._overtaking: dict[str, asyncio.Task[None]] = {}  # by VM: see `_overtake`
+        self._due: set[str] = set()  # VMs to check next
+        self._looked_at: Mapping[str, KeyValue] = {}
+        self._reader = InventoryReader()
+        self._placement = placement.Placement(self._reader.read({}), replica_status_in({}))
+        self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
+        self._changed_keys: set[str] = set()
+        self._own: set[str] = set()  # the VMs for which `_concerns` holds
+        self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
+        self._pool_view = PoolView(name=self._server, pool=name, address=address, tls=tls.required)
+        self._discard_at: dict[str, float] = {}  # by disk: when its replica here may be deleted if it is surplus
+        self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
+        self._moving = ""  # the disk that may move now
+        self._moves_at = 0.0  # when to move it even if its guest has not paused
+        self._all_at = 0.0  # when to check all its own VMs again
+
+    async def run(self) -> None:
+        """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
+        upkeep, serving = asyncio.create_task(self._disk_set.run()), asyncio.create_task(self._serve())
+        try:
+            done, _ = await asyncio.wait({upkeep, serving}, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            await cancel_all(serving)  # This syncs the disks, for which their workers must still run.
+            await cancel_all(upkeep)
+
+    async def _serve(self) -> None:
+        self._listener.options[GRANT_OPTION] = self._grants.option_handler()
+        self._listener.options[wire.OPT_STORED_FILE] = self.stored.respond
+        files = self._pool.files
+        await self._drives.check()
+        volumes = files.volumes()
+        # Primaries cost more than secondaries, so each worker should get its share of both.
+        for name, notes in sorted(files.usable_notes().items(), key=lambda item: item[1].copied):
+            self._disk_set.add(name, notes, volumes.pop(name, {}))
+        self._unclaimed = volumes
+        try:
+            await self._disk_set.reopen()
+            log.info("serving disks", pool=self._name, address=self._address, disks=len(self.disks))
+            async with asyncio.TaskGroup() as tasks:
+                for job in (self._registration.run(), self._health.run(), self._follow()):
+                    tasks.create_task(job)
+                tasks.create_task(self._monitor.probes.run())
+                tasks.create_task(self.snapshots.run())
+                tasks.create_task(self._scrubber.run())
+                tasks.create_task(Checksummer({}, self.stored, self._pool.checksum_limit).run())
+                tasks.create_task(self._serials.run())
+                tasks.create_task(self._drives.run())
+                tasks.create_task(self._definitions.run())
+                if files.shared:
+                    tasks.create_task(watch_lock(files))
+                if self._pool.tls.required:
+                    tasks.create_task(log_hosts_without_certificates(self._client))
+        finally:
+            self._listener.close()
+            await cancel_all(*self._working.values(), *self._overtaking.values())
+            stops = (asyncio.wait_for(disk.run(Disk.stop), _STOP_S) for disk in self.disks.values())
+            for problem in await asyncio.gather(*stops, return_exceptions=True):
+                if problem is not None:
+                    log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._serials.advance(), _LOOK_S)
+
+    def _linked_addresses(self) -> list[str]:
+        view = self._pool_view
+        return [view.alive[name] for name in (*view.linked, *view.unprobed)]
+
+    async def _read_term(self, disk: str) -> int | None:
+        stored = (await self._client.get(COPIES + disk)).first
+        copies = None if stored is None else decode_record(stored.value, Copies)
+        if copies is None or copies.deleted or copies.awaited or self._server in copies.diverged:
+            return None
+        return copies.term if copies.server == self._server and disk not in self._serials.unchecked else None
+
+    def _silent_servers(self) -> frozenset[str]:
+        return self._monitor.silent()
+
+    def _view_for_workers(self) -> ServerView:
+        drives = self._pool.files.drives.all
+        return ServerView(
+            silent_servers=self._silent_servers(),
+            peer_addresses=frozenset(self._linked_addresses()),
+            guest_authorities=self._guest_authorities,
+            drives=tuple(DriveView(each.path, each.drive_class, each.folder, each.health.problem) for each in drives),
+        )
+
+    def _resyncs(self) -> dict[str, ResyncProgress]:
+        """Return the progress of the resyncs that have been running for long enough to be worth a record."""
+        return {
+            disk.name: mirror.progress
+            for disk in self.disks.values()
+            for mirror in disk.mirrors().values()
+            if mirror.progress is not None
+        }
+
+    # -- watching the store -----------------------------------------------------------------------------------------
+
+    async def _follow(self) -> None:
+        """Check the VMs whenever a record changes."""
+        while True:
+            try:
+                await self._serials.check()
+                async with self._client.mirror(_PREFIXES) as mirror:
+                    mirror.subscribe(self._changed_keys.update)
+                    self._records.mirror = mirror
+                    self._grants.follow(mirror)
+                    self._errors.succeeded()
+                    while True:
+                        self._wake.clear()
+                        revision = mirror.revision
+                        self._look()
+                        await self._change(mirror, revision)
+            except ClientError as error:
+                self._errors.failed(error)
+                await asyncio.sleep(RETRY_S)
+            except ConnectionError:  # A worker has ended during the check of the serial numbers.
+                await asyncio.sleep(RETRY_S)
+
+    async def _change(self, mirror: Mirror, revision: int) -> None:
+        """Wait until there may be something to do."""
+        waits = [asyncio.ensure_future(mirror.changed(revision, _LOOK_S)), asyncio.ensure_future(self._wake.wait())]
+        try:
+            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            for wait in done:
+                wait.result()
+        finally:
+            await cancel_all(*waits)
+
+    def _look(self) -> None:
+        """Start a task for each VM that needs a step. Changed VMs are checked at once, and its own periodically."""
+        if not self._registration.held.is_set():
+            self._all_at = 0.0
+            self._monitor.peers.restart_absences(time.monotonic())
+            return
+        self._refresh()
+        self._survey_peers()
+        if time.monotonic() >= self._all_at:
+            self._all_at = time.monotonic() + _LOOK_S
+            self._due |= self._own
+            self._forget_foreign_disks()
+        due, self._due = self._records.with_new_names(self._due | self._monitor.waiting), set()
+        self._monitor.waiting.clear()
+        has_unready_disks = not all(disk.is_ready for disk in self.disks.values())
+        for name in due:
+            if name not in self._working and any(self._next(vm) is not None for vm in self._claim(name)):
+                self._start(self._working, name, self._work(name))
+            elif name in self._working or has_unready_disks:
+                self._overtake(name)
+
+    def _claim(self, name: str) -> list[Vm]:
+        """Return the VMs of this name that concern this server, and note whether to check the name periodically."""
+        own = [vm for vm in self._records.vms(name) if self._concerns(vm)]
+        (self._own.add if own else self._own.discard)(name)
+        return own
+
+    def _forget_foreign_disks(self) -> None:
+        for name, disk in list(self.disks.items()):
+            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.file_status().notes.vm})):
+                self._disk_set.remove(name)
+                self._discard_at.pop(name, None)
+                self._monitor.forget(name)
+
+    def _concerns(self, vm: Vm) -> bool:
+        """Return whether this server has a part of the VM's disk, or may have to create or delete the disk."""
+        disk, copies = self.disks.get(vm.disk or ""), vm.copies
+        if (
+            (disk is not None and not disk.is_blank)
+            or vm.disk in self._unclaimed
+            or vm.disk in self._pool.files.unreadable
+        ):
+            return True
+        if copies is not None and self._server in (
+            *members(copies),
+            *copies.holders,
+            *copies.awaited,
+            *copies.diverged,
+        ):
+            return True
+        return vm.spec is not None and vm.spec.pool == self._name and (vm.spec.deleted or copies is None)
+
+    def _is_foreign(self, key: str) -> bool:
+        """Return whether a record belongs to a VM that neither concerns this server nor did so before."""
+        if not key.startswith(_VM_PREFIXES) or vm_of(key) in self._own:
+            return False
+        if key.startswith(COPIES):
+            copies = self._records.copies(key)
+            return copies is not None and not self._concerns(Vm(name=copies.vm, copies=copies))
+        return not any(map(self._concerns, self._records.vms(vm_of(key))))
+
+    def _refresh(self) -> None:
+        """Bring the placement up to date with the watched records, unless only those of foreign VMs have changed."""
+        assert self._records.mirror is not None
+        relevant = [key for key in self._changed_keys if not self._is_foreign(key)]
+        is_outdated = bool(relevant or (self._changed_keys and self._needs_all_records))
+        self._changed_keys.clear()
+        if not is_outdated:
+            return
+        self._due.update(vm_of(key) for key in relevant if key.startswith(_VM_PREFIXES))
+        view = self._looked_at = self._records.mirror.view
+        self._records.index(view)
+        self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
+        self._drives.follow(view, self._placement, self._name)
+        hosts = (host.record for host in self._placement.inventory.hosts.values())
+        self._guest_authorities = frozenset(host.guest_ca for host in hosts if host is not None and host.guest_ca)
+        self._listener.trust_guests_of(self._guest_authorities)
+        if (turn := self._placement.turn(self._name)) != self._moving:
+            self._due.update(vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
+            self._moving, self._moves_at = turn, time.monotonic() + _PAUSE_WITHIN_S
+        self._needs_all_records = any(map(self._awaits_placement, self._records.with_new_names(self._own | self._due)))
+        peers = self._monitor.peers
+        peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
+        peers.zones = self._placement.inventory.zones
+        peers.register(self._placement.places.active(self._name), self._placement.machines, time.monotonic())
+        self._survey_peers()
+        self._wake.set()
+
+    def _awaits_placement(self, name: str) -> bool:
+        """Return whether a VM's disk has yet to be created, or waits for its turn to move from this primary."""
+        copies = self._placement.copies_of(name)
+        if copies is None:
+            return name in self._placement.inventory.vms
+        return copies.server == self._server and self._placement.is_misplaced(copies)
+
+    def _survey_peers(self) -> None:
+        """Update the view of the other servers."""
+        failing = {name for name, peer in self._monitor.peers.alive.items() if peer.problem}
+        view = msgspec.structs.replace(
+            self._pool_view,
+            leads=self._registration.leads,
+            failing=frozenset(failing | {self._server} if self._health.problem else failing),
+            holds=REPLICA_HOLD in self._looked_at,
+            settled=self._registration.held_s >= SETTLE_S,
+            starting=self._registration.age_s < SETTLE_S,
+            store_id=self._registration.store_id,
+        )
+        view = self._monitor.survey(view, has_store=self._registration.held.is_set())
+        if view != self._pool_view:
+            self._pool_view, self._all_at = view, 0.0
+        if self._workers is not None:
+            self._workers.share_view()
+
+    def _start(self, tasks: dict[str, asyncio.Task[None]], name: str, job: Coroutine[object, object, None]) -> None:
+        tasks[name] = asyncio.create_task(job)
+        tasks[name].add_done_callback(functools.partial(self._worked, tasks, name))
+
+    def _worked(self, tasks: dict[str, asyncio.Task[None]], name: str, task: asyncio.Task[None]) -> None:
+        del tasks[name]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("internal error in the task of a disk", vm=name, exc_info=error)
+        else:
+            self._mark_due(name)
+
+    def _mark_due(self, name: str) -> None:
+        self._due.add(name)
+        self._wake.set()
+
+    # -- executing steps --------------------------------------------------------------------------------------------
+
+    def _disk(self, vm: Vm) -> DiskHandle | None:
+        """Return the VM's disk, or None if the VM has no owner or an invalid disk name."""
+        if vm.disk is None:
+            return None
+        if vm.disk not in self.disks:
+            try:
+                notes = DiskMetadata(vm=vm.original_name or vm.name, uuid=vm.uuid)
+                if vm.disk in self._pool.files.unreadable:
+                    notes = DiskMetadata.replacement(notes.vm, notes.uuid)
+                self._disk_set.add(vm.disk, notes, self._unclaimed.pop(vm.disk, {}))
+            except ConfigError:
+                return None
+        return self.disks[vm.disk]
+
+    def _next(self, vm: Vm) -> Step | None:
+        disk = self._disk(vm)
+        if disk is None or not disk.is_ready or disk.name in self._serials.unchecked:
+            return None
+        return self._choose_step(vm, disk)
+
+    def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
+        copies, (state, copy) = vm.copies, read_states(disk)
+        view = msgspec.structs.replace(self._pool_view, incarnation=disk.incarnation)
+        is_member = copies is not None and self._server in members(copies)
+        if copies is not None and not is_member and self._server not in copies.holders and not copy.epoch:
+            return next_step(vm, state, copy, view)
+        wanted = self._placement.wanted(vm.name)
+        serves = copies is not None and copies.server == self._server
+        is_short = copies is not None and len(copies.complete) < wanted
+        needs_order = copies is None or (serves and (is_short or vm.disk == self._moving or copy.ailing or copy.failed))
+        view = msgspec.structs.replace(
+            view,
+            wanted=wanted,
+            failing=view.failing | self._drives.failing_servers(disk),
+            order=self._placement.order(vm.name) if needs_order else (),
+            copying=needs_order and self._count_resyncs() >= _RESYNCS_AT_ONCE,
+            awaits_peers=self._awaits_peers(disk.name, copies),
+            may_move=vm.disk == self._moving,
+            guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moves_at,
+        )
+        view = self._monitor.for_disk(vm, disk, copy, view, self._placement)
+        if is_member and copies is not None and copies.epoch >= copy.epoch:
+            self._discard_at[disk.name] = 0.0
+        elif copies is not None and is_surplus(copies, copy, view) and not self._may_get_back(copies):
+            due = self._discard_at.setdefault(disk.name, time.monotonic() + _QUARANTINE_S)
+            is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
+            view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or is_full)
+        return next_step(vm, state, copy, view)
+
+    def _may_get_back(self, copies: Copies) -> bool:
+        """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
+        is_placed = self._server in self._placement.places.servers
+        return not is_placed or self._server in self._placement.order(copies.vm)[: self._placement.wanted(copies.vm)]
+
+    def _awaits_peers(self, disk: str, copies: Copies | None) -> bool:
+        if copies is None or not copies.awaited:
+            self._await_until.pop(disk, None)
+            return True
+        return time.monotonic() < self._await_until.setdefault(disk, time.monotonic() + _AWAIT_PEERS_S)
+
+    def _count_resyncs(self) -> int:
+        return sum(mirror.is_joining for disk in self.disks.values() for mirror in disk.mirrors().values())
+
+    async def _work(self, name: str) -> None:
+        """Execute steps until nothing is left to do for this VM."""
+        began = time.perf_counter()
+        while True:
+            self._refresh()
+            busy = next((vm for vm in self._records.vms(name) if self._next(vm) is not None), None)
+            disk = None if busy is None else self._disk(busy)
+            if disk is None:
+                return
+            async with disk.lock:
+                vm = next((vm for vm in self._records.vms(name) if vm.disk == disk.name), None)
+                step = None if vm is None else self._next(vm)
+                if vm is not None and step is not None:
+                    await self._execute(vm, disk, step, began)
+            await asyncio.sleep(0)
+
+    async def _execute(self, vm: Vm, disk: DiskHandle, step: Step, began: float) -> None:
+        """Execute a step that has just been chosen. A record is written only if the disk confirms its state."""
+        if not isinstance(step, Write | Commit | AmendSpec):
+            await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
+            return
+        seen, incarnation = self._seen(vm, step), disk.incarnation
+        if not await disk.confirm():
+            return
+        if isinstance(step, Write):
+            await self._write(vm, step.export, seen, began)
+        elif isinstance(step, Commit):
+            await self._commit(vm, disk, step, seen, incarnation)
+        else:
+            await self._records.put(VMS + vm.name, step.spec, *seen)
+
+    def _overtake(self, name: str) -> None:
+        """Give up a replica whose current step waits for a hung disk, or that no worker can load.
+
+        This needs no lock and no confirmation, because another server may take over at any time anyway.
+        """
+        for vm in self._records.vms(name):
+            disk = self.disks.get(vm.disk or "")
+            if disk is None or vm.copies is None or name in self._overtaking:
+                continue
+            if disk.is_ready and not disk.lock.locked():
+                continue
+            if not (disk.replica_state().ailing or self._health.problem or self._drives.failing_servers(disk)):
+                continue
+            step = self._choose_step(vm, disk) if disk.incarnation else hand_over_unloaded(vm.copies, self._pool_view)
+            if isinstance(step, StepDown):
+                disk.post(Disk.disconnect_hosts)
+            elif isinstance(step, Commit) and self._server not in step.copies.complete and not vm.copies.deleted:
+                self._start(
+                    self._overtaking, name, self._commit(vm, disk, step, self._seen(vm, step), disk.incarnation)
+                )
+
+    async def _write(self, vm: Vm, export: Export, seen: list[Compare], began: float) -> None:
+        if await self._records.put(EXPORTS + vm.name, export, *seen) and export.name:
+            took_ms = round((time.perf_counter() - began) * 1000, 1)
+            log.info("opened the NBD export of a disk", export=export.name, closed=",".join(export.closed), ms=took_ms)
+
+    def _seen(self, vm: Vm, step: Write | Commit | AmendSpec) -> list[Compare]:
+        """Return the conditions of a write to the store. They must be taken together with the decision."""
+        if isinstance(step, AmendSpec):
+            return [self._records.as_seen(VMS + vm.name)]
+        if isinstance(step, Write):  # The export record of a replaced primary would prove no fence.
+            return [self._records.as_seen(f"{COPIES}{vm.disk}")]
+        needs_owner = step.takes_over or vm.copies is None  # A first record must not follow a rename of its VM.
+        return [self._records.as_seen(key) for key in (f"{COPIES}{vm.disk}", *[OWNERS + vm.name] * needs_owner)]
+
+    async def _commit(self, vm: Vm, disk: DiskHandle, step: Commit, seen: list[Compare], incarnation: str) -> None:
+        copies, before = step.copies, vm.copies
+        if not await self._records.put(COPIES + disk.name, copies if copies.holders else None, *seen):
+            return
+        facts = {"disk": disk.name, "epoch": copies.epoch}
+        if copies.server == self._server:
+            with contextlib.suppress(ConnectionError):  # The next worker begins a new term.
+                await disk.run(Disk.committed, incarnation, before, copies)
+        if self._server in copies.diverged and before is not None and self._server not in before.diverged:
+            log.error("the local replica has writes that the primary lacks; it is kept, see `plasma vm show`", **facts)
+        elif step.takes_over and copies.server == self._server:
+            log.warning("taking over as the primary of a disk", **facts, before=copies.before)
+        elif step.takes_over:
+            log.info("handing the primary role of a disk to another server", **facts, to=copies.server)
+        elif before is not None and before.joining in copies.synced:
+            log.info("the secondary replica is in sync", **facts, server=before.joining)
+        elif before is not None and not copies.deleted and (dropped := set(before.synced) - set(copies.synced)):
+            log.info("secondary replicas are no longer kept in sync", **facts, servers=",".join(sorted(dropped)))

@@ -1,0 +1,301 @@
+"""A storage server's snapshots: takes them, serves them and live disks to readers, and provides them for rollbacks.
+
+The primary writes the record, captures the disk, saves it, and then records the sizes, which makes the snapshot usable.
+Each in-sync secondary captures the same moment and saves it too, so nothing crosses the network. A server that has
+missed that moment fetches the files (`follower`).
+
+A replica keeps its snapshots while it is out of sync.
+"""
+
+import asyncio
+import contextlib
+import shutil
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, Protocol
+
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import get_logger
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.units import format_size
+from plasmacloud.client import Client, Txn, missing, mod_revision, put
+from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.disk.moments import Moment, using
+from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
+from plasmacloud.vmc.storage.builtin.files.links import data_path
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.builtin.snapshots.importing import receive_snapshot
+from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    GAVE_WAY,
+    NOT_HERE,
+    Answer,
+    CheckRollback,
+    Extent,
+    ImageRefused,
+    ImportSnapshot,
+    ReadDisk,
+    ReadSnapshot,
+    SnapshotRequest,
+    TakeSnapshot,
+)
+from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, Verifier, reflink
+from plasmacloud.vmc.storage.shared.tls import PoolTls
+
+_VERIFY_S: Final = 60.0
+"""How long the check of a rollback reads the snapshot. The client waits for twice as long."""
+_ATTEMPTS: Final = 10
+
+log = get_logger("pool")
+
+
+class LocalDisk(Protocol):
+    """This server's replica of a disk."""
+
+    @property
+    def is_ready(self) -> bool: ...
+
+    def volumes(self) -> Mapping[str, Path]: ...
+
+    async def capture(self, label: str = "", since: str = "") -> Moment:
+        """Fix a point in time. Raises `PlasmaError` unless this server is the primary."""
+
+
+class SnapshotManager:
+    """The snapshots of the server named ``server``, below the pool's ``directory``. ``disks`` is by disk name."""
+
+    def __init__(
+        self,
+        client: Client,
+        pool: str,
+        server: str,
+        directory: Path,
+        qemu: Qemu,
+        tls: PoolTls,
+        disks: Mapping[str, LocalDisk],
+        verifier: Verifier | None = None,
+        drives: DriveSet | None = None,
+    ) -> None:
+        self._client = client
+        self._server = server
+        self._qemu = qemu
+        self._disks = disks
+        self._verifier = verifier
+        self._files = SnapshotFiles(directory, drives)
+        self._files.discard_drafts()
+        peers = Peers(client, pool, server, tls)
+        self._follower = SnapshotFollower(client, pool, server, self._files, peers, self._has_replica)
+        self._naming = asyncio.Lock()
+        self._keeping: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        """Fetch and delete snapshots until cancelled. ``disks`` must already have every replica in the directory."""
+        try:
+            await self._follower.run()
+        finally:
+            await cancel_all(*self._keeping)
+
+    def keep(self, disk: str, label: str, moment: Moment) -> None:
+        """Save, in the background, a moment that this secondary has captured for the snapshot with the ID ``label``."""
+        stack = contextlib.ExitStack()
+        stack.enter_context(self._follower.in_use(label))
+        task = asyncio.create_task(self._keep(disk, label, moment))
+        self._keeping.add(task)
+        task.add_done_callback(self._keeping.discard)
+        task.add_done_callback(lambda _: stack.close())
+
+    async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str]:
+        """Return the files and the checkpoint of the snapshot that `VmSpec.rollback` names. Raises `PlasmaError`."""
+        snapshot_id = rollback_snapshot(value)
+        try:
+            snapshot = await self._find(snapshot_id)
+        except ImageRefused:  # A restored store may not know the snapshot of an interrupted rollback.
+            owner, volumes = (await asyncio.to_thread(self._files.stored)).get(snapshot_id, ("", frozenset()))
+            if owner != disk:
+                raise
+            if volumes != await asyncio.to_thread(self._files.volumes, snapshot_id):
+                raise ImageRefused(
+                    f"the snapshot {snapshot_id} has a volume on a drive of {self._server} that is not available"
+                ) from None
+            return {volume: self._files.path(snapshot_id, volume) for volume in volumes}, ""
+        if snapshot.disk != disk:
+            raise ImageRefused(f"the snapshot {snapshot.name} belongs to another VM")
+        return self._paths(snapshot), snapshot.checkpoint
+
+    async def handle(self, request: SnapshotRequest, session: Session) -> None:
+        """Answer a request, except for its last response. Raises `PlasmaError` and `OSError`."""
+        match request:
+            case TakeSnapshot():
+                with self._follower.in_use(request.id):
+                    await self._take(request, session)
+            case ImportSnapshot():
+                await receive_snapshot(self._follower, self._files, request, session)
+            case ReadSnapshot():
+                with self._follower.in_use(request.id):
+                    paths = self._paths(await self._find(request.id))
+                    await session.serve_volumes(FileSource(paths, self._verifier))
+            case ReadDisk():
+                async with using(await self._capture(request.disk, since=request.since)) as source:
+                    if request.since:
+                        await source.find_changes()
+                    await session.serve_volumes(source, source.checkpoint)
+            case CheckRollback(size_bytes=size_bytes):
+                needed = await self._rollback_bytes(request.id) if size_bytes is None else size_bytes
+                if needed > (free := await self._free_bytes(request.id)):
+                    raise ImageRefused(
+                        f"the rollback needs {format_size(needed)} on {self._server}; {format_size(free)} is free",
+                        hint="delete snapshots, images or VMs that you no longer need",
+                    )
+                await session.respond(Answer(total_bytes=needed))
+
+    async def _take(self, request: TakeSnapshot, session: Session) -> None:
+        """Take a snapshot. If this fails, the follower finds an abandoned record and deletes it."""
+        snapshot, progress = await self._reserve(request), CopyProgress()
+        async with using(await self._capture(request.disk, label=request.id)) as source:
+            await session.respond(Answer())
+            async with self._follower.writing(request.id, request.disk):
+                paths = await self._allocate(request.id, request.disk, source.sizes)
+                await session.reporting(source.save(paths, progress), progress)
+        session.check_connected()
+        for _ in range(_ATTEMPTS):
+            stored = await self._client.get(snapshot.key)
+            found = decode_snapshots(stored)
+            if stored.first is None or not found or found[0].deleted:
+                break
+            done = msgspec.structs.replace(
+                found[0], sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
+            )
+            unchanged = mod_revision(done.key) == stored.first.mod_revision
+            if (
+                await self._client.txn(Txn().when(unchanged).then(put(done.key, rewrite(stored.first, done))))
+            ).succeeded:
+                log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
+                return
+        raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
+
+    async def _reserve(self, request: TakeSnapshot) -> Snapshot:
+        """Write the record. Only the primary does that, so its lock keeps the names unique."""
+        self._files.path(request.id, ROOT)  # This validates the ID.
+        async with self._naming:
+            stored = (await self._client.get(COPIES + request.disk)).first
+            copies = None if stored is None else decode_record(stored.value, Copies)
+            if stored is None or copies is None or copies.server != self._server or copies.deleted:
+                raise ImageRefused(NOT_HERE)
+            others = decode_snapshots(await self._client.get(f"{SNAPSHOTS}{copies.uuid}/", prefix=True))
+            if any(other.name == request.name and not other.deleted for other in others):
+                raise ImageRefused(f"there is already a snapshot {request.name!r}", hint="choose another name")
+            snapshot = Snapshot(
+                **msgspec.structs.asdict(request),
+                uuid=copies.uuid,
+                pool=copies.pool,
+                taker=self._server,
+                servers=copies.complete,
+                created_ns=time.time_ns(),
+            )
+            txn = Txn().when(missing(snapshot.key), mod_revision(COPIES + request.disk) == stored.mod_revision)
+            if not (await self._client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
+                raise ImageRefused(GAVE_WAY)
+        return snapshot
+
+    async def _keep(self, disk: str, label: str, moment: Moment) -> None:
+        try:
+            async with using(moment) as source, self._follower.writing(label, disk):
+                paths = await self._allocate(label, disk, source.sizes)
+                await source.save(paths, CopyProgress())
+        except (PlasmaError, OSError) as error:
+            log.warning("cannot save a snapshot; it will be fetched", disk=disk, snapshot=label, problem=str(error))
+
+    async def _allocate(self, snapshot_id: str, disk: str, sizes: Mapping[str, int]) -> dict[str, Path]:
+        return await asyncio.to_thread(self._files.allocate, snapshot_id, disk, sizes, self._volumes_of(disk))
+
+    async def _free_bytes(self, snapshot_id: str) -> int:
+        """Return the least free space of the drives that a rollback writes to."""
+        volumes = self._volumes_of((await self._find(snapshot_id)).disk) if self._files.drives.all else {}
+        paths = list(volumes.values()) or [self._files.directory.parent]
+        return await asyncio.to_thread(lambda: min(shutil.disk_usage(path).free for path in paths))
+
+    def _volumes_of(self, disk: str) -> Mapping[str, Path]:
+        return self._disks[disk].volumes() if disk in self._disks else {}
+
+    async def _capture(self, disk: str, label: str = "", since: str = "") -> Moment:
+        if disk not in self._disks:
+            raise ImageRefused(NOT_HERE)
+        try:
+            return await self._disks[disk].capture(label, since)
+        except PlasmaError as error:
+            raise ImageRefused(NOT_HERE, hint=str(error)) from error
+
+    async def _rollback_bytes(self, snapshot_id: str) -> int:
+        snapshot = await self._find(snapshot_id)
+        saved, needed = FileSource(self._paths(snapshot)), 0
+        deadline = time.monotonic() + _VERIFY_S
+        to_copy: dict[str, list[Extent]] = {}
+        reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
+        async with using(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
+            await live.find_changes()
+            for volume in saved.sizes.keys() & live.sizes.keys():
+                changed = await live.extents(volume, changed=True) if volume in live.incremental else None
+                data = await asyncio.to_thread(whole_chunks, await saved.extents(volume), saved.sizes[volume])
+                allocated = [] if reflinks else await live.extents(volume)
+                needed += rollback_bytes(data, allocated, changed, reflinks=reflinks)
+                to_copy[volume] = data if changed is None else changed
+        await _verify(FileSource(self._paths(snapshot), self._verifier), to_copy, deadline)
+        return needed
+
+    def _has_reflinks(self, snapshot_id: str) -> bool:
+        directory = self._files.path(snapshot_id, ROOT).parent
+        if any(data_path(path) != path for path in directory.glob("*.raw")):
+            return True  # The drives may differ, so the larger estimate applies.
+        try:
+            return reflink(directory / "disk", directory / "probe")
+        except OSError:
+            return True  # The file system is full, so the larger estimate applies.
+        finally:
+            (directory / "probe").unlink(missing_ok=True)
+
+    async def _find(self, snapshot_id: str) -> Snapshot:
+        for snapshot in decode_snapshots(await self._client.get(SNAPSHOTS, prefix=True)):
+            if snapshot.id == snapshot_id and snapshot.sizes:
+                return snapshot
+        raise ImageRefused(f"the snapshot {snapshot_id} no longer exists", hint="roll back to another snapshot")
+
+    def _paths(self, snapshot: Snapshot) -> dict[str, Path]:
+        paths = {volume: self._files.path(snapshot.id, volume) for volume in snapshot.sizes}
+        if not all(path.exists() for path in paths.values()):
+            raise ImageRefused(f"the snapshot {snapshot.name} has not been copied to {self._server} yet")
+        for volume, path in paths.items():
+            if path.stat().st_size < snapshot.sizes[volume]:
+                raise ImageRefused(
+                    f"the snapshot {snapshot.name} is damaged on {self._server}: {path} is truncated",
+                    hint="try again when it has been fetched from another storage server",
+                )
+        return paths
+
+    def _has_replica(self, disk: str) -> bool:
+        if disk in self._disks and not self._disks[disk].is_ready:
+            return True  # Its volumes are unknown until a worker has loaded it.
+        if self._files.drives.all and (self._files.directory.parent / "disks" / f"{disk}.raw").is_symlink():
+            return True  # Its drive need not be available.
+        return any(path.is_symlink() or path.exists() for path in self._volumes_of(disk).values())
+
+
+async def _verify(saved: FileSource, extents: Mapping[str, list[Extent]], deadline: float) -> None:
+    """Refuse a rollback to damaged data before the VM is stopped. The rollback itself verifies whatever is left."""
+    for volume, ranges in extents.items():
+        for offset, length in ranges:
+            if offset >= saved.sizes[volume] or time.monotonic() > deadline:
+                break
+            try:
+                await saved.read(volume, offset, min(length, saved.sizes[volume] - offset))
+            except OSError as error:
+                raise ImageRefused(error.strerror or str(error), hint="roll back to another snapshot") from error

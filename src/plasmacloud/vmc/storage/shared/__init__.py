@@ -1,0 +1,1 @@
+"""What all pools have in common. Hosts and the service layer use only this part of the package."""

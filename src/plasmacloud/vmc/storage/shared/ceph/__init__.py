@@ -1,0 +1,1 @@
+"""The Ceph client, which an RBD pool's server and the hosts of its guests both use."""

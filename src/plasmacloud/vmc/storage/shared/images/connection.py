@@ -1,0 +1,181 @@
+"""The client side of `protocol`, for the service layer and for storage servers that copy from each other."""
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from types import TracebackType
+from typing import Final, NamedTuple, Self
+
+import msgspec
+
+from plasmacloud.base.address import parse_address
+from plasmacloud.vmc.storage.shared.images.protocol import (
+    LINE_BYTES,
+    Answer,
+    Extent,
+    ImageOutcomeUnknown,
+    ImageRefused,
+    ListExtents,
+    ReadDisk,
+    ReadImage,
+    ReadRange,
+    ReadSnapshot,
+    Request,
+    ServerWithoutStore,
+    read_line,
+)
+from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
+
+_CONNECT_S: Final = 5.0
+_ANSWER_S: Final = 120.0
+"""The response timeout. It is long because an import is acknowledged only once the image is on stable storage."""
+
+
+class ImageEndpoint(NamedTuple):
+    """The image endpoint of a storage server. ``context`` is set if it uses TLS.
+
+    ``server`` is the server's name.
+    """
+
+    address: str
+    context: ssl.SSLContext | None = None
+    server: str = ""
+    shared: bool = False
+
+
+class ConnectionLost(ImageRefused):
+    """A storage server cannot be reached, or has stopped responding."""
+
+
+class Connection:
+    """A connection to one server's image endpoint. Its methods raise `ImageRefused`."""
+
+    def __init__(self, place: ImageEndpoint) -> None:
+        self._address, self._context = place.address, place.context
+
+    async def __aenter__(self) -> Self:
+        host, port = parse_address(self._address)
+        try:
+            async with asyncio.timeout(_CONNECT_S):
+                self._reader, self._writer = await asyncio.open_connection(
+                    host, port, limit=LINE_BYTES, ssl=self._context
+                )
+        except OSError as error:
+            raise self._lost(error) from error
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.abort()
+
+    def abort(self) -> None:
+        """Close the connection, which fails the request in progress."""
+        self._writer.transport.abort()
+
+    async def ask(self, request: msgspec.Struct, each: Callable[[Answer], None] = lambda _: None) -> Answer:
+        """Send a request, and return its last response. ``each`` is called with the ones before."""
+        return await self.follow(await self.say(msgspec.json.encode(request) + b"\n"), each)
+
+    async def follow(self, answer: Answer, each: Callable[[Answer], None]) -> Answer:
+        """Pass responses to ``each`` for as long as they announce another one, and return the last."""
+        while answer.more:
+            each(answer)
+            answer = await self.say(b"")
+        return answer
+
+    async def say(self, message: bytes) -> Answer:
+        """Send a message and return the next response."""
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                if message:
+                    self._writer.write(message)
+                answer = await read_line(self._reader, Answer)
+        except (OSError, EOFError, ValueError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
+            raise self._lost(error) from error
+        assert isinstance(answer, Answer)
+        if answer.outcome_unknown:
+            raise ImageOutcomeUnknown(answer.problem, hint=answer.hint or None)
+        if answer.problem:
+            refusal = ServerWithoutStore if answer.store_unavailable else ImageRefused
+            raise refusal(answer.problem, hint=answer.hint or None)
+        return answer
+
+    async def read(self, length: int) -> bytes:
+        """Read exactly ``length`` bytes."""
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                return await self._reader.readexactly(length)
+        except (OSError, EOFError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
+            raise self._lost(error) from error
+
+    def _lost(self, error: Exception) -> ConnectionLost:
+        why = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
+        return ConnectionLost(f"the pool's server at {self._address}: {why}", hint="check the connection to it")
+
+
+async def ask(place: ImageEndpoint, request: Request) -> Answer:
+    """Send one request to one server, and return its first response. Raises `ImageRefused`."""
+    async with Connection(place) as server:
+        return await server.say(msgspec.json.encode(request) + b"\n")
+
+
+async def commit(*requests: Awaitable[Answer]) -> Answer:
+    """Await the requests that change an image on each server, and return the first response. Raises `ImageRefused`."""
+    results = await asyncio.gather(*requests, return_exceptions=True)
+    answers = [result for result in results if isinstance(result, Answer)]
+    if len(answers) < len(results):
+        raise failure_of_change(results)
+    return answers[0]
+
+
+def failure_of_change(results: Sequence[Answer | BaseException]) -> BaseException:
+    """Return the error for a change that has failed on at least one server.
+
+    One server is enough to change the pool's catalog, so the change counts as refused only if all have refused it.
+    """
+    error = next(result for result in results if isinstance(result, BaseException))
+    may_have_changed = any(isinstance(result, Answer | ConnectionLost | ImageOutcomeUnknown) for result in results)
+    if may_have_changed and isinstance(error, ImageRefused):
+        return ImageOutcomeUnknown(str(error), hint="the change may have taken effect; see `plasma image list`")
+    return error
+
+
+class RemoteVolumes:
+    """A `VolumeSource` on a storage server. Its methods raise `ImageRefused`, and may be called concurrently."""
+
+    def __init__(self, connection: Connection, opened: Answer) -> None:
+        self.sizes = opened.sizes
+        self.incremental = frozenset(opened.tracked)
+        self.checkpoint = opened.checkpoint
+        self.bytes_read = 0
+        self._connection = connection
+        self._turn = asyncio.Lock()
+
+    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+        """Return the sorted extents that have changed, or by default those that may contain anything but zeros."""
+        found: list[Extent] = []
+        async with self._turn:
+            request = ListExtents(volume=volume, changed=changed)
+            last = await self._connection.ask(request, lambda answer: found.extend(answer.extents))
+        return [*found, *last.extents]
+
+    async def read(self, volume: str, offset: int, length: int) -> bytes:
+        """Read a range that lies within the volume."""
+        parts = []
+        for start, size_bytes in split_extents([(offset, length)]):
+            async with self._turn:
+                await self._connection.ask(ReadRange(volume=volume, offset=start, length=size_bytes))
+                parts.append(await self._connection.read(size_bytes))
+        self.bytes_read += length
+        return b"".join(parts)
+
+
+@contextlib.asynccontextmanager
+async def open_volumes(
+    place: ImageEndpoint, request: ReadImage | ReadSnapshot | ReadDisk
+) -> AsyncIterator[RemoteVolumes]:
+    """Open volumes on a server for reading. Raises `ImageRefused`."""
+    async with Connection(place) as connection:
+        yield RemoteVolumes(connection, await connection.ask(request))

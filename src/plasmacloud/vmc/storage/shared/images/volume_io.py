@@ -1,0 +1,213 @@
+"""Copies sparse volumes, from local files or from any other `VolumeSource`.
+
+Each blocking call opens its file itself. A thread outlives a cancelled task, and must not be left with a descriptor
+number that has been reused for another file.
+"""
+
+import asyncio
+import errno
+import fcntl
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final, Protocol
+
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
+
+SYNC_BYTES: Final = 64 << 20
+"""A copy syncs this often, because syncing gigabytes at once would stall the guests."""
+_BLOCK_BYTES: Final = 64 << 10
+_VERIFY_REFLINK_BYTES: Final = 4 << 30
+"""A file with more data is not read before it is reflinked, so that its clone stays fast."""
+_FICLONE: Final = 0x40049409
+_NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
+
+
+class VolumeSource(Protocol):
+    """Volumes that can be read, by name."""
+
+    @property
+    def sizes(self) -> Mapping[str, int]: ...
+
+    @property
+    def incremental(self) -> frozenset[str]:
+        """The volumes whose changed extents are known."""
+
+    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+        """Return the sorted extents that have changed, or by default those that may contain anything but zeros."""
+
+    async def read(self, volume: str, offset: int, length: int) -> bytes: ...
+
+
+class Verifier(Protocol):
+    """Reads the files of snapshots and images, and repairs their damage. Methods block, and raise `OSError`."""
+
+    def extents(self, path: Path) -> list[Extent]: ...
+    def read(self, path: Path, offset: int, length: int) -> bytes: ...
+
+
+class FileSource:
+    """Volumes in local files. Raises `OSError`, also when a file is replaced while it is being read."""
+
+    def __init__(self, paths: Mapping[str, Path], verifier: Verifier | None = None) -> None:
+        found = {volume: path.stat() for volume, path in paths.items()}
+        self.sizes = {volume: status.st_size for volume, status in found.items()}
+        self.incremental = frozenset[str]()
+        self._inodes = {volume: status.st_ino for volume, status in found.items()}
+        self._paths = paths
+        self._verifier = verifier
+
+    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+        if self._verifier is not None:
+            return await asyncio.to_thread(self._verifier.extents, self._paths[volume])
+        return await asyncio.to_thread(data_extents, self._paths[volume], self.sizes[volume])
+
+    async def read(self, volume: str, offset: int, length: int) -> bytes:
+        return await asyncio.to_thread(self._read, volume, offset, length)
+
+    def _read(self, volume: str, offset: int, length: int) -> bytes:
+        path = self._paths[volume]
+        if self._verifier is not None:
+            data = self._verifier.read(path, offset, length)
+        else:
+            with path.open("rb") as file:
+                file.seek(offset)
+                data = file.read(length)
+        status = path.stat()
+        if len(data) != length or status.st_size < offset + length or status.st_ino != self._inodes[volume]:
+            raise OSError(errno.ESTALE, "the file was replaced while it was being read")
+        return data
+
+
+class CopyProgress:
+    """Counts the bytes of one or more copies, and calls ``changed`` after each step."""
+
+    def __init__(self, changed: Callable[["CopyProgress"], None] = lambda _: None) -> None:
+        self.done_bytes = 0
+        self.total_bytes = 0
+        self._changed = changed
+
+    def advance(self, size_bytes: int) -> None:
+        self.done_bytes += size_bytes
+        self._changed(self)
+
+
+def data_extents(path: Path, size_bytes: int) -> list[Extent]:
+    """Return the extents of a file that are not holes. Blocks."""
+    found, position = [], 0
+    with path.open("rb", buffering=0) as file:
+        try:
+            while (start := file.seek(position, os.SEEK_DATA)) < size_bytes:
+                position = min(file.seek(start, os.SEEK_HOLE), size_bytes)
+                found.append((start, position - start))
+        except OSError as error:
+            if error.errno != errno.ENXIO:  # The rest of the file is a hole.
+                raise
+    return found
+
+
+def split_extents(extents: Iterable[Extent], most_bytes: int = READ_BYTES) -> Iterator[Extent]:
+    """Cut extents into pieces of at most ``most_bytes``."""
+    for offset, length in extents:
+        for start in range(offset, offset + length, most_bytes):
+            yield start, min(most_bytes, offset + length - start)
+
+
+def reflink(source: Path, target: Path) -> bool:
+    """Make ``target`` share the blocks of ``source``. Without reflinks, leave it empty and return False. Blocks."""
+    with source.open("rb") as reader, target.open("wb") as writer:
+        try:
+            fcntl.ioctl(writer.fileno(), _FICLONE, reader.fileno())
+        except OSError as error:
+            if error.errno not in _NO_REFLINKS:
+                raise
+            return False
+    return True
+
+
+def check_space(directory: Path, size_bytes: int) -> None:
+    """Raise `ImageRefused` unless ``size_bytes`` fit beside the reserve."""
+    free_bytes, reserve_bytes = reserve.space(directory)
+    free = max(0, free_bytes - reserve_bytes)
+    if size_bytes > free:
+        hint = f"{format_size(reserve_bytes)} is reserved for the writes of guests"
+        raise ImageRefused(f"the copy needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
+
+
+async def verify_file(path: Path, verifier: Verifier | None) -> None:
+    """Read and repair a whole file before the kernel or another program copies it. Raises `OSError`."""
+    if verifier is not None:
+        for offset, length in await asyncio.to_thread(verifier.extents, path):
+            await asyncio.to_thread(verifier.read, path, offset, length)
+
+
+async def clone_file(source: Path, target: Path, progress: CopyProgress, verifier: Verifier | None = None) -> None:
+    """Copy a file by reflink, or else block by block, and sync it. Raises `OSError` and `ImageRefused`."""
+    if not await asyncio.to_thread(reflink, source, target):
+        await copy_volume(FileSource({"": source}, verifier), "", target, progress)
+        return
+    status = await asyncio.to_thread(source.stat)
+    if verifier is not None and status.st_blocks * 512 <= _VERIFY_REFLINK_BYTES:
+        await verify_file(source, verifier)
+        await asyncio.to_thread(reflink, source, target)  # The first one lacks any repairs.
+    await asyncio.to_thread(sync_path, target)
+
+
+async def copy_volume(
+    source: VolumeSource, volume: str, target: Path, progress: CopyProgress, *, keep_reserve: bool = True
+) -> None:
+    """Write a whole volume to a new sparse file, and sync it. Raises `OSError` and `PlasmaError`."""
+    await asyncio.to_thread(_create, target, source.sizes[volume])
+    extents = await source.extents(volume)
+    if keep_reserve:
+        check_space(target.parent, sum(length for _, length in extents))
+    progress.total_bytes += sum(length for _, length in extents)
+    unsynced = 0
+    # Only a remote source gains from large reads. A verified local read holds several copies of its data.
+    for offset, length in split_extents(extents, PART_BYTES if isinstance(source, FileSource) else READ_BYTES):
+        if keep_reserve:
+            check_space(target.parent, length)
+        data = await source.read(volume, offset, length)
+        await asyncio.to_thread(write_sparse, target, offset, data)
+        if (unsynced := unsynced + length) >= SYNC_BYTES:
+            await asyncio.to_thread(sync_path, target)
+            unsynced = 0
+        progress.advance(length)
+    await asyncio.to_thread(sync_path, target)
+
+
+def write_sparse(path: Path, offset: int, data: bytes) -> None:
+    """Write into a hole of an existing file, and leave out the blocks of zeros. Blocks."""
+    with path.open("r+b") as file:
+        for start in range(0, len(data), _BLOCK_BYTES):
+            block = data[start : start + _BLOCK_BYTES]
+            if block != bytes(len(block)):
+                file.seek(offset + start)
+                file.write(block)
+
+
+def _create(path: Path, size_bytes: int) -> None:
+    with path.open("wb") as file:
+        file.truncate(size_bytes)
+
+
+def sync_path(path: Path) -> None:
+    """Make a file durable. Blocks."""
+    with path.open("r+b") as file:
+        os.fsync(file.fileno())
+
+
+def write_draft(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
+    """Write and sync a file, padded with zeros to ``size_bytes``. On ``OSError``, no file is left."""
+    try:
+        with path.open("wb") as file:
+            file.write(data)
+            file.flush()
+            if size_bytes > len(data):
+                file.truncate(size_bytes)
+            os.fsync(file.fileno())
+    except OSError:
+        path.unlink(missing_ok=True)
+        raise

@@ -1,0 +1,1 @@
+"""The NBD protocol, and the clients with which hosts and storage servers reach a server."""

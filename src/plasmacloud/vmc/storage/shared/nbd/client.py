@@ -1,0 +1,95 @@
+"""A minimal NBD client that checks that a server responds.
+
+https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md
+"""
+
+import asyncio
+import socket
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
+
+ANSWER_S: Final = 1.0
+"""The timeout for a server's response."""
+PULSE: Final = "pulse"
+"""The name of an export without a disk, which peers and hosts read as a health check."""
+_SECTOR: Final = 512
+_LARGE_BYTES: Final = 10 << 10
+"""This fills a jumbo frame."""
+_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
+
+
+class NbdReader:
+    """A connection to an export."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.socket: socket.socket = writer.get_extra_info("socket")
+        self._reader = reader
+        self._writer = writer
+
+    async def exchange(self, *, large: bool) -> None:
+        """Probe `PULSE`, without a timeout. Raises ``OSError`` or ``EOFError``.
+
+        A ``large`` probe needs full packets in both directions.
+        """
+        length = _LARGE_BYTES if large else _SECTOR
+        write = wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.WRITE, 1, 0, length) + bytes(length) if large else b""
+        self._writer.write(write + wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, wire.READ, 2, 0, length))
+        await self._reader.readexactly(wire.REPLY.size * (2 if large else 1) + length)
+
+
+@asynccontextmanager
+async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
+    """Connect to an export. Raises ``OSError``, ``EOFError`` or ``TimeoutError`` if it is missing or unreachable."""
+    async with greeted(address, tls) as (reader, writer, flags):
+        async with asyncio.timeout(ANSWER_S):
+            name = export.encode()
+            writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
+            await reader.readexactly(10 if flags & wire.NO_ZEROES else 134)
+        connection = NbdReader(reader, writer)
+        try:
+            yield connection
+        finally:
+            # An orderly close would queue behind a large packet that never arrives, and leave a thread on the server.
+            if not writer.is_closing():
+                with suppress(OSError):
+                    connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+                writer.transport.abort()
+
+
+@asynccontextmanager
+async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
+    """Yield a connection in the option phase, with the server's flags. TLS is started if the address requires it."""
+    place, secure = parse_server(address)
+    context = tls.context() if secure else None
+    async with asyncio.timeout(ANSWER_S):
+        reader, writer = await asyncio.open_connection(place.host, place.port)
+    tcp = writer.transport
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            _, _, flags = wire.GREETING.unpack(await reader.readexactly(wire.GREETING.size))
+            writer.write(struct.pack(">I", wire.FIXED_NEWSTYLE | (flags & wire.NO_ZEROES)))
+            if context is not None:
+                # Routing to no export keeps the session in the server's main process, which answers probes and keepers.
+                options = (wire.OPT_ROUTE, wire.OPT_STARTTLS)
+                writer.write(b"".join(wire.OPTION.pack(wire.OPTION_MAGIC, option, 0) for option in options))
+                await option_reply(reader)
+                kind, _ = await option_reply(reader)
+                if kind != wire.REP_ACK:
+                    raise ConnectionError("the NBD server does not support TLS")
+                await writer.start_tls(context, server_hostname=place.host)
+        yield reader, writer, flags
+    finally:
+        writer.close()
+        if not tcp.is_closing():  # A TLS shutdown waits for the server, and leaks the socket if the event loop ends.
+            tcp.abort()
+
+
+async def option_reply(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+    """Read the reply to an option, and return its type and data."""
+    _, _, kind, length = wire.OPTION_REPLY.unpack(await reader.readexactly(wire.OPTION_REPLY.size))
+    return kind, await reader.readexactly(length)
