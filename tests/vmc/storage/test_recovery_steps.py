@@ -50,7 +50,7 @@ def settle(stored, own, spec=SPEC, owner=OWNER, server=SERVER, **state):
             case SaveHistory(record):
                 copy = replace(copy, history=record.history, record=record)
             case Adopt():
-                copy = replace(copy, copied=False, epoch=step.epoch)
+                copy = replace(copy, was_secondary=False, epoch=step.epoch)
             case AmendSpec(amended):
                 vm = replace(vm, spec=amended)
             case Write(export):
@@ -132,7 +132,7 @@ def test_a_suspended_vm_is_deleted_without_touching_any_replica_of_its_successor
         for name in order * 10:
             disk, copy = DiskState(), ReplicaState()
             if name in holders:
-                disk, copy = DiskState(exists=True, generation=1), replace(replica, copied=name != own.server)
+                disk, copy = DiskState(exists=True, generation=1), replace(replica, was_secondary=name != own.server)
             match step := next_step(vm, disk, copy, replace(SERVER, name=name)):
                 case Commit(copies):
                     vm = replace(vm, copies=copies)
@@ -201,11 +201,13 @@ def test_a_record_that_an_earlier_release_has_rewritten_causes_no_divergence():
 def test_a_takeover_saves_its_history_without_a_further_step():
     copies = replace(BACKUP, server="s2", replica="s1", in_sync=True, store_id=2)
     vm, disk = Vm(name="web", spec=SPEC, owner=OWNER, copies=copies), DiskState(exists=True, generation=3)
-    copy = ReplicaState(sizes={"": 512}, epoch=5, copied=True, shared=True, history=copies.history)
+    copy = ReplicaState(sizes={"": 512}, epoch=5, was_secondary=True, shared=True, history=copies.history)
     vm = replace(vm, copies=next_step(vm, disk, copy, SERVER).copies)
     saved = next_step(vm, disk, copy, SERVER).record.history
     assert not supersedes(copies.history, saved[-1])
-    assert next_step(vm, disk, replace(copy, copied=False, term=6, history=saved, record=vm.copies), SERVER) == Open(3)
+    assert next_step(
+        vm, disk, replace(copy, was_secondary=False, term=6, history=saved, record=vm.copies), SERVER
+    ) == Open(3)
 
 
 def test_a_stopped_clone_gets_its_disk():

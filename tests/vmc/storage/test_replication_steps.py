@@ -43,7 +43,7 @@ def nothing(copies: Copies | None, copy: ReplicaState, *, disk: DiskState = DISK
 
 
 def test_servers_that_start_together_wait_for_each_other():
-    complete = ReplicaState(epoch=5, copied=True)
+    complete = ReplicaState(epoch=5, was_secondary=True)
     assert nothing(COPIES, complete, settled=False)
     assert nothing(COPIES, complete, alive={OTHER: "a:1"})
     taken = step(COPIES, complete)
@@ -52,12 +52,12 @@ def test_servers_that_start_together_wait_for_each_other():
 
 
 def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_the_guest_restarted():
-    rebooted = ReplicaState(epoch=5, copied=True, intact=False)
+    rebooted = ReplicaState(epoch=5, was_secondary=True, intact=False)
     assert nothing(COPIES, rebooted), "its primary was of release 0.2.0"
     taken = step(msgspec.structs.replace(COPIES, durable=True), rebooted)
     assert (taken.copies.server, taken.takes_over) == (ME, True)
     assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3)
-    assert step(taken.copies, ReplicaState(epoch=5, copied=True)) == Adopt(frozenset(), 6)
+    assert step(taken.copies, ReplicaState(epoch=5, was_secondary=True)) == Adopt(frozenset(), 6)
     not_started = Vm(name="web", spec=SPEC, owner=msgspec.structs.replace(OWNER, phase=Phase.FENCING))
     assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
 
@@ -66,7 +66,7 @@ def test_the_last_primary_reclaims_its_disk_after_a_store_restore():
     again = step(COPIES, ReplicaState(epoch=8))
     assert isinstance(again, Commit)
     assert (again.copies.server, again.copies.epoch) == (ME, 9)
-    assert nothing(msgspec.structs.replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, copied=True)), (
+    assert nothing(msgspec.structs.replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, was_secondary=True)), (
         "it had not"
     )
 
@@ -157,24 +157,24 @@ def test_a_primary_in_trouble_hands_over_only_to_a_healthy_secondary_unless_it_h
 
 
 def test_a_secondary_on_a_failing_disk_leaves_only_a_healthy_primary():
-    copy, peer = ReplicaState(epoch=5, copied=True), {"alive": {OTHER: "a:1"}, "linked": frozenset({OTHER})}
+    copy, peer = ReplicaState(epoch=5, was_secondary=True), {"alive": {OTHER: "a:1"}, "linked": frozenset({OTHER})}
     assert step(COPIES, copy, **peer, failing=frozenset({ME})).copies.complete == (OTHER,)
     assert nothing(COPIES, copy, **peer, failing=frozenset({ME, OTHER}))
     assert step(COPIES, copy, failing=frozenset({ME})).copies.server == ME
 
 
 def test_no_primary_is_replaced_while_the_cluster_shuts_down_or_starts():
-    assert nothing(COPIES, ReplicaState(epoch=5, copied=True), holds=True)
+    assert nothing(COPIES, ReplicaState(epoch=5, was_secondary=True), holds=True)
 
 
 def test_a_surplus_replica_is_deleted_only_while_all_others_are_reachable():
     copies = msgspec.structs.replace(COPIES, replica="s3", holders=("s1", "s2", "s3"))
-    old, both = ReplicaState(epoch=3, copied=True), frozenset({"s1", "s3"})
+    old, both = ReplicaState(epoch=3, was_secondary=True), frozenset({"s1", "s3"})
     assert step(copies, old, linked=both, may_discard=True) == Remove()
     assert nothing(copies, old, linked=both)
     assert nothing(copies, old, linked=frozenset({"s1"}), may_discard=True)
     assert nothing(copies, old, linked=both, may_discard=True, wanted=3)
-    assert nothing(copies, ReplicaState(epoch=9, copied=True), linked=both, may_discard=True), "a restored store"
+    assert nothing(copies, ReplicaState(epoch=9, was_secondary=True), linked=both, may_discard=True), "a restored store"
 
 
 def serving(copies, copy, **view):
@@ -195,7 +195,7 @@ def test_a_primary_waits_out_an_interruption_and_then_reconnects():
 
 
 def test_an_excused_primary_is_not_replaced():
-    assert nothing(COPIES, ReplicaState(epoch=5, copied=True), excused={OTHER})
+    assert nothing(COPIES, ReplicaState(epoch=5, was_secondary=True), excused={OTHER})
 
 
 def test_a_poorly_connected_primary_hands_over_only_to_a_well_connected_secondary():

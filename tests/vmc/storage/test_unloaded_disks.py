@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.records import COPIES, Copies, encode_record
+from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView
-from plasmacloud.vmc.storage.builtin.decisions.steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata

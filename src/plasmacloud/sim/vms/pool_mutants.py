@@ -1,6 +1,6 @@
 """Storage servers with one deliberate bug each. `MUTANTS` pairs each with text from the violation that it causes."""
 
-import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Attach,
@@ -19,127 +19,131 @@ from plasmacloud.vmc.storage.shared.disks import membership
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Remove, Vm
 
 
-def detaches_before_it_commits(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    broken = (Detach(name) for name, mirror in copy.mirrors.items() if mirror.state is MirrorState.BROKEN)
-    return next(broken, None) or next_step(vm, disk, copy, server)
+def detaches_before_it_commits(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    broken = (Detach(name) for name, mirror in replica.mirrors.items() if mirror.state is MirrorState.BROKEN)
+    return next(broken, None) or next_step(vm, disk, replica, server)
 
 
 def serves_before_it_closes_the_incoming_way(
-    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
 ) -> Step | None:
     if vm.copies is not None and vm.copies.server == server.name:
-        copy = msgspec.structs.replace(copy, incoming=frozenset(), copied=False)
-    return next_step(vm, disk, copy, server)
+        replica = replace(replica, incoming=frozenset(), was_secondary=False)
+    return next_step(vm, disk, replica, server)
 
 
-def takes_an_unfinished_copy(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+def takes_an_unfinished_copy(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     if vm.copies is not None and vm.copies.joining and vm.copies.server not in (server.name, *server.alive):
-        vm = msgspec.structs.replace(vm, copies=membership.with_joining_in_sync(vm.copies))
-    return next_step(vm, disk, copy, server)
+        vm = replace(vm, copies=membership.with_joining_in_sync(vm.copies))
+    return next_step(vm, disk, replica, server)
 
 
-def starts_again_without_a_commit(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if vm.copies is not None and vm.copies.server == server.name and not copy.mirrors:
-        vm = msgspec.structs.replace(vm, copies=membership.without(vm.copies, membership.secondaries(vm.copies)))
-        copy = msgspec.structs.replace(copy, shared=False)
-    return next_step(vm, disk, copy, server)
+def starts_again_without_a_commit(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    if vm.copies is not None and vm.copies.server == server.name and not replica.mirrors:
+        vm = replace(vm, copies=membership.without(vm.copies, membership.secondaries(vm.copies)))
+        replica = replace(replica, shared=False)
+    return next_step(vm, disk, replica, server)
 
 
-def commits_before_the_copy_is_complete(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, _mistaking(copy, MirrorState.COPYING, MirrorState.READY), server)
+def commits_before_the_copy_is_complete(
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
+) -> Step | None:
+    return next_step(vm, disk, _mistaking(replica, MirrorState.COPYING, MirrorState.READY), server)
 
 
 def opens_before_its_secondaries_are_connected(
-    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
 ) -> Step | None:
-    return next_step(vm, disk, _mistaking(copy, MirrorState.CONNECTING, MirrorState.COPYING), server)
+    return next_step(vm, disk, _mistaking(replica, MirrorState.CONNECTING, MirrorState.COPYING), server)
 
 
 def does_not_wait_for_a_secondary_of_the_last_term(
-    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
 ) -> Step | None:
-    step = next_step(vm, disk, copy, server)
-    return msgspec.structs.replace(step, in_sync=False) if isinstance(step, Attach) else step
+    step = next_step(vm, disk, replica, server)
+    return replace(step, in_sync=False) if isinstance(step, Attach) else step
 
 
-def does_not_note_that_it_may_be_replaced(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    if any(mirror.state is MirrorState.READY for mirror in copy.mirrors.values()):
-        copy = msgspec.structs.replace(copy, shared=True)
-    return next_step(vm, disk, copy, server)
+def does_not_note_that_it_may_be_replaced(
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
+) -> Step | None:
+    if any(mirror.state is MirrorState.READY for mirror in replica.mirrors.values()):
+        replica = replace(replica, shared=True)
+    return next_step(vm, disk, replica, server)
 
 
-def relies_on_a_copy_after_a_power_cut(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, msgspec.structs.replace(copy, intact=True), server)
+def relies_on_a_copy_after_a_power_cut(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, replace(replica, intact=True), server)
 
 
-def trusts_a_failed_disk(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, msgspec.structs.replace(copy, failed=copy.failed and not copy.copied), server)
+def trusts_a_failed_disk(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, replace(replica, failed=replica.failed and not replica.was_secondary), server)
 
 
-def stays_on_a_hung_disk(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, msgspec.structs.replace(copy, ailing=False), server)
+def stays_on_a_hung_disk(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, replace(replica, ailing=False), server)
 
 
-def resyncs_in_place(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    step = next_step(vm, disk, copy, server)
-    return msgspec.structs.replace(step, keep_usable=False) if isinstance(step, OpenIncoming) else step
+def resyncs_in_place(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, replica, server)
+    return replace(step, keep_usable=False) if isinstance(step, OpenIncoming) else step
 
 
-def deletes_a_replica_that_was_dropped(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+def deletes_a_replica_that_was_dropped(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     is_dropped = vm.copies is not None and server.name not in (vm.copies.server, *membership.secondaries(vm.copies))
-    return next_step(vm, disk, copy, server) or (Remove() if is_dropped and disk.exists else None)
+    return next_step(vm, disk, replica, server) or (Remove() if is_dropped and disk.exists else None)
 
 
-def takes_over_with_an_old_owner(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    step = next_step(vm, disk, copy, server)
+def takes_over_with_an_old_owner(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, replica, server)
     return Commit(step.copies) if isinstance(step, Commit) else step
 
 
-def trusts_a_restored_record(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(
-        vm, disk, msgspec.structs.replace(copy, history=()), msgspec.structs.replace(server, incarnation="")
-    )
+def trusts_a_restored_record(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, replace(replica, history=()), replace(server, incarnation=""))
 
 
 def acknowledges_before_it_saves_its_history(
-    vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
 ) -> Step | None:
-    step = trusts_a_restored_record(vm, disk, copy, server)
-    return step if isinstance(step, Detach) else next_step(vm, disk, copy, server)
+    step = trusts_a_restored_record(vm, disk, replica, server)
+    return step if isinstance(step, Detach) else next_step(vm, disk, replica, server)
 
 
-def compares_only_epochs(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    step = next_step(vm, disk, copy, server)
+def compares_only_epochs(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, replica, server)
     is_diverged = isinstance(step, Commit) and server.name in step.copies.diverged
-    if is_diverged and vm.copies is not None and copy.history[-1][1] <= vm.copies.epoch:
-        return trusts_a_restored_record(vm, disk, copy, server)
+    if is_diverged and vm.copies is not None and replica.history[-1][1] <= vm.copies.epoch:
+        return trusts_a_restored_record(vm, disk, replica, server)
     return step
 
 
-def does_not_wait_after_a_restore(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, copy, msgspec.structs.replace(server, awaits_peers=False))
+def does_not_wait_after_a_restore(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    return next_step(vm, disk, replica, replace(server, awaits_peers=False))
 
 
-def reconnects_under_its_guest(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
-    step = next_step(vm, disk, copy, server)
+def reconnects_under_its_guest(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    step = next_step(vm, disk, replica, server)
     return StepDown(frozenset()) if isinstance(step, StepDown) and step.reconnects else step
 
 
-def opens_during_an_interruption(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+def opens_during_an_interruption(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     if server.interrupted:
-        copy = _mistaking(copy, MirrorState.BROKEN, MirrorState.COPYING)
-    return next_step(vm, disk, copy, server)
+        replica = _mistaking(replica, MirrorState.BROKEN, MirrorState.COPYING)
+    return next_step(vm, disk, replica, server)
 
 
-def yields_to_an_unfinished_copy(vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+def yields_to_an_unfinished_copy(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     if server.poorly_connected and vm.copies is not None and vm.copies.joining:
-        vm = msgspec.structs.replace(vm, copies=membership.with_joining_in_sync(vm.copies))
-    return next_step(vm, disk, copy, server)
+        vm = replace(vm, copies=membership.with_joining_in_sync(vm.copies))
+    return next_step(vm, disk, replica, server)
 
 
-def _mistaking(copy: ReplicaState, real: MirrorState, taken_for: MirrorState) -> ReplicaState:
-    mirrors = {name: MirrorView(it.epoch, taken_for) if it.state is real else it for name, it in copy.mirrors.items()}
-    return msgspec.structs.replace(copy, mirrors=mirrors)
+def _mistaking(replica: ReplicaState, real: MirrorState, taken_for: MirrorState) -> ReplicaState:
+    mirrors = {
+        name: MirrorView(it.epoch, taken_for) if it.state is real else it for name, it in replica.mirrors.items()
+    }
+    return replace(replica, mirrors=mirrors)
 
 
 MUTANTS = [

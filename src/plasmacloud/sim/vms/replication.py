@@ -292,7 +292,7 @@ def _decided(
         sizes={ROOT: 1} if server.exists else {},
         incoming=server.incoming,
         epoch=server.epoch,
-        copied=server.copied,
+        was_secondary=server.copied,
         intact=server.intact,
         failed=server.failed,
         ailing=server.ailing,

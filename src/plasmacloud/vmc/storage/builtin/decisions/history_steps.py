@@ -29,48 +29,48 @@ from plasmacloud.vmc.storage.shared.disks import membership
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Open, Vm, Write, report_problem
 
 
-def with_history(step: Step | None, vm: Vm, disk: DiskState, copy: ReplicaState, server: PoolView) -> Step | None:
+def with_history(step: Step | None, vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     """Return ``step`` with the history that it needs, or the step that has to precede it."""
     copies = vm.copies
     if isinstance(step, Commit) and copies is None and vm.spec is not None:
         return replace(step, copies=replace(step.copies, store_id=server.store_id, since_ns=vm.spec.created_ns))
     if copies is None or copies.deleted or vm.owner is None:
         return step
-    in_use = bool(vm.owner.host or copy.task)
+    in_use = bool(vm.owner.host or replica.task)
     if isinstance(step, Commit):
         after = replace(step.copies, store_id=server.store_id) if server.name in copies.complete else step.copies
         after = replace(after, history=copies.known_history)  # Later epochs must not count as untracked.
-        if after.server == server.name and not after.deleted and is_usable(after, disk, copy):
+        if after.server == server.name and not after.deleted and is_usable(after, disk, replica):
             after = _advanced(copies, after, server, in_use=in_use or bool(disk.open))
         return replace(step, copies=after)
-    if copies.forced or not is_usable(copies, disk, copy):
+    if copies.forced or not is_usable(copies, disk, replica):
         return step
     is_tracked = copies.known_history[-1][0] != UNTRACKED
     # After a restore, a replica waits for the peers in its saved record, so a new peer is saved before its resync.
-    knows_peers = membership.members(copies) <= membership.members(copy.record)
-    is_saved = not is_tracked or (copies.history == copy.history and knows_peers)
+    knows_peers = membership.members(copies) <= membership.members(replica.record)
+    is_saved = not is_tracked or (copies.history == replica.history and knows_peers)
     if isinstance(step, Adopt):
         return step if is_saved else replace(step, record=copies)
     if copies.server != server.name:
-        is_linked = server.name in copies.synced and copies.link_epoch(server.name) in copy.incoming
-        return SaveHistory(copies) if step is None and is_linked and not (is_saved or copy.pausing) else step
-    allows_writes = _allows_writes(step, disk, copy)
-    if copy.copied or not (allows_writes or step is None or isinstance(step, Attach)):
+        is_linked = server.name in copies.synced and copies.link_epoch(server.name) in replica.incoming
+        return SaveHistory(copies) if step is None and is_linked and not (is_saved or replica.pausing) else step
+    allows_writes = _allows_writes(step, disk, replica)
+    if replica.was_secondary or not (allows_writes or step is None or isinstance(step, Attach)):
         return step
     mark = _current_mark(copies, server)
     if (allows_writes or (disk.open and in_use) or not is_tracked) and copies.history[-1:] != (mark,):
         return Commit(replace(copies, history=extended(copies.known_history, mark), store_id=server.store_id))
     if is_saved:
         return step
-    if copy.pausing:
+    if replica.pausing:
         return report_problem(vm, "the pool cannot write the disk's metadata") if isinstance(step, Open) else None
     return SaveHistory(copies)
 
 
-def _allows_writes(step: Step | None, disk: DiskState, copy: ReplicaState) -> bool:
+def _allows_writes(step: Step | None, disk: DiskState, replica: ReplicaState) -> bool:
     """Return whether the step lets the disk be written with other replicas or other volumes than before."""
     if isinstance(step, Detach):
-        return bool(disk.open or copy.task)
+        return bool(disk.open or replica.task)
     return isinstance(step, Open | VolumeStep) or (isinstance(step, Write) and bool(step.export.name))
 
 

@@ -45,7 +45,7 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The epochs whose export for the primary's writes is open."""
     epoch: int = 0
     """The last epoch in which this replica was opened as a secondary or took over, from the metadata."""
-    copied: bool = False
+    was_secondary: bool = False
     """Whether it was opened as a secondary in that epoch, so that it may hold unsynced writes."""
     intact: bool = True
     """Whether this machine has stayed up since then. A reboot would have lost unflushed writes."""
@@ -72,6 +72,10 @@ class ReplicaState(msgspec.Struct, frozen=True, kw_only=True):
     """The record from which that history was saved, which describes the local volumes."""
     suspect: bool = False
     """Acknowledged writes may be missing, whatever the history says. See `DiskMetadata.suspect`."""
+
+    def mirrors_in(self, state: MirrorState) -> set[str]:
+        """Return the secondaries whose mirror has this state."""
+        return {name for name, mirror in self.mirrors.items() if mirror.state is state}
 
 
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):

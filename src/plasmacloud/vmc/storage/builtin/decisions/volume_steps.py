@@ -6,13 +6,13 @@ it. A primary that takes over earlier starts again. Only `Volume.deleted` delete
 A rollback is recorded before its first write, so that whichever replica is used next finishes it before a guest starts.
 """
 
-import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.vmc.model.devices import CD_PREFIX
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, PoolView, ReplicaState, Step
+from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, ReplicaState, Step
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 from plasmacloud.vmc.storage.shared.disks.volume_changes import (
     AmendSpec,
@@ -29,38 +29,38 @@ def recorded_sizes(copies: Copies) -> dict[str, int]:
     return {ROOT: copies.size_bytes, **copies.volumes}
 
 
-def is_usable(copies: Copies | None, disk: DiskState, copy: ReplicaState) -> bool:
+def is_usable(copies: Copies | None, disk: DiskState, replica: ReplicaState) -> bool:
     """Return whether the replica is a whole disk with the record's volumes. No other may be the source of a resync."""
-    if not disk.exists or copy.partial or copy.suspect:
+    if not disk.exists or replica.partial or replica.suspect:
         return False
     if copies is None:
         return True
-    if copy.sizes.get(ROOT, copies.size_bytes) < copies.size_bytes:
+    if replica.sizes.get(ROOT, copies.size_bytes) < copies.size_bytes:
         return False
-    return all(copy.sizes.get(name, -1) >= size for name, size in copies.volumes.items())
+    return all(replica.sizes.get(name, -1) >= size for name, size in copies.volumes.items())
 
 
-def with_volumes_of(copy: ReplicaState, copies: Copies, spec: VmSpec | None) -> Copies:
+def with_volumes_of(replica: ReplicaState, copies: Copies, spec: VmSpec | None) -> Copies:
     """Return a restored record with the volumes and rollbacks of a replica that is newer than the record and the spec.
 
     The spec's entry for a name, which may be a deletion, was meant for the volume whose ID the restored record has.
     """
-    own = copy.record or msgspec.structs.replace(  # Without its own record, assume that each request was carried out.
+    own = replica.record or replace(  # Without its own record, assume that each request was carried out.
         copies,
-        volumes={name: size for name, size in copy.sizes.items() if name != ROOT},
+        volumes={name: size for name, size in replica.sizes.items() if name != ROOT},
         volume_ids={},
         restored=(spec.rollback if spec else "") or copies.restored,
         restoring="",
     )
-    volumes = {name: size for name, size in copy.sizes.items() if name in own.volumes}
+    volumes = {name: size for name, size in replica.sizes.items() if name in own.volumes}
     same = {name for name in copies.volumes if own.volume_ids.get(name, "") == copies.volume_ids.get(name)}
     described = same.intersection(volume.name for volume in spec.volumes) if spec else set()
     added = {name for name in volumes if name not in described or name in copies.recovered}
     deleted = {*copies.volumes, *copies.recovered} - own.volumes.keys()
-    return msgspec.structs.replace(
+    return replace(
         copies,
         since_ns=own.since_ns,
-        size_bytes=copy.sizes[ROOT],
+        size_bytes=replica.sizes[ROOT],
         volumes=volumes,
         volume_ids=own.volume_ids,
         recovered=tuple(sorted(added | deleted)),
@@ -69,12 +69,12 @@ def with_volumes_of(copy: ReplicaState, copies: Copies, spec: VmSpec | None) -> 
     )
 
 
-def with_volumes_left_on(copy: ReplicaState, copies: Copies) -> Copies:
+def with_volumes_left_on(replica: ReplicaState, copies: Copies) -> Copies:
     """Return the record with only those of its volumes that an outdated replica has. The others are created again."""
-    own = copy.record or copies
+    own = replica.record or copies
     same = {name for name in own.volumes if copies.volume_ids.get(name) in (None, own.volume_ids.get(name))}
-    volumes = {name: size for name, size in copy.sizes.items() if name in copies.volumes and name in same}
-    return msgspec.structs.replace(copies, size_bytes=copy.sizes[ROOT], volumes=volumes, restoring=own.restoring)
+    volumes = {name: size for name, size in replica.sizes.items() if name in copies.volumes and name in same}
+    return replace(copies, size_bytes=replica.sizes[ROOT], volumes=volumes, restoring=own.restoring)
 
 
 def needs_rollback(spec: VmSpec | None, copies: Copies) -> bool:
@@ -92,48 +92,46 @@ def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
     for name in sorted(copies.volumes.keys() & copies.recovered):
         if name not in volumes or volumes[name].deleted:
             volumes[name] = Volume(name=name, size_bytes=copies.volumes[name], deleted=name.startswith(CD_PREFIX))
-    amended = msgspec.structs.replace(spec, volumes=tuple(volumes.values()))
+    amended = replace(spec, volumes=tuple(volumes.values()))
     amended = after_deletion_of(amended, set(copies.recovered) - copies.volumes.keys())
-    return AmendSpec(amended) if amended != spec else Commit(msgspec.structs.replace(copies, recovered=()))
+    return AmendSpec(amended) if amended != spec else Commit(replace(copies, recovered=()))
 
 
-def is_unfinished(spec: VmSpec | None, copies: Copies, copy: ReplicaState) -> bool:
+def is_unfinished(spec: VmSpec | None, copies: Copies, replica: ReplicaState) -> bool:
     """Return whether a guest that starts now would miss a volume or a rollback that is about to be ready."""
-    return bool(copy.task or copy.made - copies.volumes.keys()) or needs_rollback(spec, copies)
+    return bool(replica.task or replica.made - copies.volumes.keys()) or needs_rollback(spec, copies)
 
 
-def next_volume_step(
-    spec: VmSpec | None, copies: Copies, copy: ReplicaState, server: PoolView, *, guest_has_run: bool
-) -> Step | None:
+def next_volume_step(spec: VmSpec | None, copies: Copies, replica: ReplicaState, *, guest_has_run: bool) -> Step | None:
     """Return the next step. ``guest_has_run`` says that the VM's current generation may have used the disk."""
-    if spec is None or copy.task:
+    if spec is None or replica.task:
         return None
     if copies.recovered:
         return _list_recovered(spec, copies)
     gone = {volume.name for volume in spec.volumes if volume.deleted} - {ROOT}
-    settled = all(name in copy.mirrors and copy.mirrors[name].state is MirrorState.READY for name in copies.synced)
+    settled = replica.mirrors_in(MirrorState.READY).issuperset(copies.synced)
     sizes = recorded_sizes(copies)
     if settled:
-        sizes |= {name: copy.sizes[name] for name in copy.sizes.keys() & {*sizes, *copy.made}}
+        sizes |= {name: replica.sizes[name] for name in replica.sizes.keys() & {*sizes, *replica.made}}
     sizes = {name: size for name, size in sizes.items() if name not in gone}
     if sizes != recorded_sizes(copies):
-        return Commit(msgspec.structs.replace(copies, size_bytes=sizes.pop(ROOT), volumes=sizes))
+        return Commit(replace(copies, size_bytes=sizes.pop(ROOT), volumes=sizes))
     rollback = _wanted_rollback(spec, copies)
-    if rollback and copy.restored == rollback:
+    if rollback and replica.restored == rollback:
         restored = max(rollback, copies.restored, key=rollback_number)
-        return Commit(msgspec.structs.replace(copies, restored=restored, restoring=""))
-    if not copy.task_may_retry:
+        return Commit(replace(copies, restored=restored, restoring=""))
+    if not replica.task_may_retry:
         return None
     if rollback and not guest_has_run:
         is_recorded = copies.restoring == rollback
-        return Restore(rollback) if is_recorded else Commit(msgspec.structs.replace(copies, restoring=rollback))
-    for name in sorted(gone & copy.sizes.keys()):
+        return Restore(rollback) if is_recorded else Commit(replace(copies, restoring=rollback))
+    for name in sorted(gone & replica.sizes.keys()):
         return RemoveVolume(name)
     wanted = {volume.name: volume for volume in spec.volumes if volume.name not in {ROOT, *gone}}
     for name, size_bytes in ({ROOT: spec.disk_bytes} | {name: it.size_bytes for name, it in wanted.items()}).items():
-        if name in sizes and size_bytes > copy.sizes[name]:
+        if name in sizes and size_bytes > replica.sizes[name]:
             return Grow(name, size_bytes)
     for name, volume in wanted.items():
-        if name not in sizes and name not in copy.made:
+        if name not in sizes and name not in replica.made:
             return MakeVolume(name, volume.image, volume.size_bytes)
     return None

@@ -212,7 +212,7 @@ class Disk:
         """
         refusal = PlasmaError(f"the disk {self.name} is not served by this server now", hint="try again")
         term, state = await self.pool.term_of(self.name), self.replica_state()
-        if term is None or state.copied or state.suspect or state.task or ROOT not in state.sizes:
+        if term is None or state.was_secondary or state.suspect or state.task or ROOT not in state.sizes:
             raise refusal
         try:
             await self._files.note()

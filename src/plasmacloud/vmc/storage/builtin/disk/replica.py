@@ -78,7 +78,7 @@ class Replica:
             has_unavailable_volumes=bool(self.files.unavailable),
             incoming=frozenset(self._incoming),
             epoch=notes.epoch,
-            copied=notes.copied,
+            was_secondary=notes.copied,
             intact=notes.boot_id in ("", boot_id()),
             failed=self._failed,
             partial=notes.partial,

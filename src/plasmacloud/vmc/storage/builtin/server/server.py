@@ -41,8 +41,9 @@ from plasmacloud.vmc.model.records import (
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
-from plasmacloud.vmc.storage.builtin.decisions.steps import hand_over_unloaded, is_surplus, next_step
+from plasmacloud.vmc.storage.builtin.decisions.steps import is_surplus, next_step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool

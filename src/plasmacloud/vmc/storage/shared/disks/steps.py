@@ -47,6 +47,16 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         """The name of the VM's disk, or None if it has none."""
         return disk_name(self.original_name or self.name, self.uuid) if self.uuid else None
 
+    @property
+    def published_generation(self) -> int:
+        """The generation below which the export record proves a fence."""
+        return self.export.generation if self.export is not None and self.export.uuid == self.uuid else 0
+
+    @property
+    def may_be_removed(self) -> bool:
+        """Whether the VM is deleted, and no host runs it."""
+        return self.spec is not None and self.spec.deleted and self.owner is not None and not self.owner.host
+
     def export_name(self, generation: int) -> str:
         return export_name(self.original_name or self.name, self.uuid, generation)
 

@@ -1,0 +1,350 @@
+"""The steps of a replica that the record names as the primary. These are pure functions; see `steps` and `phases`."""
+
+from msgspec.structs import replace
+
+from plasmacloud.vmc.model.records import Copies, Export, Phase, VmSpec
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.builtin.decisions.phases import Health, Role, Situation
+from plasmacloud.vmc.storage.builtin.decisions.state import (
+    Adopt,
+    Attach,
+    CloseIncoming,
+    Commit,
+    Detach,
+    MirrorState,
+    PoolView,
+    ReplicaState,
+    Share,
+    Step,
+    StepDown,
+)
+from plasmacloud.vmc.storage.builtin.decisions.volume_steps import (
+    is_unfinished,
+    next_volume_step,
+    recorded_sizes,
+    with_volumes_left_on,
+    with_volumes_of,
+)
+from plasmacloud.vmc.storage.shared.disks import membership, steps
+from plasmacloud.vmc.storage.shared.disks.steps import Close, Note, Remove, Vm
+
+
+def serve(now: Situation) -> Step | None:
+    """Continue with the export only once each in-sync secondary has a working mirror, or is about to get one."""
+    copies, replica, server = now.copies, now.replica, now.server
+    if _awaits_secondaries(now):
+        return None
+    if step := _yield_to_better_connected(copies, replica, server) or _begin_term(now) or _settle_mirrors(now):
+        return step
+    if broken := replica.mirrors_in(MirrorState.BROKEN):
+        # No export may open now: a mirror that broke before it had linked a volume would not hold that volume's writes.
+        return None if broken & server.interrupted else StepDown(now.disk.open, reconnects=True)
+    if now.disk.exists and now.vm.published_generation > now.disk.generation:
+        return Note(now.vm.published_generation)  # The previous primary has fenced all lower generations.
+    return _export(now, _move(copies, replica, server))
+
+
+def yield_or_serve(now: Situation) -> Step | None:
+    return _hand_over(now) or serve(now)
+
+
+def yield_or_report(now: Situation) -> Step | None:
+    """Without a secondary, a running guest keeps its remaining volumes, unless they have gone back in time."""
+    if handover := _hand_over(now):
+        return handover
+    if now.disk.open:
+        return StepDown(now.disk.open) if now.replica.suspect else serve(now)
+    return _report_partial_loss(now)
+
+
+def take_over(now: Situation) -> Step | None:
+    """After a reboot, restart the guest. One that is still being fenced has written nothing, or has flushed."""
+    if not now.has_flushed_writes:
+        return decline(now)
+    export, replica = now.vm.export, now.replica
+    fenced = export.generation if export is not None and export.name else 0
+    lost = 0 if replica.intact or now.owner.phase is Phase.FENCING else now.owner.generation
+    return _hand_over(now) or (None if replica.pausing else Adopt(replica.incoming, now.copies.epoch, fenced, lost))
+
+
+def decline(now: Situation) -> Step | None:
+    """The disk has not been opened here yet, so the other secondaries and the old primary still have everything."""
+    if handover := _hand_over(now):
+        return handover
+    if now.copies.before:
+        back = membership.in_new_term(now.copies, now.copies.before, now.copies.synced)
+        return Commit(replace(back, before=""), takes_over=True)
+    if ROOT in now.replica.sizes and not now.replica.partial:
+        return _report_partial_loss(now)
+    return _report_total_loss(now, f"the replica on {now.server.name} has lost data;")
+
+
+def accept_promotion(now: Situation) -> Step | None:
+    """The guest has seen newer data than this replica has, so it must restart."""
+    copies, replica = now.copies, now.replica
+    if replica.partial or not now.disk.exists:
+        return _report_total_loss(now, f"the replica on {now.server.name} is incomplete;")
+    if now.disk.open or replica.mirrors:
+        return StepDown(now.disk.open)
+    if replica.was_secondary or replica.suspect or replica.epoch != copies.epoch:
+        return None if replica.pausing else Adopt(replica.incoming, copies.epoch, 0, now.owner.generation, forced=True)
+    is_newer = now.server.name in copies.diverged
+    accepted = with_volumes_of(replica, copies, now.vm.spec) if is_newer else with_volumes_left_on(replica, copies)
+    return Commit(replace(accepted, forced=False))
+
+
+def delete(now: Situation) -> Step | None:
+    return CloseIncoming(now.replica.incoming) if now.replica.incoming else serve(now)
+
+
+def await_real_primary(now: Situation) -> Step | None:
+    problem = f"the replica on {now.server.name} may be outdated; start the other servers, or run: {_promote(now)}"
+    return _report_loss(now, problem) if now.server.incarnation else None
+
+
+def _export(now: Situation, move: Commit | None) -> Step | None:
+    """Fence, create or delete the disk, none of which waits for a secondary. Only `_admit_guest` opens it."""
+    copies, has_root = now.copies, ROOT in now.replica.sizes
+    match step := _export_step(now, hands_over=move is not None and move.takes_over):
+        case Remove() | steps.Write(Export(disk_removed=True)) if not copies.deleted:
+            return Commit(membership.deleted(copies))  # The other replicas wait for this, even without local files.
+        case steps.Make() if copies.size_bytes:
+            # The disk has existed. A new one would be blank, and its resync would overwrite the secondary replica too.
+            missing = f"the disk's file is missing on {now.server.name}; put it back, or"
+            return _report_partial_loss(now) if has_root else _report_total_loss(now, missing)
+        case Close(generations) if now.replica.mirrors:
+            return Close(generations)  # The mirrors continue, so the files stay open.
+        case None | steps.Open() if now.disk.exists and not copies.deleted:
+            return _admit_guest(now, step, move)
+    return step
+
+
+def _export_step(now: Situation, *, hands_over: bool) -> Step | None:
+    server, published = now.server, now.vm.export
+    return steps.next_step(
+        now.vm,
+        now.disk,
+        pool=server.pool,
+        address=server.address,
+        tls=server.tls,
+        moving=hands_over and (not server.guest_is_idle or (published is not None and published.moving)),
+        volumes=recorded_sizes(now.copies) | {ROOT: now.copies.size_bytes or now.replica.sizes.get(ROOT, 0)},
+        volume_problem=now.replica.task_problem,
+    )
+
+
+def _admit_guest(now: Situation, opening: Step | None, move: Commit | None) -> Step | None:
+    """Connect the mirrors, prepare the volumes, and open the export. Moves and resyncs come last.
+
+    A generation that lost writes has been ended by now, so a resync cannot take them from under its guest.
+    """
+    copies, replica, server = now.copies, now.replica, now.server
+    for name in membership.secondaries(copies):
+        if name not in replica.mirrors:
+            return Attach(copies.link_epoch(name), name, server.alive[name], name in copies.synced)
+    if replica.mirrors_in(MirrorState.CONNECTING).intersection(copies.synced):
+        return None
+    spec, has_run = _live_spec(now.vm), _guest_has_run(now)
+    if volume_step := next_volume_step(spec, copies, replica, guest_has_run=has_run):
+        return volume_step
+    if opening is not None:
+        return opening if has_run or not is_unfinished(spec, copies, replica) else _report_progress(now)
+    if move is not None and (server.guest_is_idle or not move.takes_over):
+        return move
+    return _replicate(copies, replica, server)
+
+
+def _live_spec(vm: Vm) -> VmSpec | None:
+    return vm.spec if vm.spec is not None and vm.spec.uuid == vm.uuid and not vm.spec.deleted else None
+
+
+def _guest_has_run(now: Situation) -> bool:
+    return bool(now.disk.open or (now.owner.host and now.owner.phase is not Phase.FENCING and not now.copies.restoring))
+
+
+def _awaits_secondaries(now: Situation) -> bool:
+    """Return whether an unexported disk waits for in-sync secondaries that may be starting together with this server.
+
+    Once dropped, they could neither take over nor repair damage on this server: a resync would overwrite them.
+    """
+    if now.disk.open or now.server.linked.issuperset(now.copies.synced):
+        return False
+    return (now.server.starting and now.replica.term != now.copies.term) or (now.server.holds and not now.owner.host)
+
+
+def _report_progress(now: Situation) -> Step | None:
+    status = now.replica.task or now.replica.task_problem or "replicating the volumes"
+    if rollback_fails := bool(now.copies.restoring and now.replica.task_problem):
+        status += f"; to cancel the rollback, which may be partly done: {_promote(now)}"
+    return steps.report_problem(now.vm, status, rollback_fails=rollback_fails)
+
+
+def _report_partial_loss(now: Situation) -> Step | None:
+    if now.replica.suspect:
+        problem = f"the replica on {now.server.name} is an older copy, or its metadata is unreadable;"
+    elif now.replica.failed:
+        problem = f"the replica on {now.server.name} has lost data;"
+    else:
+        problem = f"a volume's file is missing or truncated on {now.server.name}; put it back,"
+    return _report_loss(now, f"{problem} restore a backup, or continue with what is left: {_promote(now)}")
+
+
+def _report_total_loss(now: Situation, problem: str) -> Step | None:
+    command = f"plasma pool promote {now.vm.name} --accept-data-loss"
+    return _report_loss(now, f"{problem} restore a backup, or continue from an older replica: {command}")
+
+
+def _report_loss(now: Situation, problem: str) -> Step | None:
+    """Tell the user that the disk cannot be served. Its VM can still be deleted."""
+    if now.vm.may_be_removed:
+        return Commit(membership.deleted(now.copies))
+    return steps.report_problem(now.vm, problem, data_missing=True)
+
+
+def _promote(now: Situation) -> str:
+    return f"plasma pool promote {now.vm.name} --server {now.server.name} --accept-data-loss"
+
+
+def _hand_over(now: Situation) -> Commit | None:
+    """Hand an ailing replica's role to a healthy in-sync secondary, and that of a worse one to any."""
+    if now.health is Health.HEALTHY:
+        return None
+    copies, server = now.copies, now.server
+    working = server.linked - server.failing - now.replica.mirrors_in(MirrorState.BROKEN)
+    healthy = [name for name in copies.synced if name in working]
+    for name in _best_first(healthy if healthy or now.health is Health.AILING else list(copies.synced), server):
+        handed = membership.handed_to(copies, name)
+        return Commit(replace(handed, before=copies.before) if now.role is Role.SUCCESSOR else handed, takes_over=True)
+    return None
+
+
+def hand_over_unloaded(copies: Copies, server: PoolView) -> Commit | None:
+    """Give up a primary replica that cannot be loaded, as its secondary would enforce if this server were down.
+
+    Nothing is known about the local files, so the record of a restored store is left to the other replicas.
+    """
+    is_restored = copies.awaited or copies.store_id not in (0, server.store_id)
+    if copies.server != server.name or is_restored or server.holds:
+        return None
+    pinned = replace(copies, history=copies.known_history)
+    healthy = [name for name in copies.synced if name in server.alive and name not in server.failing]
+    return Commit(membership.handed_to(pinned, healthy[0]), takes_over=True) if healthy else None
+
+
+def _yield_to_better_connected(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
+    """Hand the disk to an in-sync secondary if the network is at fault on this side.
+
+    The mirror may be broken: its secondary has every acknowledged write for as long as the record calls it in sync.
+    """
+    if server.name in server.poorly_connected:
+        better = server.well_connected
+    elif server.host_reaches.get(server.name) is False:
+        better = frozenset(name for name, reaches in server.host_reaches.items() if reaches) - server.poorly_connected
+    else:
+        return None
+    if replica.term != copies.term or server.holds:
+        return None
+    broken = replica.mirrors_in(MirrorState.BROKEN)
+    unfit = server.failing | (server.linked & broken) - server.reconnectable  # The network is not their problem.
+    for name in sorted(copies.synced, key=lambda name: not server.host_reaches.get(name, True)):
+        if name in better and name in server.alive and name not in unfit:
+            return Commit(membership.handed_to(copies, name), takes_over=True)
+    return None
+
+
+def _begin_term(now: Situation) -> Commit | None:
+    """Commit a term after a takeover or a restart, unless no other server can have become the primary."""
+    copies, replica = now.copies, now.replica
+    if replica.term == copies.term or copies.deleted or not (replica.shared or copies.replica):
+        return None
+    # In any other case the record may be from a restored store, and call a secondary in sync that is not.
+    has_been_silent = replica.shared and not now.disk.open and not replica.mirrors
+    return Commit(membership.in_new_term(copies, now.server.name, copies.synced if has_been_silent else ()))
+
+
+def _settle_mirrors(now: Situation) -> Step | None:
+    """Drop the secondaries that have no working mirror and will get none, and then remove the mirrors of those."""
+    copies, replica, server = now.copies, now.replica, now.server
+    epochs = {name: copies.link_epoch(name) for name in membership.secondaries(copies)}
+
+    def is_kept(name: str) -> bool:
+        mirror = replica.mirrors.get(name)
+        if mirror is not None and mirror.epoch == epochs[name]:
+            may_reconnect = name in server.reconnectable and not replica.task
+            may_recover = name in copies.synced and (name in server.interrupted or may_reconnect)
+            return mirror.state is not MirrorState.BROKEN or may_recover
+        return name in server.alive and replica.fresh.get(name) == epochs[name]
+
+    if lost := [name for name in epochs if not is_kept(name)]:
+        return Commit(membership.without(copies, lost))
+    return next((Detach(name) for name, mirror in replica.mirrors.items() if mirror.epoch != epochs.get(name)), None)
+
+
+def _replicate(copies: Copies, replica: ReplicaState, server: PoolView) -> Step | None:
+    """Return the next step towards the wanted number of replicas, for a disk that is already exported."""
+    if copies.joining:
+        if replica.mirrors[copies.joining].state is not MirrorState.READY:
+            return _overtake_full_copy(copies, replica, server)
+        return Commit(membership.with_joining_in_sync(copies)) if replica.shared else Share(shared=True)
+    if len(copies.complete) < server.wanted and (step := _add_best(copies, replica, server)):
+        return step
+    if copies.before:
+        return Commit(replace(copies, before=""))
+    return Share(shared=False) if replica.shared and not copies.synced and not replica.pausing else None
+
+
+def _add_best(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
+    """Begin a resync for a disk that lacks a replica. A full copy is the last resort."""
+    may_rebuild = len({*copies.complete, *server.expected}) < server.wanted
+    for name in sorted(server.order, key=lambda name: (name not in server.outdated, name in server.poorly_connected)):
+        if name not in copies.complete and (may_rebuild or name in server.outdated | server.expected):
+            if name in server.unprobed:
+                return None  # Otherwise the fastest probe would decide the placement.
+            if step := _add(name, copies, replica, server):
+                return step
+    return None
+
+
+def _overtake_full_copy(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
+    """Abandon a full copy in favour of a replica that has returned, because that restores redundancy sooner."""
+    if len(copies.complete) < server.wanted and copies.joining not in server.outdated:
+        for name in _best_first(sorted(server.outdated - server.poorly_connected), server):
+            # The new resync takes the place of the old one, so the limit on their number does not apply.
+            if step := _add(name, copies, replica, replace(server, copying=False)):
+                return step
+    return None
+
+
+def _add(name: str, copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
+    """Return the commit that begins a resync to a server, or None if that server cannot join now."""
+    is_free = name in server.linked - server.failing - replica.avoided and name not in copies.complete
+    if not is_free or name in copies.diverged or server.copying:
+        return None
+    if server.holds and name not in copies.holders:
+        return None
+    base = copies if replica.term == copies.term else membership.in_new_term(copies, server.name, ())
+    size_bytes = copies.size_bytes if copies.synced else replica.sizes.get(ROOT, copies.size_bytes)
+    return Commit(replace(membership.with_joining(base, name), size_bytes=size_bytes, before=""))
+
+
+def _move(copies: Copies, replica: ReplicaState, server: PoolView) -> Commit | None:
+    """Return the next step towards the best servers: add them, hand over to the first, and drop the others."""
+    best = server.order[: server.wanted]
+    ready = replica.mirrors_in(MirrorState.READY)
+    if not (server.may_move and best) or copies.joining or replica.task or not set(copies.synced) <= ready:
+        return None
+    if missing := [name for name in best if name not in copies.complete]:
+        return _add(missing[0], copies, replica, server)
+    if surplus := [name for name in copies.synced if name not in best]:
+        return Commit(membership.without(copies, surplus))
+    for name in best:
+        if name == server.name:
+            break
+        is_reachable = name in server.linked - server.poorly_connected and server.host_reaches.get(name, True)
+        if name in copies.synced and is_reachable and name not in server.failing:
+            return Commit(membership.handed_to(copies, name), takes_over=True)
+    return None
+
+
+def _best_first(names: list[str], server: PoolView) -> list[str]:
+    return sorted(names, key=lambda name: (*server.order, name).index(name))
