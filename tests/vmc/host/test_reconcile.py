@@ -3,7 +3,15 @@
 import msgspec
 import pytest
 
-from plasmacloud.vmc.host.agent.reconcile import Step, VmRecords, how_it_ended, plan, shutdown_timeout_s
+from plasmacloud.vmc.host.agent.reconcile import (
+    AgentShutdown,
+    Observations,
+    Step,
+    VmRecords,
+    how_it_ended,
+    plan,
+    shutdown_timeout_s,
+)
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.records import Departure, Export, MigrationTarget, Owner, Phase, Report, RunState, VmSpec
 
@@ -16,11 +24,13 @@ RUNNING = Report(
 )  # fmt: skip
 
 
+def plan_for(wanted: VmRecords, guest: GuestView | None, **observed: object):
+    return plan("h1", "life", wanted, guest, Observations(**observed))
+
+
 def step(owner: Owner | None, guest: GuestView | None, **wanted: object) -> Step:
     given = {"spec": SPEC, "export": EXPORT, **wanted}
-    return plan(
-        "h1", "life", msgspec.convert({}, VmRecords) if owner is None else VmRecords(owner=owner, **given), guest
-    ).step
+    return plan_for(msgspec.convert({}, VmRecords) if owner is None else VmRecords(owner=owner, **given), guest).step
 
 
 def with_phase(phase: Phase) -> Owner:
@@ -108,7 +118,7 @@ def test_a_start_waits_for_the_export_of_its_own_generation() -> None:
 
 
 def test_a_vanished_guest_is_reported_as_crashed() -> None:
-    report = plan("h1", "life", VmRecords(owner=OWNER, spec=SPEC, export=EXPORT), None).report
+    report = plan_for(VmRecords(owner=OWNER, spec=SPEC, export=EXPORT), None).report
     assert report is not None
     assert (report.state, report.status, report.clean) == (RunState.ENDED, "the guest is no longer on its host", False)
 
@@ -127,20 +137,20 @@ def test_an_ended_generation_is_not_started_again() -> None:
 
 def test_reports_follow_the_guest() -> None:
     wanted = VmRecords(owner=OWNER, spec=SPEC, export=EXPORT)
-    assert plan("h1", "life", wanted, GUEST).report == RUNNING
-    blocked = plan("h1", "life", wanted, msgspec.structs.replace(GUEST, state=GuestState.BLOCKED)).report
+    assert plan_for(wanted, GUEST).report == RUNNING
+    blocked = plan_for(wanted, msgspec.structs.replace(GUEST, state=GuestState.BLOCKED)).report
     assert blocked is not None
     assert blocked.state is RunState.BLOCKED
     ended = msgspec.structs.replace(GUEST, state=GuestState.ENDED, exit_code=1)
     said = 'qemu-system-x86_64: -blockdev {"driver":"nbd","server":{"port":"1"}}: no such disk'
-    report = plan("h1", "life", wanted, ended, said).report
+    report = plan_for(wanted, ended, last_log_line=said).report
     assert report is not None
     assert (report.state, report.status, report.clean) == (RunState.ENDED, "exit 1: no such disk", False)
-    assert plan("h1", "life", wanted, msgspec.structs.replace(GUEST, state=GuestState.STARTING)).report is None
+    assert plan_for(wanted, msgspec.structs.replace(GUEST, state=GuestState.STARTING)).report is None
 
 
 def test_a_vm_that_is_stopped_before_its_start_is_reported_as_ended_cleanly() -> None:
-    report = plan("h1", "life", VmRecords(owner=with_phase(Phase.STOPPING)), None).report
+    report = plan_for(VmRecords(owner=with_phase(Phase.STOPPING)), None).report
     assert report is not None
     assert (report.state, report.clean) == (RunState.ENDED, True)
 
@@ -193,9 +203,9 @@ def test_a_guest_blocked_on_its_disk_resumes_only_before_the_transfer_completes(
     ready = MigrationTarget(uuid="u", generation=4, host="h2", address="h2:1")
     assert step(migrating(), blocked, arrival=ready) is Step.RESUME
     wanted = VmRecords(owner=migrating(), spec=SPEC, export=EXPORT, arrival=ready)
-    assert plan("h1", "life", wanted, blocked, behind=True).step is Step.FOLLOW
+    assert plan_for(wanted, blocked, disk_has_moved=True).step is Step.FOLLOW
     copied = msgspec.structs.replace(wanted, departure=Departure(uuid="u", generation=4, host="h1", complete=True))
-    assert plan("h1", "life", copied, blocked, behind=True).step is Step.NOTHING, "its memory is elsewhere"
+    assert plan_for(copied, blocked, disk_has_moved=True).step is Step.NOTHING, "its memory is elsewhere"
 
 
 def test_the_target_prepares_a_guest_and_resumes_it_only_as_its_owner() -> None:
@@ -219,7 +229,7 @@ def test_the_target_prepares_a_guest_and_resumes_it_only_as_its_owner() -> None:
 def test_a_target_that_cannot_start_the_guest_reports_the_reason() -> None:
     coming = migrating(host="h2", incarnation="other", next_host="h1", next_incarnation="life")
     ended = msgspec.structs.replace(GUEST, generation=4, state=GuestState.ENDED, exit_code=1, arrives=True)
-    planned = plan("h1", "life", VmRecords(owner=coming, spec=SPEC, export=EXPORT), ended, "no memory")
+    planned = plan_for(VmRecords(owner=coming, spec=SPEC, export=EXPORT), ended, last_log_line="no memory")
     assert planned.arrival is not None
     assert planned.arrival.problem == "exit 1: no memory"
 
@@ -228,9 +238,9 @@ def test_a_target_that_cannot_start_the_guest_reports_the_reason() -> None:
 def test_reconnecting_to_a_moved_disk_precedes_other_steps(state: GuestState) -> None:
     guest = msgspec.structs.replace(GUEST, state=state)
     wanted = VmRecords(owner=OWNER, spec=SPEC, export=EXPORT)
-    assert plan("h1", "life", wanted, guest, behind=True).step is Step.FOLLOW
+    assert plan_for(wanted, guest, disk_has_moved=True).step is Step.FOLLOW
     other = msgspec.structs.replace(guest, generation=2)
-    assert plan("h1", "life", wanted, other, behind=True).step is Step.KILL
+    assert plan_for(wanted, other, disk_has_moved=True).step is Step.KILL
 
 
 @pytest.mark.parametrize(
@@ -255,5 +265,25 @@ def test_a_drain_uses_the_timeout_of_the_vm_but_not_that_of_an_earlier_request(n
 def test_a_shutdown_continues_after_a_disk_failover(by_agent) -> None:
     wanted = VmRecords(spec=SPEC, owner=with_phase(Phase.STOPPING), export=EXPORT)
     guest = msgspec.structs.replace(GUEST, state=GuestState.BLOCKED, ordered=not by_agent, shutting_down=not by_agent)
-    steps = [plan("h1", "life", wanted, guest, behind=behind, asked_agent=by_agent).step for behind in (True, False)]
+    shutdown = AgentShutdown.PENDING if by_agent else AgentShutdown.UNAVAILABLE
+    steps = [plan_for(wanted, guest, disk_has_moved=behind, agent_shutdown=shutdown).step for behind in (True, False)]
     assert steps == [Step.FOLLOW, Step.RESUME]
+
+
+@pytest.mark.parametrize(
+    ("phase", "state", "observed", "expected"),
+    [
+        (Phase.RUNNING, GuestState.PAUSED, {"has_lease": False}, Step.NOTHING),
+        (Phase.RUNNING, GuestState.RUNNING, {"hot_plug_is_due": True}, Step.PLUG),
+        (Phase.RUNNING, GuestState.RUNNING, {"hot_plug_is_due": True, "has_hung": True}, Step.KILL_HUNG),
+        (Phase.MIGRATING, GuestState.RUNNING, {"has_hung": True}, Step.NOTHING),
+        (Phase.MIGRATING, GuestState.PAUSED, {"is_departing": True}, Step.NOTHING),
+        (Phase.MIGRATING, GuestState.PAUSED, {"is_departing": True, "disk_has_moved": True}, Step.DISCONNECT_DISK),
+        (Phase.STOPPING, GuestState.RUNNING, {"agent_shutdown": AgentShutdown.AVAILABLE}, Step.ASK_GUEST_AGENT),
+        (Phase.STOPPING, GuestState.RUNNING, {"agent_shutdown": AgentShutdown.PENDING}, Step.NOTHING),
+        (Phase.STOPPING, GuestState.RUNNING, {"agent_shutdown": AgentShutdown.REFUSED}, Step.POWER_DOWN),
+    ],
+)
+def test_the_observations_of_the_host_change_the_step(phase, state, observed, expected) -> None:
+    wanted = VmRecords(owner=with_phase(phase), spec=SPEC, export=EXPORT)
+    assert plan_for(wanted, msgspec.structs.replace(GUEST, state=state), **observed).step is expected

@@ -1,34 +1,33 @@
-"""A pure function that plans the agent's next step for a VM from its records and its local guest.
+"""Plans the agent's next step for a VM. `plan` is a pure function, and holds the whole decision.
 
-A guest is **ours** when its owner record names this host, this keeper incarnation and this generation. A guest that
-runs and is not ours is killed: its disk is closed to it, and another host may run the VM.
+The owner record gives this host a `Role`. A guest that it does not name is killed, because its disk is closed to it and
+another host may run the VM. For the owner's guest, `_PLAN_OF` has one function for each phase of the VM:
 
-=================  ====================================  ==============================
-here               ours, and to run                      ours, and to stop
-=================  ====================================  ==============================
-nothing            start, once its disk can be reached   report that it has ended
-                   (report that it is gone, if it ran)
-starting           wait                                  kill
-running            report                                power down
-paused             resume                                resume, then power down
-disk failed        resume to retry the I/O               power down
-ended              report; the controller decides        report
-=================  ====================================  ==============================
+===========  ================================  ===============  ========================
+guest        starting or running               the same, held   stopping
+===========  ================================  ===============  ========================
+none         start, or report that it is gone  the same         report that it has ended
+starting     wait                              wait             kill
+running      report                            pause            power down
+paused       resume                            report           resume, then power down
+blocked      resume to retry the I/O           report           power down
+ended        report; the controller decides    the same         the same
+===========  ================================  ===============  ========================
 
-``force`` in the VM's record turns "power down" into "kill"; ``paused`` keeps it paused, whatever paused it first. A
-paused guest cannot shut down, so it is resumed first.
-
-For live migration, see `_arriving` and `_departing`.
+A guest is *held* while its user has paused it or its disk changes its primary. ``force`` turns a stop into a kill.
 """
 
 import re
 from collections.abc import Collection
 from enum import Enum
+from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.vmc.host.protocol import DEAD_STATES, HUNG, GuestState, GuestView
-from plasmacloud.vmc.model.devices import Devices
+from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.hardware import OLDEST
 from plasmacloud.vmc.model.lifecycle import restarts_in_place
 from plasmacloud.vmc.model.records import (
     DISK_STALL,
@@ -45,6 +44,8 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
 )
 
+Record = TypeVar("Record", MigrationTarget, Departure)
+
 
 class Step(Enum):
     """The next action for a guest."""
@@ -54,17 +55,52 @@ class Step(Enum):
     PAUSE = "pause"
     RESUME = "resume"
     FOLLOW = "follow its disk to another server"
-    DISCONNECT_DISK = "hang up on the server that had its disk"
+    DISCONNECT_DISK = "disconnect from the server that had its disk"
     PLUG = "add and remove devices"
     REFUSE_TO_DEPART = "cancel its migration, because the target has other devices"
     PREPARE = "prepare for its memory"
     LISTEN = "listen for its memory"
     DEPART = "copy it to its next host"
-    TAKE_OVER = "let it go on here"
+    TAKE_OVER = "connect its disk and resume it here"
+    ASK_GUEST_AGENT = "ask the guest agent for a shutdown"
     POWER_DOWN = "power down"
     KILL = "kill"
     KILL_HUNG = "kill its QEMU, which has hung"
     FORGET = "forget"
+
+
+class Role(Enum):
+    """What the owner record makes of this host and its guest."""
+
+    OWNER = "it names this host, this keeper incarnation and the guest's generation"
+    TARGET = "it names them as the target of a live migration"
+    NONE = "it names another host or another generation"
+
+
+class AgentShutdown(Enum):
+    """The state of a shutdown through the guest agent."""
+
+    UNAVAILABLE = "the guest has no agent, or its time is over"
+    AVAILABLE = "the agent has not been asked"
+    PENDING = "the agent has been asked"
+    REFUSED = "the agent has refused"
+
+
+class Observations(msgspec.Struct, frozen=True, kw_only=True):
+    """What only this host knows about a VM."""
+
+    has_lease: bool = True
+    last_log_line: str = ""  # of a QEMU that has exited
+    disk_has_moved: bool = False  # the guest may be connected to a former primary
+    is_departing: bool = False  # this agent has begun a live migration, which the records may not show yet
+    hardware: int = OLDEST
+    plugged: Plugged | None = None
+    hot_plug_is_due: bool = False
+    status: GuestStatus = GuestStatus()
+    agent_shutdown: AgentShutdown = AgentShutdown.UNAVAILABLE
+    shutdown_timeout_changed: bool = False  # since it was last sent to the keeper
+    stall: str = ""  # see `ProgressTracker`
+    has_hung: bool = False
 
 
 class VmRecords(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,73 +133,111 @@ _STATES = {
 }
 
 
-def plan(
-    host: str,
-    incarnation: str,
-    wanted: VmRecords,
-    guest: GuestView | None,
-    said: str = "",
-    *,
-    behind: bool = False,
-    asked_agent: bool = False,
-) -> ReconcilePlan:
-    """Plan the next step for one VM.
-
-    ``said`` is the last log line of an exited QEMU. ``behind`` means that the disk may have moved to another server.
-    ``asked_agent`` means that the guest agent has been asked for a shutdown, whose time is not over.
-    """
+def plan(host: str, incarnation: str, wanted: VmRecords, guest: GuestView | None, local: Observations) -> ReconcilePlan:
+    """Plan the next step for one VM."""
     owner = wanted.owner
-    here = owner is not None and (owner.host, owner.incarnation) == (host, incarnation)
-    arrives = owner is not None and is_next(owner, host, incarnation)
-    if guest is not None and not (
-        (here and owner is not None and (owner.uuid, owner.generation) == (guest.uuid, guest.generation))
-        or (arrives and owner is not None and (owner.uuid, owner.next_generation) == (guest.uuid, guest.generation))
-    ):
-        return ReconcilePlan(Step.FORGET if guest.state is GuestState.ENDED else _kill(guest))
-    if owner is not None and arrives:
-        return _arriving(host, owner, wanted, guest, said)
-    if owner is None or not here:
-        return ReconcilePlan()
-    if guest is None:
-        return _without_guest(host, owner, wanted)
+    if owner is None or (role := _role(host, incarnation, owner, guest)) is Role.NONE:
+        planned = ReconcilePlan() if guest is None else _remove(guest)
+    elif role is Role.TARGET:
+        planned = _arriving(host, owner, wanted, guest, local.last_log_line)
+    else:
+        planned = _without_guest(host, owner, wanted) if guest is None else _with_guest(owner, wanted, guest, local)
+    if local.is_departing and planned.step in (Step.NOTHING, Step.RESUME, Step.FOLLOW):
+        if local.disk_has_moved:  # QEMU stops the guest to finish the migration, which waits for the disk.
+            return ReconcilePlan(Step.DISCONNECT_DISK)
+        return planned if planned.step is Step.NOTHING else ReconcilePlan()  # Its memory may be on the target.
+    needs_lease = planned.step in (Step.START, Step.RESUME, Step.TAKE_OVER)
+    return ReconcilePlan() if needs_lease and not local.has_lease else planned
+
+
+def _role(host: str, incarnation: str, owner: Owner, guest: GuestView | None) -> Role:
+    if owner.phase is Phase.MIGRATING and (owner.next_host, owner.next_incarnation) == (host, incarnation):
+        role, generation = Role.TARGET, owner.next_generation
+    elif (owner.host, owner.incarnation) == (host, incarnation):
+        role, generation = Role.OWNER, owner.generation
+    else:
+        return Role.NONE
+    return role if guest is None or (guest.uuid, guest.generation) == (owner.uuid, generation) else Role.NONE
+
+
+def _with_guest(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
     if guest.state is GuestState.ENDED:
-        return ReconcilePlan(report=report_of(host, guest, said))
+        return ReconcilePlan(report=_report(owner, guest, local))
     if guest.arrives and guest.state is GuestState.STARTING and owner.phase in (Phase.FENCING, Phase.STARTING):
-        ready = owner.phase is Phase.STARTING and _reachable(owner, wanted)
-        return ReconcilePlan(Step.TAKE_OVER if ready else Step.NOTHING)
-    if owner.phase is Phase.STOPPING and (guest.shutting_down or asked_agent) and not _forced(wanted):
-        # A shutdown continues after a disk failover or a lost lease, until its deadline.
-        if behind:
-            return ReconcilePlan(Step.FOLLOW)
-        if guest.state in (GuestState.PAUSED, GuestState.BLOCKED):
-            return ReconcilePlan(Step.RESUME)
-    may_follow = owner.phase in (Phase.STARTING, Phase.RUNNING) or (
-        owner.phase is Phase.MIGRATING and not _copy_begun(owner, wanted)
-    )
-    if behind and may_follow and guest.state is not GuestState.STARTING:
-        return ReconcilePlan(Step.FOLLOW, report_of(host, guest, said))
-    to_pause = (wanted.spec is not None and wanted.spec.paused) or (wanted.export is not None and wanted.export.moving)
-    match owner.phase, guest.state:
-        case Phase.MIGRATING, _ if guest.stops_with_host:  # It would power off on the target, and stay off.
-            return ReconcilePlan()
-        case Phase.MIGRATING, _:
-            return _departing(owner, wanted, report_of(host, guest, said), to_pause=to_pause)
-        case Phase.STARTING | Phase.RUNNING, GuestState.STARTING:
-            return ReconcilePlan()
-        case Phase.STARTING | Phase.RUNNING, GuestState.RUNNING:
-            return ReconcilePlan(Step.PAUSE if to_pause else Step.NOTHING, report_of(host, guest, said))
-        case Phase.STARTING | Phase.RUNNING, GuestState.PAUSED | GuestState.BLOCKED if to_pause:
-            return ReconcilePlan(report=report_of(host, guest, said))
-        case Phase.STARTING | Phase.RUNNING, GuestState.PAUSED:
-            return ReconcilePlan(Step.RESUME)
-        case Phase.STARTING | Phase.RUNNING, GuestState.BLOCKED:
-            return ReconcilePlan(Step.RESUME, report_of(host, guest, said))
-        case Phase.STOPPING, GuestState.PAUSED if guest.running_ns and not guest.ordered and not _forced(wanted):
-            return ReconcilePlan(Step.RESUME)
-        case Phase.STOPPING, GuestState.RUNNING | GuestState.PAUSED | GuestState.BLOCKED if not _forced(wanted):
-            return ReconcilePlan(Step.NOTHING if guest.ordered else Step.POWER_DOWN)
-        case _:
-            return ReconcilePlan(_kill(guest))
+        is_ready = owner.phase is Phase.STARTING and _reachable(owner, wanted)
+        return ReconcilePlan(Step.TAKE_OVER if is_ready else Step.NOTHING)
+    return _PLAN_OF[owner.phase](owner, wanted, guest, local) if owner.phase in _PLAN_OF else _remove(guest)
+
+
+def _starting(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
+    if guest.state is GuestState.STARTING:
+        return ReconcilePlan()
+    report, runs = _report(owner, guest, local), guest.state is GuestState.RUNNING
+    if local.disk_has_moved:
+        return ReconcilePlan(Step.FOLLOW, report)
+    if _is_held(wanted):
+        return ReconcilePlan(Step.PAUSE if runs else Step.NOTHING, report)
+    return ReconcilePlan(Step.NOTHING if runs else Step.RESUME, None if guest.state is GuestState.PAUSED else report)
+
+
+def _running(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
+    """Plan as for a starting VM, and also change its devices and watch its progress."""
+    step, report, _ = msgspec.structs.astuple(_starting(owner, wanted, guest, local))
+    if report is not None and local.stall:
+        is_blocked = local.stall == DISK_STALL and report.state is RunState.RUNNING
+        report = replace(report, stall=local.stall, state=RunState.BLOCKED if is_blocked else report.state)
+    if local.has_hung and not guest.killed:
+        return ReconcilePlan(Step.KILL_HUNG, report)
+    return ReconcilePlan(Step.PLUG if step is Step.NOTHING and report and local.hot_plug_is_due else step, report)
+
+
+def _migrating(owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
+    """Plan for a migration source. The guest runs until the final copy, after which it must not be resumed.
+
+    A guest that is paused before the migration has begun is resumed: it was paused by an earlier attempt, a lost lease
+    or an unreachable disk.
+    """
+    departure, runs = _of_migration(owner, wanted.departure), guest.state is GuestState.RUNNING
+    if departure is None and local.disk_has_moved:
+        return ReconcilePlan(Step.FOLLOW, _report(owner, guest, local))
+    if guest.stops_with_host:  # It would power off on the target, and stay off.
+        return ReconcilePlan()
+    if departure is None and not runs and not _is_held(wanted):
+        return ReconcilePlan(Step.RESUME)
+    step = _departure_step(_of_migration(owner, wanted.arrival), departure, local)
+    return ReconcilePlan(step, _report(owner, guest, local) if runs else None)
+
+
+def _departure_step(target: MigrationTarget | None, departure: Departure | None, local: Observations) -> Step:
+    has_ended = departure is not None and (departure.complete or departure.problem)
+    if target is None or not target.address or has_ended or local.is_departing:
+        return Step.NOTHING
+    differs = (local.plugged or Plugged()).devices != (target.plugged or Plugged()).devices
+    return Step.REFUSE_TO_DEPART if differs and target.hardware == local.hardware else Step.DEPART
+
+
+def _stopping(_owner: Owner, wanted: VmRecords, guest: GuestView, local: Observations) -> ReconcilePlan:
+    """A shutdown continues after a disk failover or a lost lease. A paused guest cannot shut down."""
+    if guest.state is GuestState.STARTING or (wanted.spec is not None and wanted.spec.force):
+        return _remove(guest)
+    has_begun = guest.shutting_down or local.agent_shutdown in (AgentShutdown.PENDING, AgentShutdown.REFUSED)
+    if has_begun and local.disk_has_moved:
+        return ReconcilePlan(Step.FOLLOW)
+    if guest.state is GuestState.RUNNING:
+        return ReconcilePlan(_shutdown_step(guest, local))
+    if has_begun or (guest.state is GuestState.PAUSED and guest.running_ns and not guest.ordered):
+        return ReconcilePlan(Step.RESUME)
+    return ReconcilePlan(Step.NOTHING if guest.ordered else Step.POWER_DOWN)
+
+
+def _shutdown_step(guest: GuestView, local: Observations) -> Step:
+    if guest.ordered:
+        return Step.POWER_DOWN if local.shutdown_timeout_changed and not guest.killed else Step.NOTHING
+    by_agent = {AgentShutdown.AVAILABLE: Step.ASK_GUEST_AGENT, AgentShutdown.PENDING: Step.NOTHING}
+    return by_agent.get(local.agent_shutdown, Step.POWER_DOWN)
+
+
+_PLAN_OF = {Phase.STARTING: _starting, Phase.RUNNING: _running, Phase.MIGRATING: _migrating, Phase.STOPPING: _stopping}
 
 
 def export_in_use(wanted: VmRecords, guest: GuestView) -> Export | None:
@@ -175,33 +249,17 @@ def export_in_use(wanted: VmRecords, guest: GuestView) -> Export | None:
     return export if is_current and export.address and owner.phase in (Phase.RUNNING, Phase.MIGRATING) else None
 
 
-def with_stall(planned: ReconcilePlan, stall: str, *, has_hung: bool) -> ReconcilePlan:
-    """Amend the plan for a running VM with the findings of its `ProgressTracker`."""
-    report = planned.report
-    if report is not None and stall:
-        is_blocked = stall == DISK_STALL and report.state is RunState.RUNNING
-        report = msgspec.structs.replace(report, stall=stall, state=RunState.BLOCKED if is_blocked else report.state)
-    return msgspec.structs.replace(planned, step=Step.KILL_HUNG if has_hung else planned.step, report=report)
-
-
-def is_next(owner: Owner, host: str, incarnation: str) -> bool:
-    """Return whether this host is the target of the VM's live migration."""
-    return owner.phase is Phase.MIGRATING and (owner.next_host, owner.next_incarnation) == (host, incarnation)
-
-
-def _arriving(host: str, owner: Owner, wanted: VmRecords, guest: GuestView | None, said: str) -> ReconcilePlan:
+def _arriving(host: str, owner: Owner, wanted: VmRecords, guest: GuestView | None, log_line: str) -> ReconcilePlan:
     """Plan for a migration target: prepare it and make it listen, or record why that failed."""
-    told = wanted.arrival
-    if told is not None and (told.uuid, told.generation) != (owner.uuid, owner.next_generation):
-        told = None
-    if told is not None and told.problem:
+    arrival = _of_migration(owner, wanted.arrival)
+    if arrival is not None and arrival.problem:
         return ReconcilePlan()
     if guest is not None and guest.state is not GuestState.ENDED:
-        return ReconcilePlan(Step.LISTEN if told is None else Step.NOTHING)
-    if guest is None and told is None:
+        return ReconcilePlan(Step.LISTEN if arrival is None else Step.NOTHING)
+    if guest is None and arrival is None:
         known = wanted.spec is not None and wanted.export is not None and bool(wanted.export.address)
         return ReconcilePlan(Step.PREPARE if known else Step.NOTHING)
-    problem = "the target's QEMU process is gone" if guest is None else how_it_ended(guest, said)[0]
+    problem = "the target's QEMU process is gone" if guest is None else how_it_ended(guest, log_line)[0]
     return ReconcilePlan(arrival=cannot_arrive(host, owner, problem))
 
 
@@ -210,27 +268,9 @@ def cannot_arrive(host: str, owner: Owner, problem: str) -> MigrationTarget:
     return MigrationTarget(uuid=owner.uuid, generation=owner.next_generation, host=host, problem=problem)
 
 
-def _departing(owner: Owner, wanted: VmRecords, report: Report, *, to_pause: bool) -> ReconcilePlan:
-    """Plan for a migration source. The guest runs until the final copy, after which it must not be resumed.
-
-    A guest that is paused before the migration has begun is resumed: it was paused by an earlier attempt, a lost lease
-    or an unreachable disk.
-    """
-    arrival, told = wanted.arrival, wanted.departure
-    attempt = (owner.uuid, owner.next_generation)
-    ready = arrival is not None and (arrival.uuid, arrival.generation) == attempt and bool(arrival.address)
-    begun = _copy_begun(owner, wanted)
-    over = begun and told is not None and (told.complete or bool(told.problem))
-    if report.state in (RunState.PAUSED, RunState.BLOCKED) and not begun and not to_pause:
-        return ReconcilePlan(Step.RESUME)
-    return ReconcilePlan(
-        Step.DEPART if ready and not over else Step.NOTHING, report if report.state is RunState.RUNNING else None
-    )
-
-
-def _copy_begun(owner: Owner, wanted: VmRecords) -> bool:
-    told = wanted.departure
-    return told is not None and (told.uuid, told.generation) == (owner.uuid, owner.next_generation)
+def _of_migration(owner: Owner, record: Record | None) -> Record | None:
+    """Return the record, unless it belongs to an earlier migration."""
+    return record if record and (record.uuid, record.generation) == (owner.uuid, owner.next_generation) else None
 
 
 def shutdown_timeout_s(wanted: VmRecords, host_timeout_s: float) -> float:
@@ -242,25 +282,23 @@ def shutdown_timeout_s(wanted: VmRecords, host_timeout_s: float) -> float:
     return max(spec.guest_timeout_s(host_timeout_s), 0.0 if is_drained else spec.shutdown_timeout_s)
 
 
-def _forced(wanted: VmRecords) -> bool:
-    return wanted.spec is not None and wanted.spec.force
+def _is_held(wanted: VmRecords) -> bool:
+    return (wanted.spec is not None and wanted.spec.paused) or (wanted.export is not None and wanted.export.moving)
 
 
-def _kill(guest: GuestView) -> Step:
-    return Step.NOTHING if guest.killed else Step.KILL
+def _remove(guest: GuestView) -> ReconcilePlan:
+    if guest.state is GuestState.ENDED:
+        return ReconcilePlan(Step.FORGET)
+    return ReconcilePlan(Step.NOTHING if guest.killed else Step.KILL)
 
 
 def _without_guest(host: str, owner: Owner, wanted: VmRecords) -> ReconcilePlan:
-    told = wanted.report
-    over = told is not None and (told.uuid, told.generation) == (owner.uuid, owner.generation)
-    if over and told is not None and told.state is RunState.ENDED:
-        return ReconcilePlan()  # a generation runs once
+    last = wanted.report
+    if last and (last.uuid, last.generation, last.state) == (owner.uuid, owner.generation, RunState.ENDED):
+        return ReconcilePlan()  # A generation runs once.
     if owner.phase is Phase.STOPPING:
         return ReconcilePlan(report=never_ran(host, owner, "stopped before it ran", clean=True))
-    if owner.phase in (
-        Phase.RUNNING,
-        Phase.MIGRATING,
-    ):  # it ran, but the keeper does not know it: a new generation is needed
+    if owner.phase in (Phase.RUNNING, Phase.MIGRATING):  # It ran, but the keeper does not know it.
         return ReconcilePlan(report=never_ran(host, owner, "the guest is no longer on its host"))
     if owner.phase is Phase.STARTING and _reachable(owner, wanted) and wanted.spec is not None:
         return ReconcilePlan(Step.START)
@@ -287,7 +325,7 @@ def startable_devices(devices: Devices, export: Export, created: Collection[str]
         return None
     disks = tuple(disk for disk in devices.disks if disk.volume not in missing)
     cdrom, drivers = ("" if volume in missing else volume for volume in (devices.cdrom, devices.driver_cdrom))
-    return msgspec.structs.replace(devices, disks=disks, cdrom=cdrom, driver_cdrom=drivers)
+    return replace(devices, disks=disks, cdrom=cdrom, driver_cdrom=drivers)
 
 
 def never_ran(host: str, owner: Owner, status: str, *, clean: bool = False) -> Report:
@@ -297,24 +335,25 @@ def never_ran(host: str, owner: Owner, status: str, *, clean: bool = False) -> R
     )
 
 
-def report_of(host: str, guest: GuestView, said: str) -> Report:
+def _report(owner: Owner, guest: GuestView, local: Observations) -> Report:
     """Return the report for a guest that has run."""
-    status, clean = ("", False) if guest.state is not GuestState.ENDED else how_it_ended(guest, said)
-    return Report(
+    report = Report(
         uuid=guest.uuid,
         generation=guest.generation,
-        host=host,
+        host=owner.host,
         state=_STATES[guest.state],
         pid=guest.pid,
         started_ns=guest.started_ns,
         running_ns=guest.running_ns,
         qemu=guest.qemu,
-        status=status,
-        clean=clean,
     )
+    if guest.state is GuestState.ENDED:
+        status, clean = how_it_ended(guest, local.last_log_line)
+        return replace(report, status=status, clean=clean)
+    return replace(report, hardware=local.hardware, plugged=local.plugged, guest=local.status)
 
 
-def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
+def how_it_ended(guest: GuestView, log_line: str) -> tuple[str, bool]:
     """Return a description of how the guest exited, and whether the exit was intended."""
     if guest.stops_with_host:  # After an intended exit, the VM would stay off.
         return HOST_STOPPED, False
@@ -332,5 +371,5 @@ def how_it_ended(guest: GuestView, said: str) -> tuple[str, bool]:
     if code < 0:
         return f"signal {-code}", False
     if code > 0:
-        return f"exit {code}: {_OF_WHICH_OPTION.sub('', said)}" if said else f"exit {code}", False
+        return f"exit {code}: {_OF_WHICH_OPTION.sub('', log_line)}" if log_line else f"exit {code}", False
     return f"QEMU quit: {guest.cause or 'no reason given'}", False
