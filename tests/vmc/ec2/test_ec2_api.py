@@ -29,6 +29,7 @@ from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimit
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
+from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2 import images, jobs
 from plasmacloud.vmc.ec2.authentication import read_key
@@ -414,3 +415,33 @@ def test_policies_apply_to_single_vms_and_changes_and_denials_are_audited(cloud,
     wait_until(lambda: len(audited()) >= 3, "the denials are audited")
     outcomes = {"RunInstances": "done", "StopInstances": "refused", "TerminateInstances": "refused"}
     assert sorted(audited()) == [(f"ec2:{name} {project}/vault", result) for name, result in outcomes.items()]
+
+
+def test_an_edited_rule_keeps_its_id_and_its_former_content_can_be_added_again(cloud):
+    cloud.do(lambda client: client.put(LEVEL_KEY, "5"))
+    ec2 = cloud.ec2(cloud.add_project())
+    group = {"GroupId": ec2.create_security_group(GroupName="web", Description="")["GroupId"]}
+    ssh = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22}
+
+    def add(cidr):
+        added = ec2.authorize_security_group_ingress(**group, IpPermissions=[ssh | {"IpRanges": [{"CidrIp": cidr}]}])
+        return added["SecurityGroupRules"][0]["SecurityGroupRuleId"]
+
+    def edit(cidrs):
+        edits = [{"SecurityGroupRuleId": name, "SecurityGroupRule": ssh | {"CidrIpv4": cidrs[name]}} for name in cidrs]
+        ec2.modify_security_group_rules(**group, SecurityGroupRules=edits)
+
+    def listed():
+        rules = ec2.describe_security_group_rules()["SecurityGroupRules"]
+        return {rule["SecurityGroupRuleId"]: rule["CidrIpv4"] for rule in rules if not rule["IsEgress"]}
+
+    first = add("0.0.0.0/0")
+    edit({first: "10.0.0.0/8"})
+    second = add("0.0.0.0/0")
+    assert listed() == {first: "10.0.0.0/8", second: "0.0.0.0/0"}
+    with pytest.raises(ec2.exceptions.ClientError, match="Duplicate"):
+        edit({second: "10.0.0.0/8"})
+    edit(swapped := {first: "0.0.0.0/0", second: "10.0.0.0/8"})
+    assert listed() == swapped
+    ec2.revoke_security_group_ingress(**group, SecurityGroupRuleIds=[first])
+    assert listed() == {second: "10.0.0.0/8"}

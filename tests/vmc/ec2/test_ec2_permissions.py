@@ -35,7 +35,7 @@ NEEDS = {
     "CreateSnapshot": ["vm.snapshot vol-*"],
     "DeleteSnapshot": ["vm.delete-snapshot web@*"],
     "(Create|Delete)Tags": ["vm.put web@*"],
-    ".*(Subnet|SecurityGroup|Ingress|Egress|Address)": ["network.change ?*@*"],
+    ".*(Subnet|SecurityGroup|Ingress|Egress|Address)|ModifySecurityGroupRules": ["network.change ?*@*"],
     "DescribeImages": ["image.read @*"],
     "Describe(Vpc|Subnet|SecurityGroup|Address).*": ["network.read @*"],
     "Describe.*": [],
@@ -84,6 +84,8 @@ def requests_for_all_actions(cloud, project):
         "CreateSecurityGroup": {"GroupName": "new", "Description": ""},
         "DeleteSecurityGroup": group,
         **{verb + way: group | {"IpPermissions": [SSH]} for verb in rule_actions for way in ("Ingress", "Egress")},
+        "ModifySecurityGroupRules": group
+        | {"SecurityGroupRules": [{"SecurityGroupRuleId": "sgr-1", "SecurityGroupRule": {"IpProtocol": "-1"}}]},
         "AllocateAddress": {"Address": "192.0.2.250"},
         "AssociateAddress": one | address,
         "DisassociateAddress": {"AssociationId": ec2.associate_address(**one | address)["AssociationId"]},

@@ -97,6 +97,7 @@ ACTIONS: Final = {
     "AuthorizeSecurityGroupEgress": Action(partial(group_rules.authorize, "to"), _NETWORK),
     "RevokeSecurityGroupIngress": Action(group_rules.revoke_ingress, _NETWORK),
     "RevokeSecurityGroupEgress": Action(partial(group_rules.revoke, "to"), _NETWORK),
+    "ModifySecurityGroupRules": Action(group_rules.modify_rules, _NETWORK),
     "UpdateSecurityGroupRuleDescriptionsIngress": Action(partial(group_rules.update_descriptions, "from"), _NETWORK),
     "UpdateSecurityGroupRuleDescriptionsEgress": Action(partial(group_rules.update_descriptions, "to"), _NETWORK),
     "DescribeAddresses": Action(addresses.describe_addresses, _NETWORK_READ),

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.common.network_model.rules import Direction
 from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.control import cluster_level
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
@@ -114,6 +115,44 @@ class DescribeSecurityGroupRules(Listing, frozen=True, kw_only=True):
     """The parameters of DescribeSecurityGroupRules."""
 
     security_group_rule_id: tuple[str, ...] = ()
+
+
+class RuleContent(Parameters, frozen=True, kw_only=True):
+    """The new content of a rule, with exactly one peer."""
+
+    ip_protocol: str
+    from_port: int | None = None
+    to_port: int | None = None
+    cidr_ipv4: str = ""
+    cidr_ipv6: str = ""
+    referenced_group_id: str = ""
+    description: Description = ""
+
+    def as_permission(self) -> Permission:
+        if sum(map(bool, (self.cidr_ipv4, self.cidr_ipv6, self.referenced_group_id))) != 1:
+            raise invalid("a rule needs exactly one of CidrIpv4, CidrIpv6 and ReferencedGroupId")
+        return Permission(
+            ip_protocol=self.ip_protocol,
+            from_port=self.from_port,
+            to_port=self.to_port,
+            ip_ranges=(IpRange(cidr_ip=self.cidr_ipv4),) if self.cidr_ipv4 else (),
+            ipv6_ranges=(Ipv6Range(cidr_ipv6=self.cidr_ipv6),) if self.cidr_ipv6 else (),
+            groups=(PeerGroup(group_id=self.referenced_group_id),) if self.referenced_group_id else (),
+        )
+
+
+class RuleUpdate(Parameters, frozen=True, kw_only=True):
+    """The change of one rule."""
+
+    security_group_rule_id: str
+    security_group_rule: RuleContent
+
+
+class ModifySecurityGroupRules(Parameters, frozen=True, kw_only=True):
+    """The parameters of ModifySecurityGroupRules."""
+
+    group_id: str
+    security_group_rule: list[RuleUpdate]
 
 
 def find_group(call: Call, reference: GroupReference | Authorize | Revoke) -> str:
@@ -234,13 +273,19 @@ def _with_rules(topology: Topology, group: str, direction: Direction, rules: Seq
     return topology.with_one("group", group, replace(topology.group[group], **texts))
 
 
+def _record_of(call: Call, rule_id: str, rule: GroupRule, record: Record) -> Record:
+    """Return ``record`` with what the topology cannot hold of a rule."""
+    content_id = call.view.content_id(rule)
+    record = replace(record, content_id="" if content_id == rule_id else content_id)
+    return replace(record, name=rule.group, ipv6_rule=rule.text) if rule.is_ipv6 else record
+
+
 async def authorize(direction: Direction, call: Call, asked: Authorize) -> Document:
     group, tags = find_group(call, asked), asked.tags_for("security-group-rule")
     rules = {
-        rule: Record(tags=tags, description=description)
+        rule: _record_of(call, call.view.rule_id(rule), rule, Record(tags=tags, description=description))
         for rule, description in _rules(call, group, direction, asked.ip_permissions).items()
     }
-    rules |= {rule: replace(it, name=group, ipv6_rule=rule.text) for rule, it in rules.items() if rule.is_ipv6}
     call.authorize(group)
 
     def added(topology: Topology) -> Topology:
@@ -302,3 +347,40 @@ async def update_descriptions(direction: Direction, call: Call, asked: Rules) ->
     for name, text in descriptions.items():
         await call.update(name, lambda record, text=text: replace(record, description=text))  # type: ignore[misc]
     return {"return": True}
+
+
+async def modify_rules(call: Call, asked: ModifySecurityGroupRules) -> Document:
+    """Replace the content of some rules in one change. They keep their IDs and tags."""
+    view, group = call.view, find("security-group", call.view.groups, asked.group_id)
+    call.authorize(group)
+    if len(asked.security_group_rule) > _MAX_RULES:
+        raise Ec2Error("RulesPerSecurityGroupLimitExceeded", f"a request can have at most {_MAX_RULES} rules")
+    await cluster_level.require(call.client, "ec2-rule-editing")
+    existing = {view.rule_id(rule): rule for rule in view.rules_of(group)}
+    edits: dict[str, GroupRule] = {}
+    records: dict[str, Record | None] = {}
+    for update in asked.security_group_rule:
+        name, content = update.security_group_rule_id, update.security_group_rule
+        before = find("security-group-rule", existing, name)
+        (edits[name],) = (after,) = _rules(call, group, before.direction, [content.as_permission()])
+        if after.is_ipv6 != before.is_ipv6:
+            raise invalid(f"the rule {name} cannot change between IPv4 and IPv6")
+        records.setdefault(view.rule_id(after), None)  # A rule that was deleted outside this API may have left one.
+        records[name] = _record_of(call, name, after, replace(view.record(name), description=content.description))
+    await call.edit_network(lambda topology: _edited(call, topology, group, edits), call.replacing(records))
+    return {"return": True}
+
+
+def _edited(call: Call, topology: Topology, group: str, edits: dict[str, GroupRule]) -> Topology:
+    view = call.view
+    before = [*_stored(topology, group, "from"), *_stored(topology, group, "to"), *view.ipv6_rules.get(group, ())]
+    current = {view.rule_id(rule): rule for rule in before}
+    contents = [view.content_id(rule) for rule in (current | edits).values()]
+    for name, edit in edits.items():
+        find("security-group-rule", current, name)
+        if contents.count(view.content_id(edit)) > 1:
+            raise Ec2Error("InvalidPermission.Duplicate", f"the rule {edit.text!r} already exists")
+    for direction in _FIELDS:
+        rules = [edits.get(view.rule_id(rule), rule) for rule in before if rule.direction == direction]
+        topology = _with_rules(topology, group, direction, rules)
+    return topology

@@ -45,6 +45,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     volume_type: str = "standard"
 
     ipv6_rule: str = ""  # the text of a rule of the group ``name``, which the IPv4 topology cannot hold
+    content_id: str = ""  # of a rule whose ID does not follow from its content; see `ProjectView.rule_id`
 
     public_key: str = ""
     key_pair_id: str = ""  # empty if a release up to 0.3.0 created the key pair; its ID is then that of the record
