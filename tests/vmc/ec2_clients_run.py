@@ -26,6 +26,19 @@ ROOT = Path(__file__).resolve().parents[2]
 OPENTOFU, PROVIDER, ANSIBLE = "1.11.5", "6.46.0", "12.3.0"
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f example"
 SMALL = "c1m64mb"
+_RULE = """
+resource "aws_security_group" "admin" {{
+  name = "admin"
+}}
+
+resource "aws_vpc_security_group_ingress_rule" "ssh" {{
+  security_group_id = aws_security_group.admin.id
+  ip_protocol       = "tcp"
+  from_port         = 22
+  to_port           = 22
+  cidr_ipv4         = "{cidr}"
+}}
+"""
 _STEP_S = 600.0
 _DOWNLOAD_S = 800.0
 
@@ -89,6 +102,16 @@ class Client:
         assert f"@{PROJECT}" not in topology, topology
 
 
+def lose_and_restore(client: Client, name: str) -> None:
+    """Restore a VM that was deleted so long ago that the EC2 API has dropped its records."""
+    plasma, vm, place = client.cluster.plasma, f"{name}@{PROJECT}", str(client.directory.parent / "backups")
+    plasma("backup", "run", place, "--vms", vm)
+    plasma("vm", "delete", vm, "--force")
+    for kind in ("i-", "vol-"):
+        plasma("kv", "del", f"/plasmacloud/ec2/v1/{PROJECT}/{kind}", "--prefix")
+    print(plasma("backup", "restore-vm", place, vm, "--start").strip(), flush=True)
+
+
 def opentofu(client: Client) -> None:
     shutil.copy(ROOT / "examples/opentofu/main.tf", client.directory)
     name = "registry.terraform.io/hashicorp/aws"
@@ -105,8 +128,13 @@ def opentofu(client: Client) -> None:
     (client.directory / "terraform.tfvars.json").write_text(json.dumps(variables))
     flags = ("-input=false", "-no-color")
 
+    (client.directory / "rule.tf").write_text(_RULE.format(cidr="0.0.0.0/0"))
     client.run("apply", ["tofu", "apply", "-auto-approve", *flags])
-    client.run("empty plan", ["tofu", "plan", "-detailed-exitcode", *flags])
+    (client.directory / "rule.tf").write_text(_RULE.format(cidr="10.0.0.0/8"))
+    output = client.run("rule change", ["tofu", "apply", "-auto-approve", *flags])
+    assert "0 added, 1 changed, 0 destroyed" in output, output
+    lose_and_restore(client, "web")
+    client.run("empty plan after the restore", ["tofu", "plan", "-detailed-exitcode", *flags])
     host = client.vms()["web"]["host"]
     client.cluster.kill(str(host))
     client.cluster.wait(

@@ -133,7 +133,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
         if vm.running_hardware not in (None, spec.hardware):
             hardware += f" after the next start; now running version {vm.running_hardware}"
         facts.append(("hardware", hardware))
-        facts.append(("image", safe(spec.image)))
+        facts.append(("image", safe(spec.declared_image)))
         facts.append(("disk", f"{size}, in pool {safe(spec.pool)}"))
         if network := _network(spec, inventory):
             facts.append(("network", safe(network)))

@@ -42,7 +42,7 @@ def vms_page(scene: PageContext) -> Page:
         vms.sort(key=lambda vm: sort_key(scene, vm))
 
     def words(vm: Vm) -> list[str]:
-        of_spec = [vm.spec.image, *vm.spec.tags] if vm.spec is not None else []
+        of_spec = [vm.spec.declared_image, *vm.spec.tags] if vm.spec is not None else []
         return [vm.name, state_of(vm, inventory), vm.owner.host if vm.owner else "", *_addresses(vm), *of_spec]
 
     count = [f"{verdict.up:,} of {verdict.wanted:,} ", el("small", "VMs up")]
@@ -101,7 +101,7 @@ def _row(scene: PageContext, vm: Vm) -> list[Child]:
         *([spec.cpus, components.size(spec.memory_mib)] if spec else ["–"] * 2),
         _uptime(scene, vm),
         _protected(protection),
-        *([spec.image, ", ".join(spec.tags)] if spec else ["–"] * 2),
+        *([spec.declared_image, ", ".join(spec.tags)] if spec else ["–"] * 2),
         reason_of(vm, inventory) or (protection.why if protection is not None else ""),
     ]
 

@@ -102,7 +102,12 @@ def _facts(vm: Vm, inventory: Inventory) -> Markup:
     spec = vm.spec
     if spec is None:
         return el("p", "This VM is being deleted.", class_="soft")
-    facts = [components.counted(spec.cpus, "vCPU"), components.size(spec.memory_mib), spec.image, f"pool {spec.pool}"]
+    facts = [
+        components.counted(spec.cpus, "vCPU"),
+        components.size(spec.memory_mib),
+        spec.declared_image,
+        f"pool {spec.pool}",
+    ]
     facts += [f"network {requested_network(spec)}"] if requested_network(spec) != "none" else []
     facts += [f"priority {spec.priority}"] if spec.priority else []
     facts += [f"guest {health}"] if (health := health_of(vm, inventory)) else []

@@ -6,13 +6,12 @@ from typing import Final, NamedTuple
 from plasmacloud.flaredb.records import USAGE_TENANT
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, Defects, Report
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.origins import RESTORE_PREFIX
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 
 DAY_S: Final = 86400
 BOOT_CHECK_PREFIX: Final = "boot-check-"
 """The name prefix of the temporary VMs in which backups are booted."""
-RESTORE_PREFIX: Final = "restore-"
-"""The name prefix of the temporary images from which VMs are restored."""
 _UNSCHEDULED_S: Final = 7 * DAY_S
 _FIRST_BACKUP_S: Final = 3600
 _NAMED: Final = 5

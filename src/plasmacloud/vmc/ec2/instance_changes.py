@@ -184,7 +184,7 @@ async def _terminate(call: Call, instance: Instance) -> None:
         call.view.record(instance.id),
         created_s=spec.created_ns / 1e9,
         ended_s=time.time(),
-        image=short_name(spec.image),
+        image=short_name(spec.declared_image),
         instance_type=type_of(spec.cpus, spec.memory_mib, call.view.record(instance.id).instance_type),
     )
     if kept_disks(call, instance):

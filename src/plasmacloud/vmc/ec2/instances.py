@@ -156,7 +156,7 @@ def _instance(call: Call, instance: Instance) -> Document:
     nic, reason = _interface(call, instance), reason_of(instance.vm, view.inventory)
     attached = filter(None, (attachment_of(call, name) for name in view.disks_of(instance)))
     return _terminated(call, instance.id, view.record(instance.id)) | {
-        "imageId": short_name(spec.image),
+        "imageId": view.record(instance.id).image or short_name(spec.declared_image),
         "instanceType": type_of(spec.cpus, spec.memory_mib, view.record(instance.id).instance_type),
         "instanceState": state_document(instance_state(instance)),
         "stateReason": {"code": "Server.Status", "message": reason} if reason else None,

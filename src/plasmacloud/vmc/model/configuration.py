@@ -16,8 +16,9 @@ from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.network_names import bridge_of, is_switched, nics_of
 from plasmacloud.vmc.model.network_names import stored as check_network
+from plasmacloud.vmc.model.origins import has_lost_origin, is_image_of
 from plasmacloud.vmc.model.records import VmSpec, Volume
-from plasmacloud.vmc.model.references import full_image, full_network, names_image, relative_image, relative_network
+from plasmacloud.vmc.model.references import full_image, full_network, relative_image, relative_network
 from plasmacloud.vmc.model.settings import CONFIGURATION_SETTINGS, check_mac
 from plasmacloud.vmc.model.settings import Configuration as Configuration
 from plasmacloud.vmc.model.settings import WantedDisk as WantedDisk
@@ -40,7 +41,7 @@ def configuration_of(spec: VmSpec) -> Configuration:
         for name in CONFIGURATION_SETTINGS
     }
     for drive in _CD_DRIVES:
-        images = (it.origin or it.image for it in spec.volumes if it.name == values[drive])
+        images = (it.declared_image for it in spec.volumes if it.name == values[drive])
         values[drive] = relative_image(next(images, ""), spec.project)
     values.update(disks=disks_of(spec), nics=further_nics_of(spec))
     return Configuration(**values)
@@ -52,7 +53,7 @@ def disks_of(spec: VmSpec) -> dict[str, WantedDisk]:
     return {
         it.name: WantedDisk(
             size_bytes=it.size_bytes,
-            image=relative_image(it.image, spec.project),
+            image=relative_image(it.declared_image, spec.project),
             bus=buses.get(it.name, "virtio"),
             attached=it.name in buses,
             drive_class=it.drive_class or None,
@@ -106,7 +107,7 @@ def _with_full_names(
 
     def image(given: str, volume: str) -> str:
         known = volumes.get(volume)
-        if known and any(names_image(given, name, spec.project) for name in (known.image, known.origin or known.image)):
+        if known and (is_image_of(given, known, spec) or (not _is_reserved(volume) and has_lost_origin(known, spec))):
             return known.image
         return full_image(given, spec.project, images)
 

@@ -91,6 +91,9 @@ HOST_STOPPED = "ended because its host is stopping"
 DISK_STALL, QEMU_STALL = "disk", "qemu"
 """The values of `Report.stall`: disk requests get no reply, or QEMU's monitor does not respond."""
 
+NO_IMAGE = "none:"
+"""The `Volume.origin` of a restored volume that began blank."""
+
 MAX_SHUTDOWN_TIMEOUT_S = 24 * 3600.0
 
 MAX_PRIORITY = 100
@@ -212,7 +215,12 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     image: str = ""  # the image that it is created from; empty for a blank volume
     deleted: bool = False  # only this removes the data; a volume that is merely missing from the spec is kept
     drive_class: str = ""  # the class of the drives that should hold it; empty for any
-    origin: str = ""  # for the copy of a CD: the image that was inserted into the original VM
+    origin: str = ""  # for a restored volume or a copied CD: the original's image, or `NO_IMAGE`
+
+    @property
+    def declared_image(self) -> str:
+        """The image that the user has named. After a restore, ``image`` is the source of the data instead."""
+        return "" if self.origin == NO_IMAGE else self.origin or self.image
 
     def copied_from(self, image: str, size_bytes: int) -> "Volume":
         """Return this volume for a cloned or restored VM, whose data comes from ``image``."""
@@ -302,9 +310,23 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The latest ``rollback``, which stays after the pool has cleared that. The generation ID depends on it."""
     original_name: str = ""
     """If the VM has been renamed or moved to another pool: the name under which its disk was created."""
+    origin: str = ""
+    """If the VM has been restored: the image that it was launched from. ``image`` then names the restored data."""
+    former_pools: tuple[str, ...] = ()
+    """The pools that it has been moved from. A description that names one of them still matches."""
     staging: str = ""
     """If set, it only holds a copy for the VM with the same UUID, which is moving. See `vmc.service.moving.plan`."""
     created_ns: int = 0
+
+    @property
+    def declared_image(self) -> str:
+        """The image that the user has named, which every interface reports."""
+        return self.origin or self.image
+
+    def in_pool(self, pool: str) -> "VmSpec":
+        """Return the spec after a move or a restore into a pool."""
+        former_pools = tuple(sorted({*self.former_pools, self.pool} - {pool}))
+        return msgspec.structs.replace(self, pool=pool, former_pools=former_pools)
 
     @property
     def drive_classes(self) -> dict[str, str]:

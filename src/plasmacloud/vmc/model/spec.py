@@ -10,8 +10,9 @@ from plasmacloud.vmc.model.configuration import Configuration, configuration_of,
 from plasmacloud.vmc.model.cpu_models import names_model
 from plasmacloud.vmc.model.declarations import DeclaredSetting
 from plasmacloud.vmc.model.network_names import requested_network, stored
+from plasmacloud.vmc.model.origins import has_lost_origin, is_image_of
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
-from plasmacloud.vmc.model.references import full_network, names_image, relative_image, relative_network
+from plasmacloud.vmc.model.references import full_network, relative_image, relative_network
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, VmSettings
 
 
@@ -37,7 +38,7 @@ class WantedVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True
                 wanted = relative_network(full_network(wanted, spec.project), spec.project)
             elif field == "after":
                 wanted = tuple(relative_name(qualify(name, spec.project), spec.project) for name in wanted)
-            elif field == "image" and names_image(wanted, spec.image, spec.project):
+            elif _describes_past(spec, field, wanted):
                 continue
             if wanted is None or (field == "disk_bytes" and (not wanted or 0 <= before - wanted < _SECTOR)):
                 continue
@@ -73,12 +74,19 @@ def default_text(setting: DeclaredSetting) -> str:
     return (",".join(value) if isinstance(value, tuple) else value) or "none"
 
 
+def _describes_past(spec: VmSpec, field: str, wanted: Any) -> bool:
+    """Return whether a value says how the VM was created, which a restore or a move does not make wrong."""
+    if field == "image":
+        return is_image_of(wanted, spec, spec) or has_lost_origin(spec, spec)
+    return field == "pool" and wanted in spec.former_pools
+
+
 def _stored_value(spec: VmSpec, field: str) -> Any:
     match field:
         case "network":
             return relative_network(requested_network(spec), spec.project)
         case "image":
-            return relative_image(spec.image, spec.project)
+            return relative_image(spec.declared_image, spec.project)
         case "after":
             return tuple(relative_name(name, spec.project) for name in spec.after)
     return getattr(spec, field)

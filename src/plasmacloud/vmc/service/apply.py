@@ -68,7 +68,9 @@ def _step(name: str, wanted: WantedVm, there: Vm | None) -> Step:
         if SETTINGS[field].about.immutable:
             raise VmError(
                 f"{name}: {field} cannot be changed from {before!r} to {after!r}",
-                hint=f"delete {name} with its disk, and recreate it; or give the new VM another name",
+                hint=f"name the pool {before!r} in the description, or move the VM first"
+                if field == "pool"
+                else f"delete {name} with its disk, and recreate it; or give the new VM another name",
             )
     restart = spec.running and any(SETTINGS[field].about.restart for field in changes)
     if spec.running and "disks" in changes:  # SATA has no hot-plug.

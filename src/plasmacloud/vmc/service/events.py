@@ -55,7 +55,11 @@ def _vm(before: Vm | None, after: Vm | None) -> str:
     if after is None or after.spec is None:
         return "is deleted"
     if before is None or before.spec is None or before.spec.uuid != after.spec.uuid:
-        return f"is launched from {after.spec.image}" if after.owner is None else _phase(after, after.owner, after.spec)
+        return (
+            f"is launched from {after.spec.declared_image}"
+            if after.owner is None
+            else _phase(after, after.owner, after.spec)
+        )
     if after.owner is not None and _step(after.owner) != _step(before.owner):
         return _phase(after, after.owner, after.spec)
     if _state(after) != _state(before) and after.owner is not None and after.owner.phase is Phase.RUNNING:

@@ -71,7 +71,7 @@ def list_disks(vm: Vm, copies: Copies | None) -> list[DiskAnswer]:
             size_bytes=size,
             bus=spec.devices.disk_bus,
             state="attached",
-            image=spec.image,
+            image=spec.declared_image,
             drive_class=spec.disk_class or None,
         )
     ]

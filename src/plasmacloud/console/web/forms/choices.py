@@ -46,7 +46,7 @@ def suggested_image(scene: PageContext, values: Values) -> str:
     """Return the bootable image that the project uses most. Without an uploaded one, it is the built-in Linux."""
     unbootable = {short_name(name) for pool in scene.snapshot.inventory.pools.values() for name in pool.unbootable}
     images = [name for name in disk_images(scene, values) if name not in (*BUILT_IN, BLANK, *unbootable)]
-    uses = Counter(short_name(spec.image) for spec in _specs(scene, values))
+    uses = Counter(short_name(spec.declared_image) for spec in _specs(scene, values))
     return max(images, key=lambda name: (name != linux.IMAGE, uses[name]), default=BLANK)
 
 

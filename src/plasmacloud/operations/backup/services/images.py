@@ -13,9 +13,9 @@ from plasmacloud.common.s3_protocol.client import cut
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, Manifest, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkReader
 from plasmacloud.operations.backup.chunks.writer import ChunkWriter
-from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
 from plasmacloud.operations.backup.services.outcome import Outcome
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.origins import RESTORE_PREFIX
 from plasmacloud.vmc.service.images import download_image, image_servers, import_everywhere, list_everywhere
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage

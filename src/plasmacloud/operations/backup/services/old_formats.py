@@ -17,7 +17,7 @@ from plasmacloud.base.errors import PlasmaError, StorageError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
-from plasmacloud.operations.backup.coverage import RESTORE_PREFIX
+from plasmacloud.vmc.model.origins import RESTORE_PREFIX
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_everywhere, until_known

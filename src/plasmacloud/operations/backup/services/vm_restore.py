@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.client import Client
+from plasmacloud.client import Client, Txn
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
@@ -19,6 +19,7 @@ from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.reading import fetched, open_chunks
 from plasmacloud.operations.backup.records import Backup
+from plasmacloud.operations.backup.services.ec2_records import restoring_ec2_records
 from plasmacloud.operations.backup.services.old_formats import delete_images, image_name, import_disk, take_settings
 from plasmacloud.operations.backup.services.vms import SavedVm
 from plasmacloud.operations.backup.services.volume_upload import Lost, VolumeUpload, warning_of_loss
@@ -28,6 +29,7 @@ from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
 from plasmacloud.vmc.model.guest_network import address_conflicts
 from plasmacloud.vmc.model.network_names import mac_address, new_uuid
+from plasmacloud.vmc.model.origins import with_origins
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import moved_to
@@ -91,10 +93,7 @@ class VmRestore:
                         self._say(f"the backup has no data of the disk {volume.name}, so it is created as a new disk")
                 upload = VolumeUpload(self._client, reader, self._tls, self._progress, self._lost)
                 async with upload.for_new_vm(spec) as (spec, record):
-                    await self._join_groups(saved, name)
-                    return await vm_service.create(
-                        self._client, spec, saved.seed, also=lambda _: record, exempt=self._exempt
-                    )
+                    return await self._create(saved, spec, record)
         else:
             async with fetched(place, backup, key) as file:
                 saved = take_settings(file, SavedVm)
@@ -104,11 +103,17 @@ class VmRestore:
                 await self._check_limits(spec, {ROOT: spec.disk_bytes})
                 await import_disk(self._client, spec, self._tls, file, self._progress)
         try:
-            await self._join_groups(saved, name)
-            return await vm_service.create(self._client, spec, saved.seed, exempt=self._exempt)
+            return await self._create(saved, spec, Txn())
         except (vm_service.VmError, ConfigError, NetworkError):
             await delete_images(self._client, spec, self._tls)
             raise
+
+    async def _create(self, saved: SavedVm, spec: VmSpec, also: Txn) -> VmSpec:
+        await self._join_groups(saved, spec.name)
+        if (spec.uuid, spec.project) == (saved.spec.uuid, saved.spec.project):
+            also = also.then(*await restoring_ec2_records(self._client, spec, saved.ec2))
+        spec = with_origins(spec, saved.spec)
+        return await vm_service.create(self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt)
 
     async def _check_limits(self, spec: VmSpec, sizes: Mapping[str, int]) -> None:
         """Refuse before the upload what the creation of the VM would refuse after it."""
@@ -126,7 +131,7 @@ class VmRestore:
         taken = [vm.spec.uuid for vm in vms.values() if vm.spec is not None]
         spec = moved_to(_fresh(old, name, running=old.running if start is None else start), old.project)
         after = tuple(each for each in spec.after if each in vms or self._recovering)
-        spec = replace(spec, pool=self._pool or old.pool, after=after)
+        spec = replace(spec.in_pool(self._pool or old.pool), after=after)
         if any(address_conflicts(spec, (vm.spec for vm in vms.values() if vm.spec))):
             spec = with_own_addresses(spec, self._say)
         if (name != old.name and not self._recovering) or mac_address(old.uuid) in map(mac_address, taken):

@@ -143,7 +143,7 @@ class _Move:
         if missing := sorted(images.difference(record.images if record else ())):
             problem = f"{spec.name} has no disk yet, and the pool {self._pool!r} has no image {missing[0]!r}"
             raise vms.NoSuchImage(problem, hint="import the image there, or start and stop the VM first")
-        moved = replace(spec, pool=self._pool, local_disk=False)
+        moved = replace(spec.in_pool(self._pool), local_disk=False)
         await vms.create(self._client, plan.disks_only(moved, secrets.token_hex(3)), dry_run=True, exempt=True)
         compares = unchanged(view, VMS + spec.name, OWNERS + spec.name, EXPORTS + spec.name)
         return await self._commit(

@@ -186,7 +186,7 @@ def exchange(view: View, source: IdleDisk, copy: IdleDisk) -> Txn:
     writes: dict[str, AnyRecord] = {}
     for vm, disk in ((source, copy), (copy, source)):
         name, original = vm.spec.name, disk.spec.original_name or disk.spec.name
-        spec = replace(vm.spec, pool=disk.spec.pool, original_name=original, rollback="", deleted=vm is copy)
+        spec = replace(vm.spec.in_pool(disk.spec.pool), original_name=original, rollback="", deleted=vm is copy)
         writes[VMS + name] = replace(spec, local_disk=False)  # Like a migration, a move ends that request.
         writes[OWNERS + name] = replace(vm.owner, generation=generation)
         writes[EXPORTS + name] = disk.export

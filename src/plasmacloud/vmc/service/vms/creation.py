@@ -62,7 +62,16 @@ DEFAULT_MEMORY_MIB: Final = 64
 _INSTALLER_MEMORY_MIB: Final = 1024
 _NOT_COPIED: Final = (
     *("name", "image", "running", "deleted", "force", "paused", "starts", "restarts", "migrations", "migrate_to"),
-    *("instance_id", "rollback", "last_rollback", "original_name", "created_ns", "local_disk"),
+    *(
+        "instance_id",
+        "rollback",
+        "last_rollback",
+        "original_name",
+        "created_ns",
+        "local_disk",
+        "origin",
+        "former_pools",
+    ),
 )
 """The fields of `VmSpec` that describe one VM's history, and which a clone does not inherit."""
 

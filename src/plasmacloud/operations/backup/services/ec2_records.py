@@ -1,0 +1,42 @@
+"""Saves and restores what only the EC2 API knows about a VM: its tags, its key pair and the IDs of its volumes.
+
+That API drops these records once the VM is gone. Without them, Terraform would replace the restored instance.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from plasmacloud.client import Client, put
+from plasmacloud.client.ops import Op
+from plasmacloud.vmc.model.ec2_keys import prefix_of
+from plasmacloud.vmc.model.records import VmSpec
+
+
+async def read_ec2_records(client: Client, spec: VmSpec) -> dict[str, dict[str, Any]]:
+    """Return the records of a VM and of its volumes, by their EC2 IDs."""
+    prefix, records = prefix_of(spec.project), {}
+    for kind in ("i-", "vol-"):
+        for stored in await client.get(prefix + kind, prefix=True):
+            if (
+                spec.uuid.encode() in stored.value
+                and (record := msgspec.json.decode(stored.value)).get("vm") == spec.uuid
+            ):
+                records[stored.key.decode().removeprefix(prefix)] = record
+    return records
+
+
+async def restoring_ec2_records(client: Client, spec: VmSpec, saved: Mapping[str, Mapping[str, Any]]) -> list[Op]:
+    """Return the writes that belong in the transaction which creates the VM again.
+
+    A record that has survived is newer than the backup. It is written too, because it may be dropped at any moment.
+    """
+    writes: list[Op] = []
+    for name, record in saved.items():
+        stored = (await client.get(key := prefix_of(spec.project) + name)).first
+        current = record if stored is None else msgspec.json.decode(stored.value)
+        if current.get("vm") == spec.uuid:  # A volume may have moved to another instance.
+            alive = {field: value for field, value in current.items() if field not in ("ended_s", "final_starts")}
+            writes.append(put(key, msgspec.json.encode(alive)))
+    return writes
