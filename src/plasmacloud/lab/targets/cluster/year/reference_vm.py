@@ -133,7 +133,8 @@ class ReferenceVm:
     async def _type(self, command: str) -> None:
         """Enter a command on the serial console, and wait until it is done. Raises `NotApplicable`."""
         api, machine, output = self._storm.api, self._storm.deployment.with_role("api")[0], b""
-        url = f"{api.url(machine, 'api')}/v1/vms/{NAME}/console"
+        # The retained log would repeat the answers of earlier months.
+        url = f"{api.url(machine, 'api')}/v1/vms/{NAME}/console?last=1"
         try:
             async with (
                 asyncio.timeout(BOOT_S),
