@@ -12,6 +12,7 @@ import pytest
 
 from plasmacloud.base import logging
 from plasmacloud.base.compiled import VARIABLE
+from plasmacloud.base.files.free_space import SHARED_COMPUTER
 from runner.costs import CostReport, CpuMeter
 from runner.quick_tests import RULE, QuickTests
 from runner.scheduling import computes
@@ -23,6 +24,7 @@ from support.fork_server.plugin import ForkServer
 # With its fork support, grpcio restarts its threads in every child that a test starts. They abort the child when it
 # closes the inherited descriptors before exec. No test uses grpcio in a forked child.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+os.environ[SHARED_COMPUTER] = "1"
 
 # Importing aiohttp parses the system's bundle of certificates twice, which is a fifth of a server's start-up time. The
 # tests make their own authorities, and OpenSSL still finds the system's in their directory, on demand.

@@ -64,7 +64,7 @@ class RegionPlacement:
         usable = {
             store.name: store.id
             for store in now.stores.values()
-            if not (store.full or store.name in now.drained or store.id in now.replaced)
+            if not (store.full or store.backfill_full or store.name in now.drained or store.id in now.replaced)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
         for step in (self._adopt, self._repair, self._resize, self._spread, self._balance):

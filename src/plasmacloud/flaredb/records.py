@@ -195,6 +195,7 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     peer: str = ""
     hour: int = 0
     full: bool = False
+    backfill_full: bool = False  # its disk is too full for a new replica
     places: bool = False
     replicas: dict[int, ReplicaReport] = {}
     format: int = FORMAT  # a constant that only release 0.4.0 and API clients read
@@ -260,7 +261,7 @@ class RegionMap:
         return next((report for report in reports if report is not None and report.leads), None)
 
     def is_full(self, region: Region) -> bool:
-        """Return whether most of the region's stores are down to the disk reserve kept for queries and deletions."""
+        """Return whether most of the region's stores are down to the floor of their file systems."""
         stores = [self.stores.get(store_of(member)) for member in region.members]
         return sum(store is not None and store.full for store in stores) > len(stores) // 2
 

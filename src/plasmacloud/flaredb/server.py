@@ -13,7 +13,7 @@ import msgspec
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.files.free_space import usable_space
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import Metrics
 from plasmacloud.base.release_levels import encode_registration
@@ -230,9 +230,9 @@ class _RunningStore:
             )
         return tuple(problems)
 
-    def _is_full(self) -> bool:
+    def _is_full(self, level: Fullness = Fullness.FULL) -> bool:
         with contextlib.suppress(OSError):
-            return self._store.full or not usable_space(self._config.data_dir)[1]
+            return self._store.full or measure(self._config.data_dir).level() >= level
         return True
 
     def _describe(self) -> bytes:
@@ -245,6 +245,7 @@ class _RunningStore:
                 peer=str(config.peer.listen),
                 hour=this_hour(),
                 full=self._is_full(),
+                backfill_full=self._is_full(Fullness.BACKFILLFULL),
                 places=self._rules is not None,
                 zone=self._zone,
                 problems=self._problems(),

@@ -193,3 +193,18 @@ def test_failures_wrong_clocks_and_reused_names_displace_nothing() -> None:
     for others in ({"trial": failed, "identity": "a"}, {"identity": "b"}):
         assert kept([*good, *(on_day(day, **others) for day in range(3, 9))], rules) == ["1", "2", "7", "8"]
     assert kept([*good, on_day(50), on_day(51)], rules, today=3) == ["1", "2", "50", "51"]
+
+
+def test_trimmed_space_is_not_read_and_is_restored_as_zeros(tmp_path: Path) -> None:
+    class Trimmed(Disk):
+        async def extents(self, volume: str, *, changed: bool) -> list[tuple[int, int]]:
+            return [(0, len(self.data) if changed else self.fails_at or len(self.data))]
+
+        async def read(self, volume: str, offset: int, length: int) -> bytes:
+            assert offset + length <= (self.fails_at or len(self.data))
+            return await super().read(volume, offset, length)
+
+    disk = Trimmed(tmp_path, 1 << 20)
+    disk.back_up()
+    disk.data[:], disk.fails_at = (b"x" * 65536).ljust(1 << 20, b"\0"), 65536
+    assert disk.restored(disk.back_up()) == disk.data

@@ -1,5 +1,6 @@
 """Resyncs and point-in-time views leave the reserve free, and give way to guests."""
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -8,6 +9,10 @@ import pytest
 from replica_rig import DATA, OPEN, Replicas, write
 from volume_files import SIZE, opened
 
+from plasmacloud.base.files.free_space import Space
+from plasmacloud.vmc.storage.builtin.engine import floor
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.files import health
 from plasmacloud.vmc.storage.builtin.replication import staged_resync
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared import reserve
@@ -130,3 +135,59 @@ def test_a_stage_shrinks_as_it_is_applied_and_survives_a_crash_meanwhile(tmp_pat
     assert volume.path.with_suffix(".stage").read_bytes().count(b"new") == 2 - crash_at
     StagedResync(opened(tmp_path)[0], tmp_path / "index").recover()
     assert volume.path.read_bytes() == expected
+
+
+@pytest.fixture
+def drive(tmp_path, monkeypatch):
+    """Return a function that sets the free space, in floors, and lets the drive's health check see it."""
+
+    def leave(floors):
+        for module in (floor, health):
+            monkeypatch.setattr(module, "measure", lambda _: Space(50 << 20, int(floors * (1 << 20))))
+        asyncio.run(health.DriveHealth(tmp_path).check())
+
+    monkeypatch.setattr(floor, "_CREDIT_S", 0)
+    (tmp_path / "disks").mkdir()
+    return leave
+
+
+def test_at_the_floor_a_guest_may_overwrite_but_not_allocate(tmp_path, drive):
+    group, volume = opened(tmp_path / "disks")
+    export = DiskExport("guest", group)
+    assert not write(group, 0, b"x" * 4096)
+    drive(0.9)
+    assert export.has_space_for(volume, 4096, 512), "a drive that was full before the upgrade has no floor yet"
+    drive(10)
+    drive(0.9)
+    assert export.has_space_for(volume, 512, 512)
+    assert not export.has_space_for(volume, 0, 8192)
+    drive(1.1)
+    assert export.has_space_for(volume, 0, 8192)
+
+
+def test_a_secondary_accepts_writes_down_to_half_of_the_floor(tmp_path, drive):
+    with Replicas(tmp_path, 2) as replicas:
+        volume, receiver = replicas.volumes[1], replicas.listener.exports["1"]
+        replicas.files[1].write_note(partial=False)
+        (volume.path.parents[1] / health.FLOOR_MARKER).touch()
+        volume.write(0, SIZE, None)
+        drive(0.6)
+        assert receiver.has_space_for(volume, 0, 512)
+        drive(0.4)
+        assert not receiver.has_space_for(volume, 0, 512)
+
+
+def test_a_narrowed_view_keeps_only_the_changed_chunks_that_are_unread(tmp_path):
+    group, volume = opened(tmp_path)
+    assert not write(group, 0, DATA)
+    with contextlib.closing(group.capture([""], "", 0)) as first:
+        assert not write(group, CHUNK_BYTES, b"a" * 2 * CHUNK_BYTES)
+    with contextlib.closing(group.capture([""], "", int(first.checkpoint, 16))) as moment:
+        moment.narrow("", 0, True)
+        assert not write(group, 0, b"b" * SIZE)
+        moment.narrow("", 2 * CHUNK_BYTES, False)
+        assert moment.read("", 2 * CHUNK_BYTES, CHUNK_BYTES) == b"a" * CHUNK_BYTES
+        for chunk in (0, 1, 3):
+            with pytest.raises(OSError, match="given up"):
+                moment.read("", chunk * CHUNK_BYTES, 512)
+        assert volume.observers[0].give_way() == CHUNK_BYTES

@@ -1,13 +1,21 @@
-"""Sparse files: punching holes (``man 2 fallocate``), and copying without filling them."""
+"""Sparse files: punching holes (``man 2 fallocate``), sharing blocks, and copying without filling holes."""
 
 import ctypes
 import errno
+import fcntl
 import os
+import struct
 from pathlib import Path
 from typing import Final
 
 _PUNCH_HOLE: Final = 0x02 | 0x01  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
 _COPY_BYTES: Final = 64 << 10
+_BLOCK_BYTES: Final = 4096
+_FICLONERANGE: Final = 0x4020940D
+_FIEMAP: Final = 0xC020660B
+_FIEMAP_HEADER: Final = struct.Struct("QQIII4x")  # start, length, flags, extents returned, extents wanted
+_FIEMAP_EXTENT: Final = struct.Struct("Q8xQ16xI12x")  # start, length, flags
+_EXTENT_SHARED: Final = 0x2000
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -15,6 +23,41 @@ def punch_hole(descriptor: int, start: int, length: int) -> None:
     """Deallocate a range so that it reads as zeros. Raises `OSError` (EOPNOTSUPP if unsupported)."""
     if _libc.fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(length)) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def clone_range(source: int, target: int, offset: int, length: int) -> bool:
+    """Make a range of ``target`` a reflink of the same range of ``source``, and return whether that was possible."""
+    try:
+        fcntl.ioctl(target, _FICLONERANGE, struct.pack("qQQQ", source, offset, length, offset))
+    except OSError:
+        return False
+    return True
+
+
+def write_allocates(descriptor: int, offset: int, length: int) -> bool:
+    """Return whether a write needs space, because its range has a hole or shares blocks. Raises `OSError`."""
+    end = offset + length
+    while offset < end:
+        request = _FIEMAP_HEADER.pack(offset, end - offset, 0, 0, 1) + bytes(_FIEMAP_EXTENT.size)
+        try:
+            reply = fcntl.ioctl(descriptor, _FIEMAP, request)
+        except OSError:  # NFS, ZFS and tmpfs do not list extents.
+            return _has_hole(descriptor, offset, end)
+        start, count, flags = _FIEMAP_EXTENT.unpack_from(reply, _FIEMAP_HEADER.size)
+        if not start <= offset < start + count or flags & _EXTENT_SHARED:
+            return True
+        offset = start + count
+    return False
+
+
+def _has_hole(descriptor: int, start: int, end: int) -> bool:
+    blocks = range(start - start % _BLOCK_BYTES, end, _BLOCK_BYTES)  # SEEK_HOLE would search the whole file.
+    try:
+        return any(os.lseek(descriptor, block, os.SEEK_DATA) != block for block in blocks)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return True
 
 
 def copy_sparse(

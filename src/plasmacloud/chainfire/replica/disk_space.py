@@ -8,6 +8,9 @@ executing them. In-flight writes, deletions and compactions still fit.
 A state that exceeds its `quota` raises the same alarm, and likewise stops writes when a majority has it. The member
 itself still accepts all entries, because its disk has space.
 
+Stopping or deleting a VM takes writes too. So the records and leases of PlasmaCloud's own control plane are still
+accepted during the alarm, until the open segment or the quota's headroom is used up.
+
 The end of the open segment is reserved for votes, the first entry of each term, and membership changes, so elections
 and linearizable reads work on full disks. A member that has reached the reserve drops all other entries. The leader
 treats them as lost and resends them.
@@ -17,7 +20,7 @@ its own clients' writes when only the reserve is left or its quota is exceeded.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
@@ -29,7 +32,7 @@ from plasmacloud.chainfire.replica.quota import Quota
 from plasmacloud.chainfire.state.cluster_version import LEASES
 from plasmacloud.chainfire.state.member_commands import CommandKind
 from plasmacloud.raft.quorum import VoteResult, joint_vote
-from plasmacloud.rpc.proto.rpc_pb2 import RequestOp, TxnRequest
+from plasmacloud.rpc.proto.rpc_pb2 import PutRequest, TxnRequest
 from plasmacloud.storage.entry import Entry, EntryKind
 from plasmacloud.storage.wal import Wal
 
@@ -37,6 +40,9 @@ if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.replica import Replica
 
 _RESERVE_BYTES = 1 << 20
+_CONTROL_PLANE = b"/plasmacloud/"
+_USER_DATA = (b"/plasmacloud/s3/", b"/plasmacloud/election")
+_VM_RECORDS = (b"/plasmacloud/vmc/", b"/plasmacloud/vmc0")
 _REPEAT_S = 0.5
 _FORGET_S = 3.0  # a report expires if it is not repeated for this long
 _HAND_OVER_S = 5.0  # between attempts to transfer leadership
@@ -97,10 +103,20 @@ class DiskSpace:
         """Return whether to refuse a command because it adds data. ``body`` must be a validated request."""
         if not self.blocked:
             return False
+        if kind == CommandKind.LEASE_GRANT:  # A lease names no key, so what counts is whether the store manages VMs.
+            store = self._replica.machine.store
+            return not (self._has_headroom() and store.seen_keys(_VM_RECORDS[0], _VM_RECORDS[1], None, store.tip))
+        keys: list[bytes] = []
         if kind == CommandKind.TXN:
-            request = TxnRequest.FromString(body)
-            return _puts(request.success) or _puts(request.failure)
-        return kind in (CommandKind.PUT, CommandKind.LEASE_GRANT)
+            keys = list(_put_keys(TxnRequest.FromString(body)))
+        elif kind == CommandKind.PUT:
+            keys = [PutRequest.FromString(body).key]
+        is_control = all(key.startswith(_CONTROL_PLANE) and not key.startswith(_USER_DATA) for key in keys)
+        return bool(keys) and not (is_control and self._has_headroom())
+
+    def _has_headroom(self) -> bool:
+        spaces = [self.own, *[space for space, _ in self._others.values()]]
+        return Space.NONE not in spaces and self.quota.has_headroom(self._replica.machine.unsaved_bytes)
 
     def members(self) -> list[int]:
         """Return the IDs of the members known to be short of space or over quota."""
@@ -211,10 +227,10 @@ class DiskSpace:
         return best_successor(self._replica.raft, lambda member: member not in full and transport.is_connected(member))
 
 
-def _puts(ops: Sequence[RequestOp]) -> bool:
-    """Return whether a branch of a transaction contains a put."""
-    return any(
-        op.HasField("request_put")
-        or (op.HasField("request_txn") and (_puts(op.request_txn.success) or _puts(op.request_txn.failure)))
-        for op in ops
-    )
+def _put_keys(request: TxnRequest) -> Iterator[bytes]:
+    """Yield the keys that either branch of a transaction puts."""
+    for op in [*request.success, *request.failure]:
+        if op.HasField("request_put"):
+            yield op.request_put.key
+        elif op.HasField("request_txn"):
+            yield from _put_keys(op.request_txn)

@@ -9,6 +9,7 @@ This module is pure; `disk_space` acts on the result.
 
 DEFAULT_QUOTA_BYTES = 8 << 30
 """The largest quota that etcd recommends. etcd's own default is 2 GiB."""
+_LEAST_HEADROOM_BYTES = 64 << 20
 _CLEAR_BELOW = 0.95
 """The share of the quota below which the alarm clears. Without this margin it would return with the next write."""
 
@@ -27,3 +28,8 @@ class Quota:
         least = self.limit_bytes * _CLEAR_BELOW if self.exceeded else self.limit_bytes
         self.exceeded = 0 < least < self.stored_bytes + unsaved_bytes
         return self.exceeded
+
+    def has_headroom(self, unsaved_bytes: int) -> bool:
+        """Return whether the control plane may still write. It can exceed the quota by a tenth."""
+        excess_bytes = self.stored_bytes + unsaved_bytes - self.limit_bytes
+        return not self.limit_bytes or excess_bytes < max(self.limit_bytes // 10, _LEAST_HEADROOM_BYTES)

@@ -11,6 +11,7 @@ from typing import IO, Final
 
 import msgspec
 
+from plasmacloud.base.files.free_space import SHARED_COMPUTER
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.sandbox.cloud.plan import MachinePlan
 from plasmacloud.sandbox.network.machines import Machines
@@ -69,7 +70,7 @@ class Server:
             if name.startswith(_INHERITED) or not name.startswith(("PLASMA_", "JOURNAL_STREAM"))
         }
         own = {"PLASMA_SERVER_CONFIG": str(self.plan.config), "XDG_CONFIG_HOME": str(self.plan.config.parent)}
-        return {**inherited, **own, "NO_COLOR": "1", "COLUMNS": "100", **self.plan.environment}
+        return {**inherited, **own, SHARED_COMPUTER: "1", "NO_COLOR": "1", "COLUMNS": "100", **self.plan.environment}
 
     def start(self, *arguments: str | Path) -> None:
         """Start the supervisor, or a command that becomes it, such as ``cluster init``.

@@ -4,7 +4,7 @@ import errno
 import hashlib
 import mmap
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from plasmacloud.base.files.sparse_files import punch_hole
@@ -54,6 +54,25 @@ def runs(chunks: Iterable[int], size_bytes: int) -> Iterator[Range]:
         yield first * CHUNK_BYTES, min(count * CHUNK_BYTES, size_bytes - first * CHUNK_BYTES)
 
 
+def joined(ranges: Iterable[Range]) -> list[Range]:
+    """Return sorted ranges with the adjacent ones joined."""
+    result: list[Range] = []
+    for offset, length in ranges:
+        start = result.pop()[0] if result and sum(result[-1]) == offset else offset
+        result.append((start, offset + length - start))
+    return result
+
+
+def intersection(first: Sequence[Range], second: Sequence[Range]) -> Iterator[Range]:
+    """Yield the ranges that two sorted lists have in common."""
+    i = j = 0
+    while i < len(first) and j < len(second):
+        start, first_end, second_end = max(first[i][0], second[j][0]), sum(first[i]), sum(second[j])
+        if start < min(first_end, second_end):
+            yield start, min(first_end, second_end) - start
+        i, j = (i + 1, j) if first_end <= second_end else (i, j + 1)
+
+
 def marked(marks: bytearray | mmap.mmap, start: int = 0, end: int | None = None) -> Iterator[int]:
     """Yield the indexes at which ``marks`` is 1."""
     while (start := marks.find(b"\1", start, len(marks) if end is None else end)) >= 0:
@@ -69,6 +88,10 @@ def is_zero(data: bytes) -> bool:
 def digest(data: bytes) -> bytes:
     """Return a chunk's SHA-256, or nothing for zeros. A guest chooses the data, so a weaker hash would not do."""
     return b"" if is_zero(data) else hashlib.sha256(data).digest()
+
+
+def split_chunks(data: bytes) -> list[bytes]:
+    return [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]
 
 
 def allocated_units(descriptor: int, start: int, end: int, unit_bytes: int) -> Iterator[int]:

@@ -1,7 +1,8 @@
 """Keeps temporary files from taking the space that guests need.
 
-A temporary file may not grow into the *reserve* of its file system. If guests need more than the reserve, temporary
-files *give way*: they are emptied, and the resync, backup or snapshot that they belong to fails.
+A temporary file may not grow into the *reserve*, which is the floor of `base.files.free_space` and as much again for
+guests. Before a guest is refused space, temporary files *give way*: they are emptied, and the resync, backup or
+snapshot that they belong to fails.
 """
 
 import contextlib
@@ -13,11 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol
 
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
 
 MAX_RESERVE_BYTES: Final = 1 << 30
-_RESERVE_SHARE: Final = 0.05
 
 log = get_logger("pool")
 
@@ -42,13 +43,8 @@ reclaim_elsewhere: Callable[[Path], None] | None = None
 
 def space(file: int | Path) -> tuple[int, int]:
     """Return the free bytes and the reserve of a file's file system. Raises ``OSError``."""
-    status = os.statvfs(file)
-    return status.f_bavail * status.f_frsize, size_for(status.f_blocks * status.f_frsize)
-
-
-def size_for(total_bytes: int) -> int:
-    """Return the reserve of a file system with this capacity."""
-    return min(MAX_RESERVE_BYTES, int(total_bytes * _RESERVE_SHARE))
+    measured = measure(file)
+    return measured.free_bytes, 2 * measured.margin(Fullness.FULL)
 
 
 def spare_bytes(file: int | Path) -> int:
@@ -95,7 +91,7 @@ def reclaim_here(path: Path) -> None:
 
 
 def reclaim_if_low(path: Path) -> None:
-    """Reclaim space once half of the reserve is gone, because a sync that fails for lack of it cannot be repeated."""
+    """Reclaim space at the floor, because a sync that fails for lack of it cannot be repeated."""
     free_bytes, reserve_bytes = space(path)
     if free_bytes < reserve_bytes // 2:
         reclaim(path)

@@ -106,6 +106,7 @@ class Disk:
             definition=files.definition,
             has_history=bool(files.history),
             has_unsaved_record=files.has_unsaved_record,
+            lacks_space=self.copy.lacks_space,
         )
 
     def mirrors(self) -> dict[str, MirrorStatus]:

@@ -37,6 +37,7 @@ class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
     definition: VmDefinition | None = None
     has_history: bool = False
     has_unsaved_record: bool = False
+    lacks_space: bool = False  # a write has just been refused
 
 
 class DiskFiles:

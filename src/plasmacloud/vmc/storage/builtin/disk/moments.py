@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from plasmacloud.vmc.storage.shared.images.protocol import Extent, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import Extent, ImageRefused, Narrow
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, check_space
 
 T = TypeVar("T")
@@ -25,6 +25,7 @@ class Moment(Protocol):
     def extents(self, volume: str) -> Iterable[Extent]: ...
     def changed(self, volume: str) -> Iterable[Extent] | None: ...
     def save(self, volume: str, path: Path, progress: Callable[[int, int], None] | None = None) -> None: ...
+    def narrow(self, volume: str, start: int, changed: bool) -> None: ...
     def close(self) -> None: ...
 
 
@@ -51,6 +52,9 @@ class MomentSource:
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         return await self._call(self._moment.read, volume, offset, length)
+
+    async def narrow(self, request: Narrow) -> None:
+        await self._call(self._moment.narrow, request.volume, request.start, request.changed)
 
     async def save(self, paths: Mapping[str, Path], progress: CopyProgress) -> None:
         """Write these volumes to durable files. Raises `OSError`, and `ImageRefused` if they do not fit."""

@@ -42,6 +42,8 @@ from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
 _PAUSE_S: Final = 1.0
 _LONGEST_PAUSE_S: Final = 60.0
 _FORGIVE_S: Final = 600.0
+_REFUSAL_S = 2.0
+"""The host of a paused guest repeats its write within this time."""
 
 log = get_logger("pool")
 
@@ -61,6 +63,7 @@ class Replica:
         self._failed = notes.failed
         self._cannot_write = False
         self._hangs = False
+        self.lacks_space = False
         self._is_syncing = False
         self._detector = HangDetector()
         self._term: int | None = None
@@ -126,6 +129,14 @@ class Replica:
                     disk=self.files.name,
                     for_s=failure_timeout_s(HUNG_S),
                 )
+            self._changed()
+
+    def watch_space(self) -> None:
+        """Notice when writes begin or cease to be refused for lack of space. Call this periodically."""
+        if self.lacks_space != (time.monotonic() < self.files.group.refused_at + _REFUSAL_S):
+            self.lacks_space = not self.lacks_space
+            if self.lacks_space:
+                log.warning("refusing writes that need space, because the drive is full", disk=self.files.name)
             self._changed()
 
     def sync_in_background(self) -> None:

@@ -1,11 +1,16 @@
 """An NBD export of a disk."""
 
+import functools
 import threading
+import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Protocol
 
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.storage.builtin.engine.activity import Writer
+from plasmacloud.vmc.storage.builtin.engine.floor import Floor
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 
@@ -27,6 +32,8 @@ class DiskExport:
     may open the export; otherwise only machines may.
     """
 
+    floor_share = 1.0
+
     def __init__(
         self,
         name: str,
@@ -43,6 +50,7 @@ class DiskExport:
         self.connections: set[Client] = set()
         self._writers: dict[str, Client] = {}  # by volume: the newest connection that has written
         self._choosing_writer = threading.Lock()
+        self._floors = defaultdict[Path, Floor](functools.partial(Floor, self.floor_share))
 
     def admit_writer(self, connection: Client) -> None:
         """Before a connection's first write, cut either it or the previous writer, whichever is older.
@@ -70,8 +78,11 @@ class DiskExport:
         raise ConnectionError("hosts may not send queries")
 
     def has_space_for(self, volume: Volume, offset: int, length: int) -> bool:
-        """Return whether a write may take the space that it needs. A guest may use all of it."""
-        return True
+        """Return whether a write may take the space that it needs."""
+        if self._floors[volume.path].admits(volume, offset, length):
+            return True
+        self.group.refused_at = time.monotonic()
+        return False
 
     def failed(self, connection: Client) -> None:
         """React to a failed write. A guest has been told, and will repeat it."""

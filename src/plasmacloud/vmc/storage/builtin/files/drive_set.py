@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.links import Links, drive_path
 
@@ -59,7 +60,9 @@ class DriveSet:
         targets = [
             drive
             for drive in self.all
-            if drive.is_usable and drive.has_class(drive_class) and drive.health.spare_bytes > data_bytes
+            if drive.is_usable
+            and drive.has_class(drive_class)
+            and drive.health.space.until(Fullness.BACKFILLFULL) > data_bytes
         ]
         return min(targets, key=lambda it: (it.drive_class != source.drive_class, _load(it, data_bytes)), default=None)
 

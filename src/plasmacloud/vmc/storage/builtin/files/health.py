@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
+from plasmacloud.base.files.free_space import Fullness, Space, measure, mount_point
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.workers import in_thread
@@ -17,9 +18,9 @@ _EVERY_S: Final = 1.0
 _WRITE_EVERY_S: Final = 5.0
 _HUNG_S: Final = 15.0
 """This is far longer than a replica may hang, because no other disk serves as a comparison here."""
-_FULL_SHARE: Final = 0.02
-_FULL_BYTES: Final = 1 << 30
-"""A file system is full if it has less free space than both this size and the share above."""
+FLOOR_MARKER: Final = "space-floor"
+"""A drive gets this file once it has had space to spare. Until then guests may use its floor, as they could before
+release 0.5.0, so that an upgrade pauses none of them."""
 _STEP_BYTES: Final = 1 << 30
 
 log = get_logger("pool")
@@ -36,17 +37,19 @@ class DriveHealth:
         self._check_mount = check_mount
         self._checking: asyncio.Future[str] | None = None
         self.free_bytes = self.total_bytes = self.device = 0
+        self.level = Fullness.OK
+        self.mount = ""
         self.problem = ""
         self._written_at = 0.0
 
     @property
     def is_full(self) -> bool:
-        return self.free_bytes < min(_FULL_BYTES, self.total_bytes * _FULL_SHARE)
+        """Whether the drive is too full for a new replica."""
+        return self.level >= Fullness.BACKFILLFULL
 
     @property
-    def spare_bytes(self) -> int:
-        """The free space that background work may use."""
-        return self.free_bytes - reserve.size_for(self.total_bytes)
+    def space(self) -> Space:
+        return Space(self.total_bytes, self.free_bytes)
 
     @property
     def rounded_free_bytes(self) -> int:
@@ -97,8 +100,10 @@ class DriveHealth:
         return ""
 
     def _measure(self) -> None:
-        space, self.device = os.statvfs(self._directory / "disks"), self._directory.stat().st_dev
-        self.free_bytes, self.total_bytes = space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize
+        self.total_bytes, self.free_bytes = measure(self._directory / "disks")
+        self.level = self.space.level(self.level)
+        if (device := self._directory.stat().st_dev) != self.device:
+            self.device, self.mount = device, str(mount_point(self._directory))
 
     def _write(self) -> None:
         file = os.open(self._directory / "probe", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -107,6 +112,8 @@ class DriveHealth:
             os.fdatasync(file)
         finally:
             os.close(file)
+        if not self.is_full and not (self._directory / FLOOR_MARKER).exists():
+            (self._directory / FLOOR_MARKER).touch(0o600)
 
 
 class DiskHealth(DriveHealth):

@@ -47,6 +47,7 @@ class LocalDisks:
             silent = self._silent()
             for disk in self.disks.values():
                 disk.copy.watch_for_hangs(silent)
+                disk.copy.watch_space()
                 if tick % round(_FLUSH_S / hangs.TICK_S) == 0:
                     disk.copy.sync_in_background()
 

@@ -43,6 +43,9 @@ class RemoteMoment:
             return None
         return itertools.chain.from_iterable(self._stream(bind(_pages, methodcaller("changed", volume))))
 
+    def narrow(self, volume: str, start: int, changed: bool) -> None:
+        self._use(methodcaller("narrow", volume, start, changed))
+
     def save(self, volume: str, path: Path, progress: Callable[[int, int], None] | None = None) -> None:
         with contextlib.closing(self._stream(bind(_save, volume, path))) as reports:
             for done_bytes, total_bytes in reports:

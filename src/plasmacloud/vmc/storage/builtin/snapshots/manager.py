@@ -9,7 +9,6 @@ A replica keeps its snapshots while it is out of sync.
 
 import asyncio
 import contextlib
-import shutil
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Final, Protocol
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
@@ -148,7 +148,7 @@ class SnapshotManager:
                 async with using(await self._capture(request.disk, since=request.since)) as source:
                     if request.since:
                         await source.find_changes()
-                    await session.serve_volumes(source, source.checkpoint)
+                    await session.serve_volumes(source, source.checkpoint, source.narrow)
             case CheckRollback(size_bytes=size_bytes):
                 needed = await self._rollback_bytes(request.id) if size_bytes is None else size_bytes
                 if needed > (free := await self._free_bytes(request.id)):
@@ -222,7 +222,7 @@ class SnapshotManager:
         """Return the least free space of the drives that a rollback writes to."""
         volumes = self._volumes_of((await self._find(snapshot_id)).disk) if self._files.drives.all else {}
         paths = list(volumes.values()) or [self._files.directory.parent]
-        return await asyncio.to_thread(lambda: min(shutil.disk_usage(path).free for path in paths))
+        return await asyncio.to_thread(lambda: min(measure(path).until(Fullness.FULL) for path in paths))
 
     def _volumes_of(self, disk: str) -> Mapping[str, Path]:
         return self._disks[disk].volumes() if disk in self._disks else {}

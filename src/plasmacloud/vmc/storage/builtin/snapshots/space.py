@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from plasmacloud.vmc.storage.shared.chunks import chunks_of, runs
+from plasmacloud.vmc.storage.shared.chunks import chunks_of, intersection, runs
 from plasmacloud.vmc.storage.shared.images.protocol import Extent
 
 
@@ -26,9 +26,4 @@ def rollback_bytes(
 
 def _overlap_bytes(first: Sequence[Extent], second: Sequence[Extent]) -> int:
     """Return how many bytes two sorted lists of extents have in common."""
-    common = i = j = 0
-    while i < len(first) and j < len(second):
-        ends = sum(first[i]), sum(second[j])
-        common += max(0, min(ends) - max(first[i][0], second[j][0]))
-        i, j = (i + 1, j) if ends[0] <= ends[1] else (i, j + 1)
-    return common
+    return sum(length for _, length in intersection(first, second))

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from plasmacloud.base.address import parse_address
+from plasmacloud.vmc.storage.shared.chunks import digest, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     LINE_BYTES,
     Answer,
@@ -17,6 +18,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     ImageOutcomeUnknown,
     ImageRefused,
     ListExtents,
+    Narrow,
     ReadDisk,
     ReadImage,
     ReadRange,
@@ -150,6 +152,7 @@ class RemoteVolumes:
         self.incremental = frozenset(opened.tracked)
         self.checkpoint = opened.checkpoint
         self.bytes_read = 0
+        self._narrows = opened.narrows
         self._connection = connection
         self._turn = asyncio.Lock()
 
@@ -170,6 +173,25 @@ class RemoteVolumes:
                 parts.append(await self._connection.read(size_bytes))
         self.bytes_read += length
         return b"".join(parts)
+
+    async def read_like(self, volume: str, offset: int, similar: bytes) -> bytes:
+        """Read a range of at most `READ_BYTES`, and transfer only the chunks that differ from those of ``similar``."""
+        chunks = split_chunks(similar)
+        known = await asyncio.to_thread(lambda: tuple(map(digest, chunks)))
+        request = ReadRange(volume=volume, offset=offset, length=len(similar), known=known)
+        async with self._turn:
+            omitted = (await self._connection.ask(request)).omitted
+            for index, chunk in enumerate(chunks):
+                if index not in omitted:
+                    chunks[index] = await self._connection.read(len(chunk))
+                    self.bytes_read += len(chunk)
+        return b"".join(chunks)
+
+    async def narrow(self, volume: str, start: int = 0, *, changed: bool = False) -> None:
+        """Tell the server which data will not be read any more; see `Narrow`."""
+        if self._narrows:
+            async with self._turn:
+                await self._connection.ask(Narrow(volume=volume, start=start, changed=changed))
 
 
 @contextlib.asynccontextmanager

@@ -10,10 +10,10 @@ import asyncio
 import hashlib
 from pathlib import Path
 
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import ENDINGS, Image, ImageError, recognise
@@ -65,8 +65,8 @@ async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
 
 
 def _check_space(directory: Path, needed_bytes: int) -> None:
-    free_bytes, reserve_bytes = reserve.space(directory)
-    free = max(0, free_bytes - reserve_bytes)
+    space = measure(directory)
+    free, reserve_bytes = space.until(Fullness.BACKFILLFULL), space.margin(Fullness.BACKFILLFULL)
     if needed_bytes > free:
         raise ImageRefused(
             f"the pool has {format_size(free)} free for images, but this one needs {format_size(needed_bytes)}",

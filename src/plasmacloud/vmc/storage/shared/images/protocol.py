@@ -157,11 +157,27 @@ class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):
 
 
 class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
-    """Ask for bytes of an open volume."""
+    """Ask for bytes of an open volume.
+
+    ``known`` has a `chunks.digest` for each chunk of the range, of the data that the client already has. The server may
+    leave out the chunks that match, and then lists their indexes in `Answer.omitted`.
+    """
 
     volume: str
     offset: int
     length: int
+    known: tuple[bytes, ...] = ()
+
+
+class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
+    """Promise to read nothing before ``start`` and, with ``changed``, nothing outside the changed extents.
+
+    The server then keeps no other data that the guest overwrites, and need not list its extents.
+    """
+
+    volume: str
+    start: int = 0
+    changed: bool = False
 
 
 # Clients of other releases compare these two texts, so they must not change.
@@ -191,6 +207,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     images: tuple[ImageInfo, ...] = ()
     more: bool = False  # another response to the same request follows
     holes: bool = False  # the parts of this import may be holes
+    narrows: bool = False  # the server accepts `Narrow` for the open volumes
+    omitted: tuple[int, ...] = ()  # see `ReadRange`
     done_bytes: int = 0
     total_bytes: int = 0
     sizes: dict[str, int] = {}  # of the open volumes

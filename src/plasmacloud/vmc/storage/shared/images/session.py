@@ -1,12 +1,13 @@
 """The server side of one connection: responses, progress reports, and reads of open volumes."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.storage.shared.chunks import digest, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     PART_BYTES,
@@ -14,6 +15,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
     ImageRefused,
     ListExtents,
+    Narrow,
     ReadRange,
     read_line,
 )
@@ -82,23 +84,35 @@ class Session:
             if not task.done():
                 await cancel_all(task)
 
-    async def serve_volumes(self, source: VolumeSource, checkpoint: str = "") -> None:
+    async def serve_volumes(
+        self, source: VolumeSource, checkpoint: str = "", narrow: Callable[[Narrow], Awaitable[None]] | None = None
+    ) -> None:
         """Describe the volumes, and answer reads until the client disconnects. Raises the errors of ``source``."""
         tracked = tuple(sorted(source.incremental))
-        await self.respond(Answer(sizes=dict(source.sizes), tracked=tracked, checkpoint=checkpoint))
+        await self.respond(
+            Answer(sizes=dict(source.sizes), tracked=tracked, checkpoint=checkpoint, narrows=bool(narrow))
+        )
         while True:
-            request = await self.receive(ListExtents | ReadRange, _READER_IDLE_S)
+            request = await self.receive(ListExtents | ReadRange | Narrow, _READER_IDLE_S)
             if request.volume not in source.sizes:
                 raise ImageRefused(f"there is no volume {request.volume!r}")
             if isinstance(request, ListExtents):
                 await self._send_extents(source, request)
-                continue
-            end = request.offset + request.length
-            if not 0 <= request.offset < end <= source.sizes[request.volume] or request.length > READ_BYTES:
-                raise ImageRefused(f"the bytes {request.offset} to {end} cannot be read from this volume")
-            data = await source.read(request.volume, request.offset, request.length)
-            await self.respond(Answer())
-            await self.send(data)
+            elif isinstance(request, ReadRange):
+                await self._send_range(source, request)
+            else:
+                if narrow is not None:
+                    await narrow(request)
+                await self.respond(Answer())
+
+    async def _send_range(self, source: VolumeSource, request: ReadRange) -> None:
+        end = request.offset + request.length
+        if not 0 <= request.offset < end <= source.sizes[request.volume] or request.length > READ_BYTES:
+            raise ImageRefused(f"the bytes {request.offset} to {end} cannot be read from this volume")
+        data = await source.read(request.volume, request.offset, request.length)
+        omitted, data = await asyncio.to_thread(_omit_known, data, request.known) if request.known else ((), data)
+        await self.respond(Answer(omitted=omitted))
+        await self.send(data)
 
     async def _send_extents(self, source: VolumeSource, request: ListExtents) -> None:
         if request.changed and request.volume not in source.incremental:
@@ -107,3 +121,9 @@ class Session:
         for start in range(0, len(extents), _EXTENTS_PER_ANSWER):
             await self.respond(Answer(more=True, extents=tuple(extents[start : start + _EXTENTS_PER_ANSWER])))
         await self.respond(Answer())
+
+
+def _omit_known(data: bytes, known: tuple[bytes, ...]) -> tuple[tuple[int, ...], bytes]:
+    chunks = split_chunks(data)
+    omitted = tuple(index for index, chunk in enumerate(chunks[: len(known)]) if digest(chunk) == known[index])
+    return omitted, b"".join(chunk for index, chunk in enumerate(chunks) if index not in omitted)

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
+from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.units import format_size
-from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTES, Extent, ImageRefused
 
 SYNC_BYTES: Final = 64 << 20
@@ -128,11 +128,10 @@ def reflink(source: Path, target: Path) -> bool:
 
 
 def check_space(directory: Path, size_bytes: int) -> None:
-    """Raise `ImageRefused` unless ``size_bytes`` fit beside the reserve."""
-    free_bytes, reserve_bytes = reserve.space(directory)
-    free = max(0, free_bytes - reserve_bytes)
-    if size_bytes > free:
-        hint = f"{format_size(reserve_bytes)} is reserved for the writes of guests"
+    """Raise `ImageRefused` unless ``size_bytes`` fit below the level at which a drive gets no new copies."""
+    space = measure(directory)
+    if size_bytes > (free := space.until(Fullness.BACKFILLFULL)):
+        hint = f"{format_size(space.margin(Fullness.BACKFILLFULL))} is reserved for the writes of guests"
         raise ImageRefused(f"the copy needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
 
 
