@@ -45,12 +45,16 @@ class MemoryStore:
         self.records, self.regions, self.indexes = self.shared
         self.links = self.mirror = self
         self.stale_map = None  # the last map that it received, while it is cut off from ChainFire
+        self.learned = []
         self.router = RegionRouter(self, self)
         self.writer = SampleWriter(self, self.router)
 
     @property
     def map(self):
-        return self.stale_map or records.RegionMap(dict(self.records))
+        return records.RegionMap(self.stale_map.view if self.stale_map else dict(self.records), self.learned)
+
+    def learn(self, descriptor):
+        self.learned.append(descriptor)
 
     async def reached(self, revision, timeout_s):
         return True
@@ -81,10 +85,12 @@ class MemoryStore:
             await (self.put(each.key.decode(), each.value) if hasattr(each, "value") else self.delete(each.key))
         return Result()
 
-    async def create(self, *names):
+    async def create(self, *names, epoch=0):
         await self.put(f"{records.STORES}1", msgspec.json.encode(records.MetricsStore(id=1, name="n", hour=NOW_HOUR)))
         for number, name in enumerate(names, 1):
-            await create_tenant(self, records.Tenant(name=name, copies=1, last_wins=True, regions=(region(number),)))
+            await create_tenant(
+                self, records.Tenant(name=name, copies=1, last_wins=True, regions=(region(number),), epoch=epoch)
+            )
         return self
 
     async def change(self, name, **settings):

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from flare_cluster import FlareCluster
 
+from plasmacloud.flaredb import records
 from served_cluster import http
 from support.wait import DEADLINE_S, wait_until
 
@@ -102,9 +103,12 @@ def test_samples_survive_splits_merges_disk_loss_corruption_and_salvage(tmp_path
         assert cluster.samples("load", name="n5") == written  # The import needed only a quorum, but n5 is salvaged.
 
         cluster.run("kv", "del", "/plasmacloud/flaredb/v1/tenants/default")  # A missing record deletes nothing.
-        wait_until(
-            lambda: any("salvage --unclaimed" in each for each in cluster.status()["problems"]), "status shows it"
-        )
+        with cluster.store.client() as store:
+            wait_until(lambda: store.get(records.TENANTS + "default").first, "the record is rebuilt")
+            assert cluster.samples("load") == written
+            store.put(f"{records.ABANDONED}{regions(cluster)[0]['founders'][0]}", "")  # as after --disks-lost
+            store.delete(records.TENANTS + "default")
+        wait_until(lambda: "salvage --unclaimed" in str(cluster.status()["problems"]), "status shows the replicas")
         assert cluster.servers["n5"].stop(DEADLINE_S) == 0
         assert (
             f": {len(written)} samples"

@@ -8,6 +8,7 @@ import pytest
 from vm_cluster import MemoryStore
 
 from plasmacloud.flaredb import records
+from plasmacloud.flaredb.operations import write_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant, store_of
 
@@ -26,9 +27,9 @@ def settle(store, zones):
             }
             report = MetricsStore(id=number, name=f"n{number}", zone=zone, replicas=replicas)
             store.put(f"{records.STORES}{number}", msgspec.json.encode(report))
-        if not (writes := driver.decide(store.view, 0).writes):
+        if (proposal := driver.decide(now := RegionMap(store.view), 0)) is None:
             return [[store_of(member) for member in region.members] for region in regions]
-        assert store.commit(writes[0].txn)
+        assert store.commit(write_tenant(now, now.tenants["t"], proposal[0]))
     raise AssertionError("the moves do not end")
 
 

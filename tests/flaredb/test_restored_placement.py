@@ -1,205 +1,222 @@
-"""Regions that were moved, split or merged since the backup from which ChainFire was restored."""
+"""The regions outrank their directory in ChainFire, which may have been restored from a backup."""
 
-import random
+import asyncio
+import contextlib
 
 import msgspec
 import pytest
+import vm_cluster
 from flare_cluster import FlareCluster, SiteTenant
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from memory_flaredb import MemoryStore, region
 from msgspec.structs import replace
-from vm_cluster import MemoryStore
 
+from plasmacloud.control.cluster_level import HOLD_KEY
 from plasmacloud.flaredb import records
-from plasmacloud.flaredb.placement import RegionPlacement
-from plasmacloud.flaredb.records import MetricsStore, Region, RegionMap, ReplicaOrigin, ReplicaReport, Tenant
-from plasmacloud.flaredb.restored_placement import correct_record
+from plasmacloud.flaredb.errors import RegionUnavailable
+from plasmacloud.flaredb.groups.group_log import GroupState
+from plasmacloud.flaredb.jobs.placement_driver import commit, directory_update
+from plasmacloud.flaredb.jobs.region_merge import merge_regions
+from plasmacloud.flaredb.jobs.retention import RetentionJob
+from plasmacloud.flaredb.labels import make_key
+from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant
+from plasmacloud.flaredb.storage import checkpoints
 from support.wait import wait_until
 
-TENANT = records.TENANTS + "default"
-REGION = 77
-ORIGIN = ReplicaOrigin(tenant="default", identity=1, region=REGION, first=0)
-UNLISTED = ReplicaReport(unlisted=ORIGIN)
+KEYS = [make_key({"__name__": "price", "item": str(number)}) for number in range(16)]
+OLD = Tenant(name="t", regions=(region(1),), epoch=1, retention_ms=3)
+NEW = replace(OLD, regions=(region(1, 0, 8), region(2, 8)), epoch=5, retention_ms=30).stamped(OLD)
+NAMESAKE = Tenant(name="t", regions=(region(9),), epoch=1)
+RENAMED = f"t.recovered-{NEW.identity:x}"
 
 
-def leader(version, *voters, **fields):
-    return ReplicaReport(leads=True, version=version, voters=voters, **fields)
-
-
-def place(reports, leaving=(), retired=()):
-    """Run the driver to a halt on a record with the members 1, 2 and 3 at version 2, while the reports stay fixed."""
-    store, driver = MemoryStore(), RegionPlacement(300, random.Random(0))
-    region = Region(id=REGION, first=0, end=16, founders=(1, 2, 3), members=(1, 2, 3), leaving=leaving, version=2)
-    store.put(TENANT, msgspec.json.encode(Tenant(name="default", regions=(region,))))
-    for member, report in reports.items():
-        registration = MetricsStore(id=member, name=f"n{member}", replicas={member: report})
-        store.put(f"{records.STORES}{member}", msgspec.json.encode(registration))
-    for member in retired:
-        store.put(f"{records.RETIRED}{member}", b"")
-    for write in driver.decide(store.view, 0).writes:
-        assert store.commit(write.txn)
-    assert not driver.decide(store.view, 0).writes
+def rebuilt(stored, **report):
+    """Return the map after the driver has updated the directory from one store's report."""
+    store = vm_cluster.MemoryStore()
+    if stored:
+        store.put(records.TENANTS + "t", msgspec.json.encode(stored))
+    store.put(records.STORES + "1", msgspec.json.encode(MetricsStore(id=1, name="n1", **report)))
+    if txn := directory_update(RegionMap(store.view)):
+        assert store.commit(txn)
     now = RegionMap(store.view)
-    assert now.retired == set(retired)
-    [(_, region)] = now.regions()
-    return region.members, region.leaving, region.version
+    assert directory_update(now) is None
+    assert not now.retired
+    return now
 
 
 @pytest.mark.parametrize(
-    ("reports", "expected"),
+    ("stored", "reported", "expected"),
     [
-        pytest.param({1: leader(3, 1, 2, 4)}, ((1, 2, 4), (3,), 4), id="new-replica-offline"),
-        pytest.param({4: leader(3, 1, 2, 4, unlisted=ORIGIN)}, ((1, 2, 4), (3,), 4), id="new-replica-leads"),
-        pytest.param({4: leader(9, 4, 5, 6, unlisted=ORIGIN)}, ((4, 5, 6), (1, 2, 3), 10), id="all-moved"),
-        pytest.param({1: leader(3, 1, 2, 3), 4: UNLISTED}, ((1, 2, 3), (4,), 4), id="unfinished-move"),
-        pytest.param({1: leader(3, 1, 2, 4), 2: leader(4, 2, 4, 5)}, ((2, 4, 5), (1, 3), 5), id="two-leaders"),
-        pytest.param({1: leader(2, 1, 2, 3, settled=2), 4: UNLISTED}, ((1, 2, 3), (4,), 3), id="deposed-leader"),
+        pytest.param(OLD, NEW, {"t": NEW}, id="outdated"),
+        pytest.param(replace(OLD, epoch=0), NEW, {"t": NEW}, id="backup-of-0.4.0"),
+        pytest.param(NEW, OLD, {"t": NEW}, id="lagging-replica"),
+        pytest.param(None, NEW, {"t": NEW}, id="created-later"),
+        pytest.param(Tenant(name="t"), NEW, {"t": NEW}, id="created-again"),
+        pytest.param(NAMESAKE, NEW, {"t": NAMESAKE, RENAMED: replace(NEW, name=RENAMED)}, id="name-in-use"),
     ],
 )
-def test_the_record_adopts_the_group_and_retires_nothing_before_the_group_confirms_it(reports, expected):
-    assert place(reports) == expected
+def test_the_directory_is_rebuilt_from_the_reported_descriptors(stored, reported, expected):
+    assert rebuilt(stored, descriptors=(reported,)).directory == expected
 
 
-@pytest.mark.parametrize(
-    "reports",
-    [
-        pytest.param({1: leader(2, 1, 2, 3, settled=2)}, id="current"),
-        pytest.param({1: leader(2, 1, 2, 4)}, id="report-from-before-the-end-of-a-move"),
-        pytest.param({1: ReplicaReport(leads=True, settled=2)}, id="earlier-release"),
-        pytest.param({4: UNLISTED}, id="no-quorum"),
-        pytest.param(
-            {4: leader(9, 4, 5, 6, unlisted=replace(ORIGIN, identity=4, region=5, first=8))}, id="reused-name"
-        ),
-        pytest.param({1: leader(2, 1, 2, 3, settled=2), 9: UNLISTED}, id="retired"),
-    ],
-)
-def test_other_reports_leave_the_record_unchanged(reports):
-    assert place(reports, retired=(9,)) == ((1, 2, 3), (), 2)
+def test_a_change_to_an_outdated_record_is_kept_and_does_not_revive_its_other_settings():
+    tenant = rebuilt(replace(OLD, max_series=7).stamped(OLD), descriptors=(NEW,)).directory["t"]
+    assert (tenant.max_series, tenant.retention_ms, tenant.regions) == (7, 30, NEW.regions)
 
 
-def test_a_voter_is_not_retired_when_a_version_number_is_used_twice():
-    assert place({1: leader(2, 1, 2, 4, settled=2)}, leaving=(4,)) == ((1, 2, 3), (4,), 2)
+def test_a_replica_is_obsolete_only_after_a_later_epoch_or_a_deletion():
+    (member,), origin = region(2).members, NEW.origin(NEW.regions[1])
+    assert not any(rebuilt(each).is_obsolete(member, origin) for each in (None, OLD, NAMESAKE, replace(NEW, epoch=6)))
+    assert rebuilt(replace(OLD, epoch=6)).is_obsolete(member, origin)
+    assert not rebuilt(replace(OLD, epoch=6)).is_obsolete(member, replace(origin, epoch=0))
+    now = rebuilt(None, descriptors=(NEW,), deleted=(NEW.identity,))
+    assert now.is_obsolete(member, origin)
+    assert not now.tenants
 
 
-def test_a_region_keeps_its_samples_when_the_restored_record_lists_none_of_its_replicas(tmp_path):
+def test_a_region_is_not_settled_while_its_leader_has_other_voters():
+    (member,) = region(1).members
+    report = ReplicaReport(leads=True, settled=1, voters=(member, 4))
+    assert not rebuilt(OLD, replicas={member: report}).is_settled(region(1))
+
+
+async def resize(store, step, number):
+    low, *others = (tenant := store.router.tenant("t")).regions
+    if any(each.first == each.end for each in tenant.regions):
+        return
+    if step == "split" and low.end > 1:
+        halves = replace(low, end=low.end // 2), region(number, low.end // 2, low.end)
+        await commit(store.router, tenant, tenant.with_regions(*halves))
+    elif step == "merge" and others:
+        joined = replace(low, end=others[0].end), replace(others[0], first=others[0].end)
+        await commit(store.router, tenant, tenant.with_regions(*joined))
+
+
+STEPS = st.sampled_from([f"{step} {n}" for step in ("split", "merge", "copy", "write", "restore") for n in range(3)])
+
+
+@settings(max_examples=40)
+@given(st.lists(STEPS, min_size=8, max_size=20))
+@example(["write 1", "split 0", "write 0", "write 1"])
+@example(["split 0", "write 0", "split 1", "write 1"])
+@example(["split 0", "write 0", "merge 0", "write 1", "copy 0", "write 0", "copy 1"])
+def test_the_last_acknowledged_write_wins_although_the_directory_stays_at_the_first_epoch(steps):
+    async def main():
+        first, acknowledged = await MemoryStore().create("t", epoch=1), 0
+        stores = [MemoryStore(first) for _ in range(3)]
+        await first.write("t", [(key, 1000, 0) for key in KEYS])
+        for number, (step, n) in enumerate(map(str.split, steps), 2):
+            store = stores[int(n)]
+            if step == "restore":
+                stores[int(n)] = MemoryStore(first)
+            with contextlib.suppress(RegionUnavailable):
+                await resize(store, step, number)
+                if step == "copy":
+                    await merge_regions(store, store.router, store.writer)
+                elif step == "write":
+                    await store.write("t", [(key, 1000, number) for key in KEYS])
+                    acknowledged = number
+            reader = MemoryStore(first)
+            assert (await reader.query("t", f"count(price >= {acknowledged})", 1000))[0] == {b"": len(KEYS)}
+            is_merging = any(each.first == each.end for each in reader.router.tenant("t").regions)
+            assert step != "write" or acknowledged == number or is_merging
+
+    asyncio.run(main())
+
+
+def test_a_region_other_than_the_first_refuses_a_store_that_has_missed_its_split():
+    async def main():
+        store = await MemoryStore().create("t", epoch=1)
+        for regions in ((region(1, 0, 1), region(2, 1)), (region(2, 1, 2), region(3, 2))):
+            outdated = MemoryStore(store)
+            tenant = await outdated.router.confirmed("t")
+            await outdated.write("t", [(KEYS[0], 1000, 0)])
+            await commit(store.router, tenant, tenant.with_regions(*regions))
+        await store.write("t", [(KEYS[0], 1000, 1)])
+        await outdated.write("t", [(KEYS[0], 1000, 2)])
+        assert (await store.query("t", "price", 1000))[0] == {KEYS[0]: 2}
+
+    asyncio.run(main())
+
+
+def test_a_shorter_retention_in_a_restored_record_deletes_nothing(tmp_path):
+    async def main():
+        store, (member,) = await MemoryStore().create("t", epoch=1), region(1).members
+        await store.change("t", retention_ms=1000)
+        await commit(store.router, tenant := store.router.tenant("t"), replace(tenant, retention_ms=0))
+        await store.write("t", [(KEYS[0], 1000, 1)])
+        checkpoints.CheckpointWriter(store.regions[member], GroupState(sequence=0, applied=9), None).write(tmp_path)
+        store.regions[member] = checkpoints.load(tmp_path, checkpoints.read_checkpoint(tmp_path))
+        restored = MemoryStore(store)
+        await RetentionJob(restored, restored.router, restored.writer).step()
+        assert (await store.query("t", "price", 1000))[0] == {KEYS[0]: 1}
+
+    asyncio.run(main())
+
+
+def test_a_restore_undoes_no_move_split_merge_creation_or_deletion(tmp_path):
     with FlareCluster(tmp_path, "--no-monitoring", "--copies", "1") as cluster, cluster.store.client() as store:
 
-        def write(at_ms):
-            wait_until(lambda: cluster.write([({"__name__": "load", "n": "1"}, at_ms, at_ms)])[0] == 204, "a write")
+        def back_up():
+            prefixes = records.TENANTS, records.DELETED, records.RETIRED
+            return {each.key: each.value for prefix in prefixes for each in store.get(prefix, prefix=True)}
 
-        def is_only_on_n2():
-            status = cluster.status()
-            holders = [each["name"] for each in status["stores"] if each["replicas"]]
-            return holders == ["n2"] and not status["problems"] and not any(tmp_path.glob("n1/regions/*"))
+        def restore(backup, *names):
+            for server in cluster.servers.values():
+                server.kill()
+            for key in back_up():
+                store.delete(key)
+            for key, value in backup.items():
+                store.put(key, value)
+            wait_until(lambda: not cluster.status()["stores"], "the registrations have expired")
+            for name in names:
+                cluster.launch(name)
+            wait_until(lambda: len(cluster.status()["stores"]) == len(names), "the servers have registered")
 
-        def region():
-            return msgspec.json.decode(store.get(TENANT).first.value, type=Tenant).regions[0]
-
-        cluster.start("n1")
-        write(1)
-        backup = store.get(TENANT).first.value
-        cluster.start("n2")
-        cluster.run("flaredb", "drain", "n1")
-        wait_until(is_only_on_n2, "the replica has moved")
-        write(2)
-        moved = region().members
-        cluster.servers["n2"].kill()
-
-        store.put(TENANT, backup)
-        cluster.start("n2")
-
-        wait_until(lambda: (region().members, region().leaving) == (moved, ()), "the record is corrected")
-        write(3)
-        assert cluster.samples("load") == {("1", at_ms): at_ms for at_ms in (1, 2, 3)}
-        wait_until(is_only_on_n2, "the stores report no other replica")
-
-
-MERGING_INTO_9 = leader(1, 2, frozen=True, heir=9)
-
-
-def split_off(first):
-    return leader(1, 9, unlisted=replace(ORIGIN, region=9, first=first))
-
-
-@pytest.mark.parametrize(
-    ("replicas", "merged", "ranges", "count"),
-    [
-        pytest.param({9: split_off(4)}, (), [(1, 0, 4), (9, 4, 8), (2, 8, 16)], 3, id="split"),
-        pytest.param({}, (2,), [(1, 0, 16)], 1, id="merge"),
-        pytest.param({2: leader(1, 2, frozen=True)}, (), [(1, 0, 16), (2, 16, 16)], 1, id="unfinished-merge"),
-        pytest.param({9: split_off(8)}, (2,), [(1, 0, 8), (9, 8, 16)], 2, id="merge-then-split"),
-        pytest.param({9: split_off(4)}, (2,), [(1, 0, 4), (9, 4, 16)], 2, id="split-then-merge"),
-        pytest.param({9: split_off(8)}, (), [(1, 0, 8), (9, 8, 8), (2, 8, 16)], 2, id="repeated-split"),
-        pytest.param({2: MERGING_INTO_9}, (), [(1, 0, 8), (2, 8, 16)], 2, id="destination-offline"),
-        pytest.param(
-            {2: MERGING_INTO_9, 9: split_off(4)}, (), [(1, 0, 4), (9, 4, 16), (2, 16, 16)], 2, id="destination-returns"
-        ),
-        pytest.param({2: ReplicaReport(deleted=True)}, (), [(1, 0, 8), (2, 8, 16)], 2, id="moved-to-offline-store"),
-    ],
-)
-def test_the_slots_follow_the_splits_and_merges_that_the_stores_know(replicas, merged, ranges, count):
-    store = MemoryStore()
-    store.put(
-        records.STORES + "1", msgspec.json.encode(MetricsStore(id=1, name="n1", replicas=replicas, merged=merged))
-    )
-    regions = tuple(Region(id=n, first=8 * n - 8, end=8 * n, founders=(n,), members=(n,)) for n in (1, 2))
-    now, tenant = RegionMap(store.view), Tenant(name="default", region_count=2, regions=regions)
-    for _ in range(2):
-        if correction := correct_record(now, tenant):
-            tenant = correction[0]
-    assert correct_record(now, tenant) is None
-    assert ([(each.id, each.first, each.end) for each in tenant.regions], tenant.region_count) == (ranges, count)
-    assert tenant.without_merged(1) == tenant
-
-
-def test_a_region_that_is_being_merged_does_not_count_towards_the_desired_number():
-    store = MemoryStore()
-    store.put(records.STORES + "1", msgspec.json.encode(MetricsStore(id=1, name="n1", merged=(2,))))
-    regions = tuple(Region(id=n, first=8 * n - 8, end=min(8 * n, 16), founders=(n,), members=(n,)) for n in (1, 2, 3))
-    tenant, _ = correct_record(RegionMap(store.view), Tenant(name="default", region_count=2, regions=regions))
-    assert tenant.region_count == 1
-
-
-def test_restores_across_a_split_a_merge_and_the_deletion_or_creation_of_a_tenant(tmp_path):
-    with FlareCluster(tmp_path, "--no-monitoring", "--copies", "1") as cluster, cluster.store.client() as store:
-        cluster.start("n1")
-        tenant, written = SiteTenant(cluster, "default"), {}
-
-        def write_with_regions(count):
-            wait_until(lambda: len(tenant.record()["regions"]) == count, f"the tenant has {count} regions")
-            assert tenant.samples() == written
+        def correct_and_add():
             samples = {(str(n), at_ms): -len(written) for n in range(20) for at_ms in (1, 2 + len(written))}
             wait_until(lambda: tenant.write(samples) == 204, "a write")
             written.update(samples)
             assert tenant.samples() == written
 
-        def wait_for_replicas(count):
-            wait_until(lambda: len([*tmp_path.glob("n1/regions/*")]) == count, f"{count} replicas are left")
+        def wait_for_replicas(**counts):
+            wait_until(lambda: {name: len([*tmp_path.glob(f"{name}/regions/*")]) for name in counts} == counts, counts)
 
-        write_with_regions(1)
-        for count in (3, 1):
-            backup = store.get(TENANT).first.value
-            tenant.run("set", "--regions", str(count))
-            write_with_regions(count)
-            wait_for_replicas(count)
-            store.put(TENANT, backup)
-            write_with_regions(count)
+        store.put(HOLD_KEY, "")
+        cluster.start("n1")
+        tenant, written = SiteTenant(cluster, "default"), {}
+        correct_and_add()
+        assert not tenant.record()["epoch"]  # Release 0.4.0 could not read a descriptor.
+        backup = back_up()
+        store.delete(HOLD_KEY)
+        cluster.start("n2")
+        wait_until(lambda: tenant.record()["epoch"], "the level has risen")
+        tenant.run("set", "--regions", "2")
+        wait_for_replicas(n1=1, n2=1)
+        correct_and_add()
 
-        key = records.TENANTS + "other"
-        cluster.run("flaredb", "tenant", "create", "other")
-        wait_for_replicas(2)
-        backup = store.get(key).first.value
-        cluster.run("flaredb", "tenant", "delete", "other", "--yes")
-        wait_for_replicas(1)
-        store.put(key, backup)
-        wait_until(lambda: "tenant delete other" in str(cluster.status()["problems"]), "status names the remedy")
+        restore(backup, "n1")
+        assert "of tenant default is unavailable" in cluster.get("query", query="load[99y]", status=503)
+        assert not cluster.is_ready("n1")
+        cluster.start("n2")
+        correct_and_add()
 
-        cluster.servers["n1"].kill()
-        store.delete(TENANT)
-        salvage = "flaredb", "salvage", tmp_path / "n1", tmp_path / "saved", "--unclaimed", "--tenant"
-        assert "no unclaimed replica of tenant other" in cluster.run(*salvage, "other", code=6).output
-        assert f": {len(written)} samples" in cluster.run(*salvage, "default").output
+        reused, deleted = SiteTenant(cluster), SiteTenant(cluster)
+        backup = back_up()
+        for each in (reused, deleted):
+            each.run("delete", "--yes")
+        created = SiteTenant(cluster, reused.name), SiteTenant(cluster)
+        assert [each.write({("a", 1): 1}) for each in created] == [204, 204]
+        tenant.run("set", "--regions", "1")
+        cluster.run("flaredb", "drain", "n1")
+        wait_for_replicas(n1=0, n2=3)
+        correct_and_add()
 
-        label = tmp_path / "n1" / "store.json"  # Release 0.3.0 records no origins.
-        label.write_bytes(msgspec.json.encode(msgspec.json.decode(label.read_bytes()) | {"origins": {}}))
-        (tmp_path / "saved").unlink()
-        assert "no unclaimed replica of tenant default" in cluster.run(*salvage, "default", code=6).output
-        assert f": {len(written)} samples" in cluster.run(*salvage[:-1]).output
+        restore(backup, "n1", "n2")
+        correct_and_add()
+        keys = {(records.TENANTS + each.name).encode() for each in (tenant, *created)}
+        wait_until(lambda: {each.key for each in store.get(records.TENANTS, prefix=True)} == keys, "the directory")
+        assert [each.samples() for each in created] == [{("a", 1): 1}] * 2
+        wait_until(lambda: cluster.is_ready("n1") and not cluster.status()["problems"], "no problem is left")
+        wait_for_replicas(n1=0, n2=3)

@@ -36,7 +36,7 @@ def steady(series, value=1):
 
 
 async def new_store(samples):
-    store = await MemoryStore().create("t", "reference", "fine", "hourly")
+    store = await MemoryStore().create("t", "reference", "fine", "hourly", epoch=1)
     for name in ("t", "reference"):
         await store.write(name, samples)
     await store.change("t", rollups=(HOURLY,))
@@ -217,5 +217,19 @@ def test_a_source_that_has_lost_samples_does_not_overwrite_their_rollups():
         await store.write("t", [(key("imported"), 5, 1), (key("up"), 5 * HOUR + 1000, STALE)])
         await run_job(store, END)
         assert (await store.query("t", "count_over_time(up[6h])", END))[0] == {b"": 359}
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("rollup_comes_first", [True, False])
+def test_history_that_is_imported_into_an_expired_period_is_rolled_up(rollup_comes_first):
+    async def main():
+        store = await new_store(steady(key("old")))
+        await run_job(store, 4 * HOUR)
+        await store.change("t", rollups=(HOURLY,) if rollup_comes_first else (FINE,))
+        await store.write("t", steady(key("imported"), 2) + steady(key("old"), 7)[:1])
+        await run_job(store)
+        assert (await store.query("t", "sum_over_time(imported[2h])", 2 * HOUR))[0] == {b"": 240}
+        assert (await store.query("hourly", 'sum(old{rollup="sum"})', HOUR))[0] == {b"": 60}
 
     asyncio.run(main())

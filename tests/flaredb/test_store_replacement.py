@@ -32,13 +32,13 @@ def view(online, **more):
 
 
 def decided(records_now):
-    return [write.why for write in RegionPlacement(300, random.Random(1)).decide(records_now, 0).writes]
+    return RegionPlacement(300, random.Random(1)).decide(RegionMap(records_now), 0)
 
 
 def test_only_a_replaced_store_is_rebuilt_at_once():
     known = {"known/n4": KnownStore(id=4, path="", identity="", replaces=(3,))}
-    assert decided(view((1, 2, 4))) == []
-    assert decided(view((1, 2, 4), **known)) == ["t: region 1 moves to n4: the store's disk was replaced"]
+    assert decided(view((1, 2, 4))) is None
+    assert decided(view((1, 2, 4), **known))[1] == "region 1 moves to n4: the store's disk was replaced"
 
 
 @pytest.mark.parametrize("unmounted", ["disk", "disk/metrics"])

@@ -20,6 +20,7 @@ PREVIOUS_LEVEL: Final = LEVEL - 1
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "on-host-stop": 5,
     "ec2-rule-editing": 5,
+    "metrics-epochs": 5,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -1,6 +1,5 @@
 """FlareDB health, overall and per region, computed purely from the stores' reports."""
 
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from plasmacloud.base.units import format_size
@@ -25,18 +24,7 @@ class MetricsHealth(NamedTuple):
 def judge_metrics(now: RegionMap) -> MetricsHealth:
     """Return the overall health, summarized by the most severe problem."""
     problems = tuple(problem for store in now.stores.values() for problem in store.problems)
-    return _judge_regions(now)._replace(problems=(*problems, *_deleted_tenants(now)))
-
-
-def _deleted_tenants(now: RegionMap) -> Iterator[str]:
-    for tenant in now.tenants.values():
-        reports = [now.reports[each] for region in tenant.regions for each in region.members if each in now.reports]
-        has_moved = any(origin.identity == tenant.identity for origin in now.unlisted.values())
-        if reports and all(report.deleted for report in reports) and not has_moved:
-            yield (
-                f"no running store has a replica of tenant {tenant.name}; start all stores, or if the tenant "
-                f"was deleted before ChainFire was restored, run: plasma flaredb tenant delete {tenant.name}"
-            )
+    return _judge_regions(now)._replace(problems=problems)
 
 
 def _judge_regions(now: RegionMap) -> MetricsHealth:

@@ -7,15 +7,41 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, missing, mod_revision, put
 from plasmacloud.common.authorization.records import check_name
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable
-from plasmacloud.flaredb.placement import write_tenant
 from plasmacloud.flaredb.records import TENANTS, RegionMap, Tenant
 from plasmacloud.flaredb.rollup_state import done_key, read_state, read_time
 
 
 async def read_map(client: Client) -> RegionMap:
     return RegionMap({kv.key.decode(): kv for kv in await client.get(records.PREFIX, prefix=True)})
+
+
+def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
+    """Return a transaction that updates a tenant if it is unchanged, and retires the members that were removed."""
+    key = TENANTS + before.name
+    retired = [put(f"{records.RETIRED}{member}") for member in sorted(before.members - after.members)]
+    return _if_unchanged(now, key).then(put(key, rewrite(now.view.get(key), after.stamped(before))), *retired)
+
+
+def remove_tenant(now: RegionMap, tenant: Tenant) -> Txn:
+    """Return a transaction that deletes a tenant if it is unchanged. The tenant ``default`` is emptied instead."""
+    name, key = tenant.name, TENANTS + tenant.name
+    prefixes = records.REMOTES, records.FORWARDING, records.SITES, records.RULES, records.RULE_STATES
+    empty = msgspec.json.encode(Tenant(name=name, copies=tenant.copies, last_wins=True))
+    return _if_unchanged(now, key).then(
+        put(key, empty) if name == records.DEFAULT_TENANT else delete(key),
+        *([put(f"{records.DELETED}{tenant.identity}")] if tenant.regions else []),
+        *(delete(prefix + name) for prefix in prefixes),
+        *(put(f"{records.RETIRED}{member}") for member in sorted(tenant.members)),
+        *(put(done_key(name, each), "0") for each in tenant.rollups),  # The name may be used again.
+        delete(f"{records.CURSORS}{name}/", prefix=True),
+    )
+
+
+def _if_unchanged(now: RegionMap, key: str) -> Txn:
+    return Txn().when(mod_revision(key) == now.view[key].mod_revision if key in now.view else missing(key))
 
 
 async def create_tenant(client: Client, tenant: Tenant) -> bool:
@@ -42,22 +68,14 @@ async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Te
 
 async def delete_tenant(client: Client, name: str) -> None:
     """Delete a tenant and all its samples."""
-    now, key = await read_map(client), TENANTS + name
-    if name not in now.tenants:
-        raise NoSuchTenant(name)
-    rewinds = [put(done_key(name, each), "0") for each in now.tenants[name].rollups]  # The name may be used again.
-    regions, copies = now.tenants[name].regions, now.tenants.pop(name).copies
-    _check_rollups(now.tenants)
-    retired = [put(f"{records.RETIRED}{member}") for each in regions for member in (*each.members, *each.leaving)]
-    prefixes = TENANTS, records.REMOTES, records.FORWARDING, records.SITES, records.RULES, records.RULE_STATES
-    gone = [delete(prefix + name) for prefix in prefixes]
-    txn = Txn().when(mod_revision(key) == now.view[key].mod_revision)
-    if not (
-        await client.txn(txn.then(*gone, *retired, *rewinds, delete(f"{records.CURSORS}{name}/", prefix=True)))
-    ).succeeded:
-        raise RegionUnavailable(f"tenant {name} was modified concurrently; try again")
-    if name == records.DEFAULT_TENANT:
-        await create_tenant(client, Tenant(name=name, copies=copies, last_wins=True))
+    for _ in range(20):
+        now = await read_map(client)
+        if (tenant := now.tenants.pop(name, None)) is None:
+            raise NoSuchTenant(name)
+        _check_rollups(now.tenants)
+        if (await client.txn(remove_tenant(now, tenant))).succeeded:
+            return
+    raise RegionUnavailable(f"tenant {name} was modified concurrently; try again")
 
 
 async def set_rules(client: Client, name: str, text: str) -> None:

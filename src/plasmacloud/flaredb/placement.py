@@ -1,6 +1,6 @@
-"""The placement driver, which assigns regions to stores and slots to regions. It does no I/O.
+"""The decisions of the placement driver, which assigns regions to stores and slots to regions. No I/O.
 
-It only records the desired state. Each Raft group applies the change through its own log and reports when it is done.
+The driver only records the desired state. Each Raft group applies the change through its own log and reports back.
 """
 
 import random
@@ -11,42 +11,22 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.base.zones import shares_zone, spread_gain, spread_over_zones
-from plasmacloud.client import Txn, mod_revision, put
-from plasmacloud.control.reconciler import Decision, View, Write
-from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.flaredb.labels import SLOTS
 from plasmacloud.flaredb.records import (
-    RETIRED,
     STORE_BITS,
-    TENANTS,
     Region,
     RegionMap,
     Tenant,
     store_of,
 )
-from plasmacloud.flaredb.restored_placement import correct_record
 
 SPLIT_SERIES: Final = 500_000
 MAX_REGIONS: Final = 32
 Proposal = tuple[Tenant, str]
 
 
-def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
-    """Return a transaction that updates a tenant if it is unchanged, and retires the members that were removed."""
-    key = TENANTS + before.name
-    old, new = ({m for region in each.regions for m in (*region.members, *region.leaving)} for each in (before, after))
-    kept = {region.id for region in after.regions}
-    merged = {member: str(each.id) for each in before.regions if each.id not in kept for member in each.members}
-    retired = [put(f"{RETIRED}{member}", merged.get(member, "")) for member in sorted(old - new)]
-    return (
-        Txn()
-        .when(mod_revision(key) == now.view[key].mod_revision)
-        .then(put(key, rewrite(now.view[key], after)), *retired)
-    )
-
-
 class RegionPlacement:
-    """The placement `Reconciler`. A store's regions move elsewhere after it has been offline for ``grace_s``."""
+    """The placement policy. A store's regions move elsewhere after it has been offline for ``grace_s``."""
 
     def __init__(self, grace_s: float, rng: random.Random) -> None:
         self._grace_s = grace_s
@@ -54,9 +34,8 @@ class RegionPlacement:
         self._away_since: dict[int, float] = {}
         self._asked_s = 0.0
 
-    def decide(self, view: View, now_s: float) -> Decision:
-        """Return the next placement change, at most one per call."""
-        now = RegionMap(view)
+    def decide(self, now: RegionMap, now_s: float) -> Proposal | None:
+        """Return a tenant after the next placement change, with the reason, or None if there is nothing to do."""
         load = Counter(store_of(member) for _, region in now.regions() for member in region.members)
         known = self._away_since if now_s - self._asked_s < 10 else {}  # otherwise left from an earlier term
         self._away_since = {store: known.get(store, now_s) for store in load if store not in now.stores}
@@ -67,14 +46,11 @@ class RegionPlacement:
             if not (store.full or store.backfill_full or store.name in now.drained or store.id in now.replaced)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
-        for step in (self._adopt, self._repair, self._resize, self._spread, self._balance):
-            for tenant in now.tenants.values():
-                if (proposal := step(now, tenant, free)) is not None:
-                    return Decision((Write(write_tenant(now, tenant, proposal[0]), f"{tenant.name}: {proposal[1]}"),))
-        return Decision(again_in_s=0.5)
-
-    def _adopt(self, now: RegionMap, tenant: Tenant, _free: dict[int, int]) -> Proposal | None:
-        return correct_record(now, tenant)
+        tenants = [each for each in now.tenants.values() if not each.regions or now.leader(each.regions[0])]
+        for step, tenant in product((self._repair, self._resize, self._spread, self._balance), tenants):
+            if (proposal := step(now, tenant, free)) is not None:
+                return proposal
+        return None
 
     def _repair(self, now: RegionMap, tenant: Tenant, free: dict[int, int]) -> Proposal | None:
         for region in tenant.regions:

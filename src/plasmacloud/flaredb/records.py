@@ -1,6 +1,19 @@
-"""FlareDB's JSON records in ChainFire: stores, tenants and region placement. Samples are never stored there."""
+"""FlareDB's JSON records in ChainFire: stores, tenants and region placement. Samples are never stored there.
 
-from collections.abc import Iterator, Mapping
+The tenant records are only a directory. Each region holds its tenant's *descriptor*, a `Tenant`, in its own Raft state:
+
+1. A change of the regions is committed in the tenant's first region, under the next epoch, before anything acts on it.
+   That region is never merged away, so the epochs form one history, and a higher epoch includes all lower ones.
+2. A region refuses reads and writes with a lower epoch than its own, and answers with its descriptor. Every read begins
+   at the first region, and a store describes new slot ranges to all regions before it writes by them.
+3. Stores report the descriptors that are ahead of the directory. `RegionMap` applies them, and the placement driver
+   writes the result back.
+
+An outdated directory, as after a restore of ChainFire, can therefore delay a request but cannot misdirect it.
+"""
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -12,10 +25,11 @@ PREFIX: Final = "/plasmacloud/flaredb/v1/"
 TENANTS: Final = PREFIX + "tenants/"
 STORES: Final = PREFIX + "stores/"
 RETIRED: Final = PREFIX + "retired/"
-"""Key prefix of retired member IDs. A store deletes a replica only if it is listed here, never for a missing record.
-
-The value is the ID of the member's region if that was merged into another, and otherwise empty.
-"""
+"""Key prefix of retired member IDs, whose replicas the stores delete. A missing record never deletes a replica."""
+DELETED: Final = PREFIX + "deleted/"
+"""Key prefix of the identities of deleted tenants. Every store also keeps them on its disk."""
+ABANDONED: Final = PREFIX + "abandoned/"
+"""Key prefix of the identities of tenants whose disks were declared lost. Surviving replicas are kept but not used."""
 DRAINED: Final = PREFIX + "drained/"
 """Key prefix of the names of drained stores."""
 KNOWN: Final = PREFIX + "known/"
@@ -47,6 +61,8 @@ ACTIVE_MS: Final = 3_600_000
 """How long a series counts towards the limit of its tenant after its last sample."""
 STORE_BITS: Final = 26
 """The size of a store ID. A member ID adds as many random high bits, so that it still fits in a JSON number."""
+_SETTINGS: Final = ("retention_ms", "max_series", "region_count", "rollups", "last_wins", "replica_labels")
+"""The settings that follow the regions. Forwarding follows the directory, which has its credentials."""
 
 
 def store_of(member: int) -> int:
@@ -88,6 +104,9 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     A ``retention_ms`` of 0 keeps samples forever. ``region_count`` is the desired number of regions. ``forward`` is a
     remote write URL. Of two samples for one series and timestamp, the later write wins if ``last_wins`` is set, and
     otherwise the larger value. Series that differ only in ``replica_labels`` are one series to queries.
+
+    ``epoch`` is 0 while the cluster's release level does not allow descriptors. Commands change settings in the
+    directory, without a new epoch, so ``changed_ms`` orders the values of each setting.
     """
 
     name: str
@@ -100,16 +119,45 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     last_wins: bool = False
     replica_labels: tuple[str, ...] = ("__replica__", "prometheus_replica")
     regions: tuple[Region, ...] = ()
+    epoch: int = 0
+    changed_ms: dict[str, int] = {}
 
     @property
     def identity(self) -> int:
         """A random number that survives splits, merges and moves, but not the loss of the tenant's samples."""
         return self.regions[0].founders[0] if self.regions else 0
 
+    @property
+    def members(self) -> set[int]:
+        """The members of all regions, including those that are leaving."""
+        return {member for region in self.regions for member in (*region.members, *region.leaving)}
+
+    @property
+    def slot_ranges(self) -> list[tuple[int, int, int]]:
+        """The ID, first slot and end slot of each region."""
+        return [(region.id, region.first, region.end) for region in self.regions]
+
     def origin(self, region: Region) -> "ReplicaOrigin":
         """Return the origin of the replicas of one of the tenant's regions."""
-        first, heir = (region.first, 0) if region.first < region.end else (0, self.heir_of(region).id)
-        return ReplicaOrigin(tenant=self.name, identity=self.identity, region=region.id, first=first, heir=heir)
+        first = region.first if region.first < region.end else 0
+        return ReplicaOrigin(tenant=self.name, identity=self.identity, region=region.id, first=first, epoch=self.epoch)
+
+    def stamped(self, before: "Tenant") -> "Tenant":
+        """Return the tenant with a later ``changed_ms`` for each setting that differs from ``before``."""
+        changed = (name for name in _SETTINGS if getattr(self, name) != getattr(before, name))
+        stamps = {name: max(time.time_ns() // 1_000_000, before.changed_ms.get(name, 0) + 1) for name in changed}
+        return msgspec.structs.replace(self, changed_ms=before.changed_ms | stamps)
+
+    def updated_by(self, descriptor: "Tenant") -> "Tenant":
+        """Return the tenant with the regions of the higher epoch, and with the later value of each setting."""
+        later = [
+            name
+            for name in _SETTINGS
+            if (descriptor.changed_ms.get(name, 0), descriptor.epoch) > (self.changed_ms.get(name, 0), self.epoch)
+        ]
+        stamps = self.changed_ms | {name: at_ms for name, at_ms in descriptor.changed_ms.items() if name in later}
+        later += ("regions", "copies", "epoch") if descriptor.epoch > self.epoch else ()
+        return msgspec.structs.replace(self, changed_ms=stamps, **{name: getattr(descriptor, name) for name in later})
 
     def heir_of(self, region: Region) -> Region:
         """Return the preceding region, into which a merge copies this one. The first region has none."""
@@ -139,17 +187,17 @@ class RemoteAccount(msgspec.Struct, frozen=True):
 
 
 class ReplicaOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """What a store remembers about a replica, in case ChainFire is restored to a time before the replica existed.
+    """What a store remembers about a replica outside the replica's own files, which may be damaged or incomplete.
 
     ``identity`` is the `Tenant.identity`. ``first`` is the region's first slot, or 0 if it was already being merged.
-    ``heir`` is the ID of the destination of its latest merge.
+    ``epoch`` is an epoch of the tenant that lists the replica.
     """
 
     tenant: str
     identity: int
     region: int
     first: int
-    heir: int = 0
+    epoch: int = 0
 
 
 class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -161,8 +209,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     percent.
 
     A leader also reports its Raft group's ``voters`` and the `Region.version` that they came from.
-    ``unlisted`` is set if the tenant's record does not list the replica, and ``deleted`` if it lists one that is gone.
-    ``frozen`` means that a merge of the region has begun, and ``heir`` is its destination if the store knows it.
+    ``epoch`` is that of the replica's descriptor.
     """
 
     leads: bool = False
@@ -176,10 +223,7 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     forward_lag_s: int = 0
     version: int = 0
     voters: tuple[int, ...] = ()
-    unlisted: ReplicaOrigin | None = None
-    deleted: bool = False
-    frozen: bool = False
-    heir: int = 0
+    epoch: int = 0
 
 
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -203,8 +247,11 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
     site_revision: int = 0
     """The store's `WriteGate.revision`."""
-    merged: tuple[int, ...] = ()
-    """The IDs of the regions that the records list although this store has seen their merge finish."""
+    merged: tuple[int, ...] = ()  # always empty; API clients may read it
+    descriptors: tuple[Tenant, ...] = ()
+    """The descriptors in this store's replicas that are ahead of the directory."""
+    deleted: tuple[int, ...] = ()
+    """The identities of the deleted tenants that the directory does not list as deleted."""
 
 
 class KnownStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,14 +269,18 @@ class KnownStore(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RegionMap:
-    """A consistent snapshot of all FlareDB records."""
+    """A consistent snapshot of all FlareDB records.
 
-    def __init__(self, view: Mapping[str, KeyValue]) -> None:
+    ``directory`` has the tenants as ChainFire stores them. ``tenants`` has them after the descriptors that the stores
+    report, and those that the caller has ``learned`` from regions.
+    """
+
+    def __init__(self, view: Mapping[str, KeyValue], learned: Iterable[Tenant] = ()) -> None:
         def below(prefix: str) -> dict[str, bytes]:
             return {key.removeprefix(prefix): kv.value for key, kv in view.items() if key.startswith(prefix)}
 
         self.view = view
-        self.tenants = {name: msgspec.json.decode(value, type=Tenant) for name, value in below(TENANTS).items()}
+        self.directory = {name: msgspec.json.decode(value, type=Tenant) for name, value in below(TENANTS).items()}
         self.stores = {
             int(name): msgspec.json.decode(value, type=MetricsStore) for name, value in below(STORES).items()
         }
@@ -241,7 +292,36 @@ class RegionMap:
         self.paused = set(below(PAUSED))
         self.site_revision = max([0, *(kv.mod_revision for key, kv in view.items() if key.startswith((SITES, PAUSED)))])
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
-        self.unlisted = {member: each.unlisted for member, each in self.reports.items() if each.unlisted}
+        self.deleted = set(map(int, below(DELETED))).union(*(store.deleted for store in self.stores.values()))
+        self.tenants = {name: each for name, each in self.directory.items() if each.identity not in self.deleted}
+        unused = self.deleted.union(map(int, below(ABANDONED)))
+        for descriptor in (each for store in self.stores.values() for each in store.descriptors):
+            if descriptor.identity not in unused:
+                tenant = self.by_identity(descriptor.identity) or self._vacant_record(descriptor)
+                self.tenants[tenant.name] = tenant.updated_by(descriptor)
+        for descriptor in learned:
+            if (listed := self.by_identity(descriptor.identity)) is not None:
+                self.tenants[listed.name] = listed.updated_by(descriptor)
+
+    def _vacant_record(self, descriptor: Tenant) -> Tenant:
+        """Return the record for a tenant that the directory lacks. It is renamed if its name has other regions."""
+        name = descriptor.name
+        if name in self.tenants and self.tenants[name].regions:
+            name = f"{name[:30]}.recovered-{descriptor.identity:x}"
+        return msgspec.structs.replace(self.tenants.get(name) or Tenant(name=name), epoch=0)
+
+    def by_identity(self, identity: int) -> Tenant | None:
+        return next((each for each in self.tenants.values() if each.identity == identity), None)
+
+    def is_obsolete(self, member: int, origin: ReplicaOrigin) -> bool:
+        """Return whether a replica's tenant was deleted, or has removed it in a later epoch."""
+        if (tenant := self.by_identity(origin.identity)) is None:
+            return origin.identity in self.deleted
+        return 0 < origin.epoch < tenant.epoch and member not in tenant.members
+
+    def epoch_of(self, region: Region) -> int:
+        """Return the highest epoch that a replica of the region reports."""
+        return max((self.reports[each].epoch for each in region.members if each in self.reports), default=0)
 
     def regions(self) -> Iterator[tuple[Tenant, Region]]:
         """Yield every region of every tenant, together with its tenant."""
@@ -249,7 +329,7 @@ class RegionMap:
 
     def members(self) -> set[int]:
         """Return the members of all regions, including those that are leaving."""
-        return {member for _, region in self.regions() for member in (*region.members, *region.leaving)}
+        return {member for tenant in self.tenants.values() for member in tenant.members}
 
     def zone_of(self, store: int) -> str:
         """Return a store's zone, or an empty string if it has none or is offline."""

@@ -27,7 +27,6 @@ from plasmacloud.common.http_api.listener import bind
 from plasmacloud.common.http_api.peer_access import PeerAccess
 from plasmacloud.control.cluster_level import check_release, keep_level
 from plasmacloud.control.duties import announce, repeat, run_as_leader, this_hour, wait_for_store
-from plasmacloud.control.loop import reconcile
 from plasmacloud.control.zone_records import REFRESH_S, read_zone
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.api.data_server import serve_data
@@ -35,6 +34,7 @@ from plasmacloud.flaredb.api.gateway import MetricsGateway
 from plasmacloud.flaredb.api.request import MetricsBackend
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.flaredb.jobs.forwarding import SampleForwarder
+from plasmacloud.flaredb.jobs.placement_driver import PlacementDriver
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
 from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.jobs.scraper import SeriesFeed, scrape
@@ -44,7 +44,7 @@ from plasmacloud.flaredb.node.peers import StoreLinks
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.region_store import RegionStore
 from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
-from plasmacloud.flaredb.node.replica_reports import report_replicas
+from plasmacloud.flaredb.node.replica_reports import ReplicaReporter
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
@@ -143,6 +143,7 @@ class _RunningStore:
         self._store = store
         self._links = store.links
         self._zone = ""
+        self._reporter = ReplicaReporter(store)
         self._forwarder = SampleForwarder(store, router)
         self._rules: RuleRunner | None = None  # set while this store runs the placement driver
 
@@ -226,7 +227,7 @@ class _RunningStore:
             problems.append(
                 f"store {self._config.name} keeps {len(unclaimed)} replicas that no tenant refers to "
                 f"(former tenants: {tenants}); "
-                "restore ChainFire, or export them with: plasma flaredb salvage --unclaimed"
+                "start all stores, or export them with: plasma flaredb salvage --unclaimed"
             )
         return tuple(problems)
 
@@ -236,7 +237,7 @@ class _RunningStore:
         return True
 
     def _describe(self) -> bytes:
-        config, merged = self._config, self._store.directory.label.merged
+        config = self._config
         return encode_registration(
             MetricsStore(
                 id=self._links.own,
@@ -250,8 +251,9 @@ class _RunningStore:
                 zone=self._zone,
                 problems=self._problems(),
                 site_revision=self.backend.gate.revision,
-                replicas=report_replicas(self._store, self._forwarder.lags_s()),
-                merged=tuple(region.id for _, region in self._links.map.regions() if region.id in merged),
+                replicas=self._reporter.replicas(self._forwarder.lags_s()),
+                descriptors=self._reporter.descriptors(),
+                deleted=self._reporter.deleted(),
             )
         )
 
@@ -272,16 +274,12 @@ class _RunningStore:
                 page = await own.usage(client)
                 await record_usage(client, self._links.map, feed, page)
 
+        driver = PlacementDriver(router, RegionPlacement(config.rebuild_after_s, random.SystemRandom()), leadership)
         self._rules = rules
         self._store.on_rules = lambda head: rules.answer(msgspec.msgpack.decode(head, type=RuleQuery))
         try:
             await run_until_first_ends(
-                reconcile(
-                    client,
-                    RegionPlacement(config.rebuild_after_s, random.SystemRandom()),
-                    self._links.mirror,
-                    leadership,
-                ),
+                repeat("placing regions", driver.step, 0.05),
                 repeat("merging regions", lambda: merge_regions(client, router, writer), 0.5),
                 repeat("rollups and retention", RetentionJob(client, router, writer).step, 2.0),
                 rules.run(),

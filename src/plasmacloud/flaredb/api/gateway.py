@@ -100,7 +100,8 @@ class MetricsGateway:
         if self._at_work > _MAX_REQUESTS:
             raise RegionUnavailable(f"the store is overloaded: {_MAX_REQUESTS} requests are in progress")
         router = self._backend.router
-        if (reads or request.tenant not in router.links.map.tenants) and not await router.refresh(request.tenant):
+        tenant = router.links.map.tenants.get(request.tenant)
+        if (reads or tenant is None) and not await router.refresh(request.tenant) and not (tenant and tenant.epoch):
             request.warnings.append("ChainFire is unreachable: results may omit recently created regions")
         if reads:
             await request.read_form()

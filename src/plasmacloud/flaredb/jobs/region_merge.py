@@ -3,6 +3,7 @@
 import functools
 
 from plasmacloud.client import Client
+from plasmacloud.flaredb.jobs.placement_driver import commit
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.split_fence import confirm_regions
@@ -19,7 +20,12 @@ async def merge_regions(client: Client, router: RegionRouter, writer: SampleWrit
             await router.propose(tenant.name, region, FreezeRegion())
             heir = tenant.heir_of(region)
             async for page in router.scan(tenant.name, Selection([[]], 0, FOREVER, PAGE_SAMPLES), region):
+                if router.tenant(tenant.name).slot_ranges != tenant.slot_ranges:
+                    return  # The merge has already finished, and this page could undo later corrections.
                 await writer.write(tenant.name, page.as_batch(), limited=False, into=heir)
-            await update_tenant(client, tenant.name, functools.partial(Tenant.without_merged, number=region.id))
+            if (latest := router.tenant(tenant.name)).epoch:
+                await commit(router, latest, latest.without_merged(region.id))
+            else:
+                await update_tenant(client, tenant.name, functools.partial(Tenant.without_merged, number=region.id))
+                await confirm_regions(router, tenant.without_merged(region.id), heir)
             await client.delete(f"{CURSORS}{tenant.name}/forward/{region.id}")
-            await confirm_regions(router, tenant.without_merged(region.id), heir)

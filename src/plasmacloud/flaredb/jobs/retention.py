@@ -13,7 +13,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
 from plasmacloud.flaredb.errors import RegionUnavailable
-from plasmacloud.flaredb.jobs.rollup_replacement import clear_replaced
+from plasmacloud.flaredb.jobs.rollup_replacement import clear_replaced, without_rolled
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node import late_samples
 from plasmacloud.flaredb.node.deletion import divided_intervals
@@ -42,7 +42,7 @@ class RetentionJob:
         self._client = client
         self._router = router
         self._writer = writer
-        self._floors: dict[int, int] = {}
+        self._expired: dict[int, tuple[int, int]] = {}
         self._rested_s: dict[str, float] = {}
         self._surveyed: dict[str, tuple[tuple[Rollup, ...], int]] = {}
 
@@ -84,16 +84,21 @@ class RetentionJob:
         return -(-floor_ms // rollup.every_ms) * rollup.every_ms
 
     async def _expire(self, tenant: Tenant, floor_ms: int) -> None:
-        regions = [region for region in tenant.regions if self._floors.get(region.id, 0) < floor_ms]
-        for rollup in tenant.rollups if regions else ():
+        expiry = floor_ms, tenant.changed_ms.get("retention_ms", 0)
+        regions = [region for region in tenant.regions if self._expired.get(region.id) != expiry]
+        if floor_ms <= 0 or not regions or not await self._router.refresh(tenant.name):
+            return
+        if await self._router.confirmed(tenant.name) != tenant:
+            return  # A restored directory may have a shorter retention.
+        for rollup in tenant.rollups:
             if (await read_state(self._client, tenant.name, rollup)).deletions:
                 return  # The rollups that were just computed may contain deleted samples.
-        if regions and floor_ms > await read_time(self._client, floor_key(tenant.name)):
+        if floor_ms > await read_time(self._client, floor_key(tenant.name)):
             await self._client.put(floor_key(tenant.name), str(floor_ms))
         for region in regions:
             if self._router.tenant(tenant.name) == tenant:
                 await self._router.propose(tenant.name, region, ExpireSamples(floor_ms))
-                self._floors[region.id] = floor_ms
+                self._expired[region.id] = expiry
 
     async def _roll_up(self, name: str, rollup: Rollup, now_ms: int) -> int:
         """Roll up all finished intervals that are still pending, and return the time up to which the rollup is done."""
@@ -103,6 +108,7 @@ class RetentionJob:
             return start
         complete_ms = await self._complete_from(name, rollup)
         await note_gap(self._client, rollup, start, complete_ms)
+        await self._summarize(name, rollup, start, min(end, complete_ms), only_missing=True)
         await self._summarize(name, rollup, max(start, complete_ms), end)
         await self._client.put(done_key(name, rollup), str(end))
         return end
@@ -122,6 +128,7 @@ class RetentionJob:
         for rollup, (start, end) in spans:
             complete_ms = await self._complete_from(name, rollup)
             await note_gap(self._client, rollup, start, min(end, complete_ms))
+            await self._summarize(name, rollup, start, min(end, complete_ms), only_missing=True)
             start = max(start, complete_ms)
             if start < (end := min(end, await read_time(self._client, done_key(name, rollup)))):
                 await self._summarize(name, rollup, start, end)
@@ -132,15 +139,29 @@ class RetentionJob:
         return []
 
     async def _summarize(
-        self, name: str, rollup: Rollup, start: int, end: int, selectors: list[list[LabelMatcher]] | None = None
+        self,
+        name: str,
+        rollup: Rollup,
+        start: int,
+        end: int,
+        selectors: list[list[LabelMatcher]] | None = None,
+        *,
+        only_missing: bool = False,
     ) -> None:
-        """Compute the intervals from ``start`` up to ``end``, replacing any earlier rollups of the same series."""
+        """Compute the intervals from ``start`` up to ``end``, replacing any earlier rollups of the same series.
+
+        ``only_missing`` keeps the earlier rollups. It is for samples that were imported into a period that has expired.
+        """
         if start >= end:
             return
         selection, every = Selection(selectors or [[]], start, end - 1, PAGE_SAMPLES), rollup.every_ms
         again = await self._router.has_samples(rollup.into, rollup_selectors(selection.selectors), start + 1, end)
         async for page in self._router.scan(name, selection, unit_ms=every):
-            samples = await clear_replaced(self._router, rollup, page) if again else page
+            samples = (
+                await (without_rolled if only_missing else clear_replaced)(self._router, rollup, page)
+                if again
+                else page
+            )
             for batch in await asyncio.to_thread(summarize, samples, every):
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
                     log.warning("rollup is incomplete: some samples were rejected", tenant=rollup.into, problem=refusal)

@@ -49,6 +49,16 @@ async def clear_replaced(router: RegionRouter, rollup: Rollup, page: SeriesSet) 
     return page.without(np.flatnonzero(incomplete.repeat(counts.values.astype(np.int64))))
 
 
+async def without_rolled(router: RegionRouter, rollup: Rollup, page: SeriesSet) -> SeriesSet:
+    """Return the samples of a page whose series has no stored rollup for their interval."""
+    counts = await asyncio.to_thread(_sample_counts, page, rollup.every_ms)
+    start, end, rolled = int(counts.times.min()), int(counts.times.max()), np.zeros(len(counts.times), bool)
+    selection = Selection(rollup_selectors([[]], "count"), start, end, PAGE_SAMPLES, keys=counts.keys)
+    async for stored in router.scan(rollup.into, selection):
+        rolled |= looked_up(counts, stored).values > 0
+    return page.without(np.flatnonzero(rolled.repeat(counts.values.astype(np.int64))))
+
+
 def _sample_counts(page: SeriesSet, every_ms: int) -> SeriesSet:
     """Return the page's rollup of the kind ``count``, but including stale markers, which may have replaced samples."""
     ends = (page.times // every_ms + 1) * every_ms

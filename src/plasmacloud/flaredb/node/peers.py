@@ -12,7 +12,7 @@ import msgspec
 from plasmacloud.base.address import parse_address
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Mirror
-from plasmacloud.flaredb.records import RegionMap
+from plasmacloud.flaredb.records import RegionMap, Tenant
 from plasmacloud.rpc.bulk import BulkChannel, BulkFailed, BulkHandler, Bytes, Message
 
 _PING_S: Final = 1.5
@@ -22,12 +22,13 @@ class StoreCall(IntEnum):
     """The RPC methods between stores.
 
     Each head is a MessagePack array. From PROPOSE to FILE, it starts with the ID of the target member.
+    A refused SELECT has an empty head. Its body is the region's later descriptor, or empty if the limit was exceeded.
     """
 
     PING = 1
     RAFT = 2  # encoded messages; no answer
     PROPOSE = 3  # the body is a command -> the body is its result
-    SELECT = 4  # a `Selection` -> keys or `SelectedKeys`, or empty if over the limit; body: offsets, times, values
+    SELECT = 4  # a `Selection` -> keys or `SelectedKeys`; body: offsets, times, values
     CHECKPOINT = 5  # -> the member's last checkpoint
     FILE = 6  # name, offset -> the body is the next part
     RULES = 7  # a `RuleQuery`, for the placement leader -> the body is JSON
@@ -56,6 +57,7 @@ class StoreLinks:
         self._secret = secret
         self._tls = tls
         self._map = RegionMap(mirror.view)
+        self._learned: dict[int, Tenant] = {}
         self._channels: dict[int, BulkChannel] = {}
         self._pings: dict[int, asyncio.Task[None]] = {}
 
@@ -63,8 +65,16 @@ class StoreLinks:
     def map(self) -> RegionMap:
         """The most recently received region map."""
         if self._map.view is not self.mirror.view:
-            self._map = RegionMap(self.mirror.view)
+            self._map = RegionMap(self.mirror.view, self._learned.values())
         return self._map
+
+    def learn(self, descriptor: Tenant) -> None:
+        """Add a region's descriptor to the map, which then need not wait for the directory."""
+        known = self._learned.get(descriptor.identity)
+        if known is None or known.epoch < descriptor.epoch:
+            self._learned = {key: each for key, each in self._learned.items() if key not in self._map.deleted}
+            self._learned[descriptor.identity] = descriptor
+            self._map = RegionMap(self.mirror.view, self._learned.values())
 
     async def call(self, store: int, method: StoreCall, head: Bytes, body: Bytes = b"", *, timeout_s: float) -> Message:
         """Call a method on a store, which may be the local one. Failures raise `PlasmaError`."""

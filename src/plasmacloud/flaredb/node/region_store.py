@@ -23,7 +23,7 @@ from plasmacloud.flaredb.sites.changes import RegionChanges, read_changes
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica
 from plasmacloud.flaredb.storage.checkpoints import RegionCheckpoint
-from plasmacloud.flaredb.storage.commands import Selection, encode
+from plasmacloud.flaredb.storage.commands import OutdatedEpoch, Selection, encode
 from plasmacloud.flaredb.storage.region_data import RegionData
 from plasmacloud.flaredb.storage.samples import SeriesSet
 from plasmacloud.raft.codec import decode_message, encode_message
@@ -50,6 +50,7 @@ class HostedReplica:
         self.group = GroupMember(member, state, data.apply, random.Random())
         self.saved, self.saved_changes, self.saved_s = saved, 0, time.monotonic()
         self.fetched: int | None = None
+        self.compacted: object = None  # the last state in which no compaction was due
 
 
 class RegionStore:
@@ -215,12 +216,7 @@ class RegionStore:
             case StoreCall.PROPOSE:
                 return b"", await self.propose(msgspec.msgpack.decode(head)[0], bytes(body))
             case StoreCall.SELECT:
-                try:
-                    found = await self.select(*msgspec.msgpack.decode(head, type=tuple[int, Selection]))
-                except TooManySamples:
-                    return b"", b""
-                keys = SelectedKeys(found.keys, [*found.histograms]) if found.histograms else found.keys
-                return encode(keys), b"".join([found.offsets.data, found.times.data, found.values.data])
+                return await self._answer_select(*msgspec.msgpack.decode(head, type=tuple[int, Selection]))
             case StoreCall.CHANGES:
                 return b"", encode(await self.changes(*msgspec.msgpack.decode(head, type=tuple[int, int])))
             case StoreCall.CHECKPOINT:
@@ -234,6 +230,16 @@ class RegionStore:
             case _ if method != StoreCall.PING:
                 raise RegionUnavailable(f"this release does not support the store call {method}")
         return b"", b""
+
+    async def _answer_select(self, member: int, selection: Selection) -> Message:
+        try:
+            found = await self.select(member, selection)
+        except TooManySamples:
+            return b"", b""
+        except OutdatedEpoch as refusal:
+            return b"", encode(refusal.descriptor)
+        keys = SelectedKeys(found.keys, [*found.histograms]) if found.histograms else found.keys
+        return encode(keys), b"".join([found.offsets.data, found.times.data, found.values.data])
 
     async def _part(self, member: int, name: str, offset: int) -> bytes:
         """Read a chunk of a checkpoint file. The file is verified before its first chunk, so damage is not copied."""

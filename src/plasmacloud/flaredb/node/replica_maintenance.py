@@ -18,7 +18,7 @@ from plasmacloud.flaredb import records
 from plasmacloud.flaredb.groups.group_log import first_state
 from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
-from plasmacloud.flaredb.records import Region, store_of
+from plasmacloud.flaredb.records import Region, RegionMap, store_of
 from plasmacloud.flaredb.storage import checkpoints
 from plasmacloud.flaredb.storage.blocks import DamagedReplica, StoredFile
 from plasmacloud.flaredb.storage.checkpoints import CheckpointWriter, RegionCheckpoint
@@ -46,13 +46,16 @@ class ReplicaMaintenance:
         self._directory = store.directory
         self._seal_every_s = seal_every_s
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._swept: RegionMap | None = None
 
     async def follow_placement(self) -> None:
         """Create and delete replicas to match the placement, and give each its desired membership."""
+        for hosted in self._store.replicas.values():
+            if hosted.data.descriptor is not None:
+                self._links.learn(hosted.data.descriptor)
         now, store = self._links.map, self._store
-        for member in now.retired and now.retired - now.members():  # Records from a backup may contradict each other.
-            if store_of(member) == self._links.own and not self._locks[member].locked():
-                await self._delete(member, int(now.view[f"{records.RETIRED}{member}"].value or 0))
+        if now is not self._swept:
+            await self._delete_obsolete(now)
         unrecorded = {}
         for tenant, region in now.regions():
             for member in (*region.members, *region.leaving):
@@ -63,9 +66,9 @@ class ReplicaMaintenance:
                 replica.group.wanted = region.version, frozenset(region.members)
                 if member in store.damaged:  # the replacement fetches its data from the leader
                     replica.group.hand_over()
-                recorded, origin = self._directory.label.origins.get(member), tenant.origin(region)
-                if recorded is None or origin.heir not in (0, recorded.heir):
-                    unrecorded[member] = msgspec.structs.replace(recorded or origin, heir=origin.heir)
+                recorded = self._directory.label.origins.get(member)
+                if recorded is None or (tenant.epoch and not recorded.epoch):
+                    unrecorded[member] = tenant.origin(region)
         if unrecorded and not store.full:
             await asyncio.to_thread(self._directory.note_origins, unrecorded)
 
@@ -74,8 +77,10 @@ class ReplicaMaintenance:
         store = self._store
         for member in list(store.replicas):
             replica = store.replicas.get(member)
-            if replica is not None and not self._locks[member].locked() and self._is_due(member, replica):
-                async with self._locks[member]:
+            if replica is None or self._locks[member].locked():
+                continue
+            async with self._locks[member]:
+                if await self._is_due(member, replica):
                     await self._seal(member, replica)
         if store.replicas.keys() == {member for member, has in self._directory.label.members.items() if has}:
             needed = [each.saved.group.sequence for member, each in store.replicas.items() if self._is_unsaved(member)]
@@ -114,26 +119,48 @@ class ReplicaMaintenance:
         await asyncio.to_thread(self._directory.note, member, has=True)
         self._store.start(member, saved, checkpoints.load(path, saved), saved.group)
 
-    async def _delete(self, member: int, merged_region: int) -> None:
+    async def _delete_obsolete(self, now: RegionMap) -> None:
+        label = self._directory.label
+        obsolete = {member for member in now.retired - now.members() if store_of(member) == self._links.own}
+        obsolete |= {member for member, origin in label.origins.items() if now.is_obsolete(member, origin)}
+        try:
+            if not now.deleted <= label.deleted:
+                await asyncio.to_thread(self._directory.note_deleted, now.deleted)
+        finally:  # A deletion must also work on a full disk.
+            for member in obsolete:
+                if not self._locks[member].locked():
+                    await self._delete(member)
+        self._swept = None if obsolete else now
+
+    async def _delete(self, member: int) -> None:
         self._store.stop(member)
         self._store.damaged.discard(member)
         await asyncio.to_thread(shutil.rmtree, self._directory.of(member), ignore_errors=True)
-        if merged_region:
-            await asyncio.to_thread(self._directory.note_merged, merged_region)
         await asyncio.to_thread(self._directory.note, member, has=False)
-        await self._client.delete(f"{records.RETIRED}{member}")
+        if member in self._links.map.retired:
+            await self._client.delete(f"{records.RETIRED}{member}")
 
     def _is_unsaved(self, member: int) -> bool:
         return self._store.groups.written.get(member, 0) > self._store.replicas[member].saved.group.sequence
 
-    def _is_due(self, member: int, replica: HostedReplica) -> bool:
+    async def _is_due(self, member: int, replica: HostedReplica) -> bool:
         data = replica.data
         return not self._store.full and (
             data.head_samples >= _HEAD_SAMPLES
             or replica.group.raft.applied - replica.saved.group.applied >= _HEAD_ENTRIES
             or (self._is_unsaved(member) and time.monotonic() - replica.saved_s >= self._seal_every_s)
-            or (member not in self._store.damaged and bool(due_blocks(data.blocks, data.tombstones, data.floor_ms)))
+            or (member not in self._store.damaged and await self._needs_compaction(replica))
         )
+
+    async def _needs_compaction(self, replica: HostedReplica) -> bool:
+        """Plan a compaction, unless there has been no checkpoint, deletion or expiry since the last empty plan."""
+        data = replica.data
+        if replica.compacted == (state := (replica.saved_s, len(data.tombstones), data.floor_ms)):
+            return False
+        if await asyncio.to_thread(due_blocks, data.blocks, [*data.tombstones], data.floor_ms):
+            return True
+        replica.compacted = state
+        return False
 
     async def _seal(self, member: int, replica: HostedReplica) -> None:
         state, changes = replica.group.capture(self._store.groups.sequence), replica.data.series.changes

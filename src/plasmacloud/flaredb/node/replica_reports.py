@@ -1,59 +1,68 @@
-"""The status that a store publishes for each of its replicas."""
+"""What a store publishes about its replicas."""
 
 import time
 from collections.abc import Mapping
+from weakref import WeakKeyDictionary
 
-from msgspec.structs import replace
-
-from plasmacloud.flaredb.node.region_store import RegionStore
-from plasmacloud.flaredb.records import ACTIVE_MS, ReplicaOrigin, ReplicaReport
-
-
-def report_replicas(store: RegionStore, forward_lags_s: Mapping[str, float]) -> dict[int, ReplicaReport]:
-    """Return the reports by member, including the replicas that contradict restored records."""
-    now, active_ms = store.links.map, int(time.time()) // 60 * 60_000 - ACTIVE_MS
-    reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
-    for tenant, region in now.regions():
-        for member in (*region.members, *region.leaving):
-            if (replica := store.replicas.get(member)) is not None:
-                series, active = (replica.data.series.count(region.first, region.end, each) for each in (0, active_ms))
-                lag_s = int(forward_lags_s.get(tenant.name, 0))
-                reports[member] = replace(
-                    _report(store, member), series=series, ended=series - active, forward_lag_s=lag_s
-                )
-            elif store.directory.label.members.get(member) is False:
-                reports[member] = ReplicaReport(damaged=True, deleted=True)
-    identities = {tenant.identity for tenant in now.tenants.values()}
-    for member in (store.replicas.keys() | store.damaged) - now.members() - now.retired:
-        if (origin := _origin(store, member)) is not None and origin.identity in identities:
-            reports[member] = replace(_report(store, member), unlisted=origin)
-    return reports
+from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
+from plasmacloud.flaredb.records import ACTIVE_MS, DELETED, Region, ReplicaReport, Tenant
 
 
-def _report(store: RegionStore, member: int) -> ReplicaReport:
-    if (replica := store.replicas.get(member)) is None:
-        return ReplicaReport(damaged=True)
-    group, origin = replica.group, store.directory.label.origins.get(member)
-    return ReplicaReport(
-        leads=group.leads and not store.full,
-        settled=group.settled,
-        lagging=len(group.lagging()),
-        damaged=member in store.damaged,
-        size_bytes=sum(file.size for file in replica.saved.files()),
-        fetched=replica.fetched,
-        version=group.version if group.leads else 0,
-        voters=tuple(sorted(group.raft.conf.voters)) if group.leads else (),
-        frozen=replica.data.frozen,
-        heir=origin.heir if origin else 0,
-    )
+class ReplicaReporter:
+    """The reporter of one store. Series are counted again only after a write, or once a minute."""
 
+    def __init__(self, store: RegionStore) -> None:
+        self._store = store
+        self._counts = WeakKeyDictionary[HostedReplica, tuple[object, list[int]]]()
 
-def _origin(store: RegionStore, member: int) -> ReplicaOrigin | None:
-    """Return where a replica belongs. If the store has not recorded that, the replica's Raft peers may tell."""
-    if (recorded := store.directory.label.origins.get(member)) is not None or member not in store.replicas:
-        return recorded
-    peers = store.replicas[member].group.raft.conf.all_members()
-    for tenant, region in store.links.map.regions():
-        if not peers.isdisjoint((*region.members, *region.leaving)):
-            return tenant.origin(region)
-    return None
+    def replicas(self, forward_lags_s: Mapping[str, float]) -> dict[int, ReplicaReport]:
+        """Return the reports by member."""
+        store = self._store
+        reports = dict.fromkeys(store.damaged, ReplicaReport(damaged=True))
+        for tenant, region in store.links.map.regions():
+            for member in (*region.members, *region.leaving):
+                if (replica := store.replicas.get(member)) is not None:
+                    reports[member] = self._report(replica, region, int(forward_lags_s.get(tenant.name, 0)))
+                elif store.directory.label.members.get(member) is False:
+                    reports[member] = ReplicaReport(damaged=True)
+        return reports
+
+    def descriptors(self) -> tuple[Tenant, ...]:
+        """Return the latest descriptor of each hosted tenant whose record is missing or has a lower epoch."""
+        now, ahead = self._store.links.map, {}
+        epochs = {each.identity: each.epoch for each in now.directory.values()}
+        for member, replica in self._store.replicas.items():
+            held = replica.data.descriptor
+            if held is not None and member not in now.retired and held.epoch > epochs.get(held.identity, 0):
+                ahead[held.identity], epochs[held.identity] = held, held.epoch
+        return tuple(ahead.values())
+
+    def deleted(self) -> tuple[int, ...]:
+        """Return the identities of the deleted tenants that the directory does not list as deleted."""
+        view = self._store.links.map.view
+        return tuple(each for each in self._store.directory.label.deleted if f"{DELETED}{each}" not in view)
+
+    def _report(self, replica: HostedReplica, region: Region, forward_lag_s: int) -> ReplicaReport:
+        group, (series, active) = replica.group, self._count_series(replica, region)
+        return ReplicaReport(
+            leads=group.leads and not self._store.full,
+            settled=group.settled,
+            lagging=len(group.lagging()),
+            damaged=group.id in self._store.damaged,
+            series=series,
+            ended=series - active,
+            size_bytes=replica.saved.size_bytes,
+            fetched=replica.fetched,
+            forward_lag_s=forward_lag_s,
+            version=group.version if group.leads else 0,
+            voters=tuple(sorted(group.raft.conf.voters)) if group.leads else (),
+            epoch=replica.data.epoch,
+        )
+
+    def _count_series(self, replica: HostedReplica, region: Region) -> list[int]:
+        active_ms = int(time.time()) // 60 * 60_000 - ACTIVE_MS
+        inputs = replica.group.raft.applied, region, active_ms
+        if replica not in self._counts or self._counts[replica][0] != inputs:
+            counts = [replica.data.series.count(region.first, region.end, each) for each in (0, active_ms)]
+            self._counts[replica] = inputs, counts
+        return self._counts[replica][1]

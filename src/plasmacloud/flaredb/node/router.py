@@ -1,6 +1,7 @@
 """Routing of a tenant's reads and writes to the replicas of its regions."""
 
 import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, TypeVar
@@ -17,7 +18,16 @@ from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
 from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
 from plasmacloud.flaredb.sites.changes import RegionChanges
-from plasmacloud.flaredb.storage.commands import OUTDATED, DeleteSamples, RegionCommand, Selection, encode
+from plasmacloud.flaredb.storage.commands import (
+    OUTDATED,
+    DeleteSamples,
+    DescribeTenant,
+    OutdatedEpoch,
+    RegionCommand,
+    Selection,
+    decode_descriptor,
+    encode,
+)
 from plasmacloud.flaredb.storage.samples import FOREVER, SeriesSet, union
 
 T = TypeVar("T")
@@ -28,8 +38,8 @@ _SELECT_S: Final = 60.0
 _HOUR_MS: Final = 3_600_000
 
 
-class RegionMerged(RegionUnavailable):
-    """The region was merged into others. The caller must reload the tenant's regions."""
+class RegionsChanged(RegionUnavailable):
+    """The tenant's regions were split or merged. The caller must reload them."""
 
 
 class RegionRouter:
@@ -86,8 +96,22 @@ class RegionRouter:
 
         try:
             return await self._persist(name, region.id, ask, lambda member: member == self._leaders.get(region.id))
-        except RegionMerged:
+        except RegionsChanged:
             return OUTDATED
+
+    async def describe(self, tenant: Tenant, region: Region) -> Tenant | None:
+        """Offer a descriptor to a region. Return the descriptor that the region then has, or None if it is gone."""
+        if (result := await self.propose(tenant.name, region, DescribeTenant(tenant))) == OUTDATED:
+            return None
+        self.links.learn(descriptor := decode_descriptor(result))
+        return descriptor
+
+    async def confirmed(self, name: str) -> Tenant:
+        """Return a tenant that is at least as recent as its first region's descriptor, as deletions need it."""
+        tenant = self.tenant(name)
+        with contextlib.suppress(RegionsChanged):
+            await self._select(tenant, tenant.regions[0], Selection([], 0, 0, 0))
+        return self.tenant(name)
 
     async def select(self, name: str, selection: Selection, only: Region | None = None) -> SeriesSet:
         """Select samples from all of a tenant's regions in turn. The sample limit applies to the total.
@@ -95,14 +119,14 @@ class RegionRouter:
         If the last write wins, so does the later region: a split gives the upper slots to the new region, and a merge
         copies into the preceding one, so a series' newer writes are never in an earlier region than its older ones.
         """
-        found, left = [], selection.most
+        found, left, tenant = [], selection.most, self.tenant(name)
         try:
-            for region in self.tenant(name).regions if only is None else [only]:
-                found.append(await self._select(name, region, replace(selection, most=left)))
+            for region in tenant.regions if only is None else [only]:
+                found.append(await self._select(tenant, region, replace(selection, most=left)))
                 left -= len(found[-1].times)
         except TooManySamples:
             raise TooManySamples(selection.most) from None
-        except RegionMerged:
+        except RegionsChanged:
             if only is not None:
                 raise
             return await self.select(name, selection)
@@ -143,7 +167,7 @@ class RegionRouter:
         """Delete the matching samples. This is refused during a merge, whose copy would bring them back."""
 
         async def keys_in(region: Region) -> list[bytes]:
-            return (await self._select(name, region, Selection(selectors, start, end, FOREVER, keys_only=True))).keys
+            return (await self.select(name, Selection(selectors, start, end, FOREVER, keys_only=True), region)).keys
 
         await self._delete(name, keys_in, start, end)
 
@@ -168,11 +192,24 @@ class RegionRouter:
 
     async def steady_regions(self, name: str) -> Sequence[Region]:
         """Return a tenant's current regions, or raise `RegionUnavailable` if they are unknown or being merged."""
-        if not await self.refresh(name) or any(each.first == each.end for each in self.tenant(name).regions):
+        if not await self.refresh(name) or any(each.first == each.end for each in (await self.confirmed(name)).regions):
             raise RegionUnavailable("regions are being merged, or ChainFire is unreachable; try again later")
         return self.tenant(name).regions
 
-    async def _select(self, name: str, region: Region, selection: Selection) -> SeriesSet:
+    def epoch_for(self, tenant: Tenant) -> int:
+        """Return the epoch for a request that was routed by ``tenant``, or raise `RegionsChanged`."""
+        if (latest := self.tenant(tenant.name)).slot_ranges != tenant.slot_ranges:
+            raise RegionsChanged(f"the regions of tenant {tenant.name} have changed; try again")
+        return latest.epoch
+
+    async def _select(self, tenant: Tenant, region: Region, selection: Selection) -> SeriesSet:
+        while True:  # Each round has a higher epoch.
+            try:
+                return await self._read(tenant.name, region, replace(selection, epoch=self.epoch_for(tenant)))
+            except OutdatedEpoch as refusal:
+                self.links.learn(refusal.descriptor)
+
+    async def _read(self, name: str, region: Region, selection: Selection) -> SeriesSet:
         async def ask(member: int) -> SeriesSet:
             if store_of(member) == self.links.own:
                 return await self._store.select(member, selection)
@@ -180,7 +217,7 @@ class RegionRouter:
                 store_of(member), StoreCall.SELECT, encode([member, selection]), timeout_s=_SELECT_S
             )
             if not head:
-                raise TooManySamples(selection.most)
+                raise OutdatedEpoch(decode_descriptor(body)) if body else TooManySamples(selection.most)
             named = msgspec.msgpack.decode(head, type=list[bytes] | SelectedKeys)
             keys, histograms = (named, []) if isinstance(named, list) else (named.keys, named.histograms)
             numbers = np.frombuffer(body, np.int64).copy()
@@ -196,7 +233,7 @@ class RegionRouter:
         while time.monotonic() < deadline_s:
             region = next((each for each in self.tenant(name).regions if each.id == number), None)
             if region is None:
-                raise RegionMerged(f"region {number} no longer exists")
+                raise RegionsChanged(f"region {number} no longer exists")
             for member in sorted((*region.members, *region.leaving), key=first, reverse=True):
                 try:
                     return await ask(member)

@@ -17,10 +17,18 @@ from plasmacloud.client import Client
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.labels import NAME, SLOTS, checked_key, label_value, slot_of
 from plasmacloud.flaredb.node.late_samples import LATE_AFTER_MS, note_late
-from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_PER_COMMAND, RegionRouter
-from plasmacloud.flaredb.node.split_fence import confirm_regions, set_fences, slot_ranges
+from plasmacloud.flaredb.node.router import DEADLINE_S, KEYS_PER_COMMAND, RegionRouter, RegionsChanged
+from plasmacloud.flaredb.node.split_fence import confirm_regions, set_fences
 from plasmacloud.flaredb.records import ACTIVE_MS, Region, Tenant
-from plasmacloud.flaredb.storage.commands import FENCED, OUTDATED, AppendSamples, RegisterSeries, Selection
+from plasmacloud.flaredb.storage.commands import (
+    FENCED,
+    LATER_EPOCH,
+    OUTDATED,
+    AppendSamples,
+    RegisterSeries,
+    Selection,
+    decode_descriptor,
+)
 from plasmacloud.flaredb.storage.key_index import KeyIndex, PackedKeys
 from plasmacloud.flaredb.storage.samples import (
     FOREVER,
@@ -67,12 +75,12 @@ class _Routes:
         self.appends = [Batcher(functools.partial(_append, router, tenant, each), 64) for each in self.regions]
         self.known = KeyIndex()
         self.fences_set = False
-        self._slot_ranges = slot_ranges(tenant)
+        self._slot_ranges = tenant.slot_ranges
 
     def serve(self, tenant: Tenant) -> bool:
         """Return whether the cache is still usable: the regions are unchanged and it has not grown too large."""
         small = self.known.count <= 2 * tenant.max_series and self.known.size_bytes <= _MAX_KNOWN_BYTES
-        return small and self._slot_ranges == slot_ranges(tenant)
+        return small and self._slot_ranges == tenant.slot_ranges
 
 
 class SampleWriter:
@@ -107,15 +115,14 @@ class SampleWriter:
                 await self._wait_for_merges(tenant, batch)
             if routes is None or not routes.serve(tenant):
                 routes = self._routes[name] = _Routes(tenant, self._router)
-            if not routes.fences_set and tenant.last_wins:
-                await set_fences(self._router, tenant)
-                routes.fences_set = True
+            if not routes.fences_set:
+                routes.fences_set = await self._fence(tenant)
             try:
                 outcome = await self._write(tenant, routes, batch, limited)
-            except _Outdated:
+            except (_Outdated, RegionsChanged):
                 if self._routes.get(name) is routes:
                     del self._routes[name]
-                if time.monotonic() > deadline_s:
+                if into is not None or time.monotonic() > deadline_s:  # A merge must read its source again.
                     raise RegionUnavailable(f"the regions of tenant {name} are changing; try again") from None
                 await asyncio.sleep(0.02)
             else:
@@ -123,6 +130,17 @@ class SampleWriter:
                 self.merged += outcome.merged
                 self.refused += len(batch.run.ids) - outcome.written
                 return outcome
+
+    async def _fence(self, tenant: Tenant) -> bool:
+        """Make the regions refuse the stores that route by earlier slot ranges. Return False if none needs that."""
+        if not tenant.epoch:
+            if tenant.last_wins:
+                await set_fences(self._router, tenant)
+            return tenant.last_wins
+        for region in tenant.regions:
+            if self._router.links.map.epoch_of(region) < tenant.epoch:
+                await self._router.describe(tenant, region)
+        return True
 
     async def _wait_for_merges(self, tenant: Tenant, batch: PackedBatch) -> None:
         """Refuse to correct samples of a region that is being merged, because their copy would undo the correction."""
@@ -175,7 +193,7 @@ class SampleWriter:
         if limited and tenant.rollups and (late := run.times < now_ms - LATE_AFTER_MS).any():
             await note_late(self._client, tenant.name, run.times[late])
         if written < len(found):
-            refusals.append("some samples are in a time range that has already expired")
+            refusals.append("some samples are in a time range that has already expired; finish the upgrade first")
         return WriteOutcome(
             written,
             refusals[0] if refusals else "",
@@ -206,6 +224,7 @@ class SampleWriter:
             share = -(-most * (region.end - region.first) // SLOTS)
             command = RegisterSeries([*keys.values()], at_ms, (region.first, region.end), share, active_ms)
             if (result := await self._router.propose(tenant.name, region, command)) == OUTDATED:
+                await self._router.confirmed(tenant.name)
                 raise _Outdated
             for each, number in zip(keys, np.frombuffer(result, np.int32).tolist(), strict=True):
                 if number < 0:
@@ -231,13 +250,23 @@ async def _append(router: RegionRouter, tenant: Tenant, region: Region, runs: li
     last_wins = router.tenant(tenant.name).last_wins
     for at in range(0, len(run.ids), size):
         (part,) = pooled([run.take(slice(at, at + size))], histograms := list[bytes]())
-        command = AppendSamples(pack_run(part), histograms, last_wins, region.end if last_wins else 0)
-        if (result := await router.propose(tenant.name, region, command)) == OUTDATED:
+        command = AppendSamples(pack_run(part), histograms, last_wins)
+        if (result := await _propose_in_epoch(router, tenant, region, command)) == OUTDATED:
             raise _Outdated
         if result.startswith(FENCED) and not await confirm_regions(router, tenant, region):
             raise _Outdated
         floor_ms = int.from_bytes(result.removeprefix(FENCED))
     return [int(np.count_nonzero(each.times >= floor_ms)) for each in runs]
+
+
+async def _propose_in_epoch(router: RegionRouter, tenant: Tenant, region: Region, command: AppendSamples) -> bytes:
+    while True:  # Each round has a higher epoch.
+        epoch = router.epoch_for(tenant)
+        end_slot = region.end if command.last_wins and not epoch else 0
+        result = await router.propose(tenant.name, region, replace(command, epoch=epoch, end_slot=end_slot))
+        if not result.startswith(LATER_EPOCH):
+            return result
+        router.links.learn(decode_descriptor(result.removeprefix(LATER_EPOCH)))
 
 
 def _metric(key: bytes) -> str:

@@ -1,5 +1,7 @@
 """The fence that keeps a store that has missed a region split from acknowledging writes to the old region.
 
+Only tenants without an epoch use it, while stores of release 0.4.0 may still run.
+
 Reads prefer the later of two regions, so a correction that went to the old region would be lost. A store therefore
 tells the earlier regions where their slots end before it writes to a later one. They answer `FENCED` to any store that
 assumes more slots, and that store acknowledges the write only if ChainFire confirms its regions.
@@ -13,11 +15,6 @@ from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.records import Region, Tenant
 from plasmacloud.flaredb.storage.commands import OUTDATED, RegisterSeries
-
-
-def slot_ranges(tenant: Tenant) -> list[tuple[int, int, int]]:
-    """Return the ID, first slot and end slot of each region."""
-    return [(region.id, region.first, region.end) for region in tenant.regions]
 
 
 async def set_fences(router: RegionRouter, tenant: Tenant) -> None:
@@ -36,7 +33,7 @@ async def confirm_regions(router: RegionRouter, tenant: Tenant, region: Region) 
         raise RegionUnavailable(
             f"the regions of tenant {tenant.name} have changed, and this store cannot reach ChainFire; try again"
         )
-    if version == OUTDATED or slot_ranges(router.tenant(tenant.name)) != slot_ranges(tenant):
+    if version == OUTDATED or router.tenant(tenant.name).slot_ranges != tenant.slot_ranges:
         return False
     if all(each.first < each.end for each in tenant.regions):
         await router.propose(tenant.name, region, _fence(region, lifts=int.from_bytes(version)))

@@ -34,7 +34,7 @@ class StoreLabel(msgspec.Struct):
 
     ``members`` lists every replica that the store has ever hosted, and whether it still should. This prevents a replica
     from being recreated empty, which would forget its Raft votes and acknowledgements. ``origins`` describes the
-    hosted replicas, and ``merged`` has the IDs of the regions whose replicas were deleted after a merge.
+    hosted replicas, and ``deleted`` has the identities of all deleted tenants.
     """
 
     format: int
@@ -42,7 +42,8 @@ class StoreLabel(msgspec.Struct):
     id: int
     members: dict[int, bool] = {}
     origins: dict[int, ReplicaOrigin] = {}
-    merged: frozenset[int] = frozenset()
+    merged: frozenset[int] = frozenset()  # kept for a return to release 0.4.0
+    deleted: frozenset[int] = frozenset()
 
 
 class StoreDirectory:
@@ -100,9 +101,9 @@ class StoreDirectory:
         """Durably record where these replicas belong."""
         self._write_label(msgspec.structs.replace(self.label, origins=self.label.origins | origins))
 
-    def note_merged(self, region: int) -> None:
-        """Durably record that all samples of a region were copied into another."""
-        self._write_label(msgspec.structs.replace(self.label, merged=self.label.merged | {region}))
+    def note_deleted(self, identities: set[int]) -> None:
+        """Durably record that these tenants were deleted, so that a restore of ChainFire cannot bring them back."""
+        self._write_label(msgspec.structs.replace(self.label, deleted=self.label.deleted | identities))
 
     def _write_label(self, label: StoreLabel) -> None:
         write_durably(self.path / _LABEL, msgspec.json.encode(label))

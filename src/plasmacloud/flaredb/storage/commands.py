@@ -8,11 +8,22 @@ from typing import Final
 import msgspec
 
 from plasmacloud.flaredb.labels import SLOTS, LabelMatcher
+from plasmacloud.flaredb.records import Tenant
 
 OUTDATED: Final = b"?"
 """The result that tells a command's sender to refresh its cached regions and series IDs."""
 FENCED: Final = b"!"
 """The prefix of an append's result if its sender assumes slots beyond the region's fence; see `node.split_fence`."""
+LATER_EPOCH: Final = b"E"
+"""The prefix of an append's result if the region has refused its epoch. The region's descriptor follows."""
+
+
+class OutdatedEpoch(Exception):
+    """A region has refused a read, because it has a later descriptor than the reader."""
+
+    def __init__(self, descriptor: Tenant) -> None:
+        super().__init__(f"tenant {descriptor.name} has reached epoch {descriptor.epoch}")
+        self.descriptor = descriptor
 
 
 class RegisterSeries(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -38,12 +49,14 @@ class AppendSamples(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     From the first command with ``last_wins`` on, the region's new samples replace earlier ones with the same timestamp.
     ``end_slot`` is where the sender assumes that the region ends. The samples are stored even if it is `FENCED`.
+    With an ``epoch``, the sender has admitted the samples by the current retention, and no floor applies to them.
     """
 
     run: bytes
     histograms: list[bytes] = []
     last_wins: bool = False
     end_slot: int = 0
+    epoch: int = 0
 
 
 class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -55,7 +68,7 @@ class DeleteSamples(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class ExpireSamples(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Command that expires all samples before ``floor_ms``. The result is the floor that is then in effect."""
+    """Command that deletes the existing samples before ``floor_ms``. The result is the highest floor so far."""
 
     floor_ms: int
 
@@ -64,11 +77,17 @@ class FreezeRegion(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """Command that makes a region read-only, so that it can be copied completely."""
 
 
+class DescribeTenant(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Command that stores a descriptor if its epoch is higher. The result is the descriptor that is then stored."""
+
+    descriptor: Tenant
+
+
 class Selection(msgspec.Struct, frozen=True, array_like=True):
     """A read request for the series that match any selector and have samples from ``start`` to ``end`` inclusive.
 
     ``every`` and ``width`` are those of `TimeSpan`, unless ``keys_only`` is set.
-    ``keys`` narrows the selection to these series.
+    ``keys`` narrows the selection to these series. A region with a higher ``epoch`` raises `OutdatedEpoch`.
     """
 
     selectors: list[list[LabelMatcher]]
@@ -80,8 +99,10 @@ class Selection(msgspec.Struct, frozen=True, array_like=True):
     every: int = 0
     width: int = 0
     keys: list[bytes] | None = None
+    epoch: int | None = None
 
 
-RegionCommand = RegisterSeries | AppendSamples | DeleteSamples | ExpireSamples | FreezeRegion
+RegionCommand = RegisterSeries | AppendSamples | DeleteSamples | ExpireSamples | FreezeRegion | DescribeTenant
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_command: Final = msgspec.msgpack.Decoder(RegionCommand).decode
+decode_descriptor: Final = msgspec.msgpack.Decoder(Tenant).decode

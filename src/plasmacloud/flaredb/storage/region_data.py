@@ -8,6 +8,7 @@ import numpy as np
 
 from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.labels import SLOTS
+from plasmacloud.flaredb.records import Tenant
 from plasmacloud.flaredb.storage import commands
 from plasmacloud.flaredb.storage.blocks import SampleBlock
 from plasmacloud.flaredb.storage.commands import FENCED, OUTDATED, Selection
@@ -36,10 +37,10 @@ _SERIES_AS_SAMPLES: Final = 20
 
 
 class Tombstone(msgspec.Struct, frozen=True):
-    """A deletion at a log index, kept until no chunk or block predates it. ``ids`` holds int32 series IDs."""
+    """A deletion at a log index, kept until no chunk or block predates it. ``ids`` are int32, or None for all."""
 
     index: int
-    ids: bytes
+    ids: bytes | None
     start: int
     end: int
 
@@ -75,9 +76,12 @@ class RegionView(NamedTuple):
     blocks: tuple[SampleBlock, ...]
     tombstones: tuple[Tombstone, ...]
     floor_ms: int
+    descriptor: Tenant | None = None
 
     def select(self, selection: Selection) -> SeriesSet:
         """Return the selected series. May raise `TooManySamples`, `BadData` or `DamagedReplica`."""
+        if self.descriptor is not None and selection.epoch is not None and selection.epoch < self.descriptor.epoch:
+            raise commands.OutdatedEpoch(self.descriptor)
         first, end = selection.slots
         wanted = self.columns.match(selection.selectors, len(self.slots)) & (self.slots >= first) & (self.slots < end)
         if selection.keys is not None:
@@ -157,25 +161,34 @@ class RegionView(NamedTuple):
     def _living(self, run: SampleRun, as_of: int, span: TimeSpan) -> SampleRun:
         for each in self.tombstones:
             if each.hits(as_of, span.start, span.end):
-                meant = np.isin(run.ids, np.frombuffer(each.ids, np.int32))
+                meant = each.ids is None or np.isin(run.ids, np.frombuffer(each.ids, np.int32))
                 run = run.take(~(meant & (run.times >= each.start) & (run.times <= each.end)))
         return run
 
 
 class RegionData:
-    """The mutable state of a region. It is not thread-safe; other threads use a `view`."""
+    """The mutable state of a region. It is not thread-safe; other threads use a `view`.
+
+    ``floor_ms`` is the cheap form of a deletion of all older samples, which lasts until such a sample is written again.
+    ``expired_ms`` is the highest floor so far.
+    """
 
     def __init__(self, series: SeriesTable) -> None:
         self.series = series
         self.chunks: list[HeadChunk] = []
         self.blocks: list[SampleBlock] = []
         self.tombstones: list[Tombstone] = []
-        self.floor_ms = 0
+        self.floor_ms = self.expired_ms = 0
+        self.descriptor: Tenant | None = None
         self.fence = SplitFence()
         self.frozen = self.last_wins = False
         self._open = _empty_run(0)  # the part visible to views never changes
         self._open_histograms: list[bytes] = []  # only appended to
         self._open_samples = self._written = 0
+
+    @property
+    def epoch(self) -> int:
+        return 0 if self.descriptor is None else self.descriptor.epoch
 
     @property
     def head_samples(self) -> int:
@@ -186,15 +199,17 @@ class RegionData:
     def apply(self, index: int, data: bytes) -> bytes:
         """Apply a command from the Raft log and return its result."""
         series = self.series
-        if self.frozen:
-            return OUTDATED
         match command := commands.decode_command(data):
+            case commands.DescribeTenant(descriptor):
+                if descriptor.epoch > self.epoch:
+                    self.descriptor = descriptor
+                return commands.encode(self.descriptor)
+            case commands.AppendSamples() if command.epoch < self.epoch:
+                return commands.LATER_EPOCH + commands.encode(self.descriptor)
+            case _ if self.frozen:
+                return OUTDATED
             case commands.AppendSamples():
-                if command.last_wins and not self.last_wins:
-                    self.close_chunk()
-                    self.last_wins = True
-                result = self._append(index, unpack_steps(command.run)._replace(histograms=command.histograms))
-                return FENCED + result if command.end_slot > self.fence.end_slot and result != OUTDATED else result
+                return self._admit(index, command)
             case commands.RegisterSeries():
                 limit = SLOTS if command.lifts == self.fence.version else self.fence.end_slot
                 self.fence = SplitFence(min(command.slots[1], limit), index)
@@ -208,7 +223,8 @@ class RegionData:
             case commands.ExpireSamples(floor_ms):
                 self.floor_ms = max(self.floor_ms, floor_ms)
                 series.remove(np.flatnonzero((series.newest != GONE) & (series.newest < self.floor_ms)))
-                return int(self.floor_ms).to_bytes(8)
+                self.expired_ms = max(self.expired_ms, floor_ms)
+                return int(self.expired_ms).to_bytes(8)
             case commands.FreezeRegion():
                 self.frozen = True
         return b""
@@ -217,7 +233,9 @@ class RegionData:
         """Return a snapshot of the current state."""
         slots, chunks = self.series.slots[: len(self.series.keys)].copy(), (*self.chunks, *self._open_chunk())
         columns, ids = self.series.columns, self.series.ids
-        return RegionView(columns, ids, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms)
+        return RegionView(
+            columns, ids, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms, self.descriptor
+        )
 
     def close_chunk(self) -> None:
         """Close the current chunk, so that later samples go into a new one."""
@@ -229,6 +247,18 @@ class RegionData:
             return []
         run = self._open.take(slice(self._open_samples))._replace(histograms=self._open_histograms or ())
         return [HeadChunk(run, self._written, int(run.times.min()), int(run.times.max()), self.last_wins)]
+
+    def _admit(self, index: int, command: commands.AppendSamples) -> bytes:
+        steps = unpack_steps(command.run)._replace(histograms=command.histograms)
+        if command.last_wins and not self.last_wins:
+            self.close_chunk()
+            self.last_wins = True
+        if command.epoch and self.floor_ms and (steps.times.cumsum() < self.floor_ms).any():
+            self.close_chunk()
+            self.tombstones.append(Tombstone(index, None, 0, self.floor_ms - 1))
+            self.floor_ms = 0
+        result = self._append(index, steps)
+        return FENCED + result if command.end_slot > self.fence.end_slot and result != OUTDATED else result
 
     def _append(self, index: int, steps: SampleRun) -> bytes:
         if self._open_samples + len(steps.ids) > len(self._open.ids):

@@ -30,7 +30,7 @@ KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
 _VMC: Final = "/plasmacloud/vmc/"
 _S3: Final = "/plasmacloud/s3/"
 _KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
-_KEPT_OF_METRICS: Final = (metrics.TENANTS.encode(), metrics.SITES.encode())
+_KEPT_OF_METRICS: Final = tuple(map(str.encode, (metrics.TENANTS, metrics.SITES, metrics.DELETED, metrics.ABANDONED)))
 """A tenant's site record has the term with which it refuses the samples of an earlier primary."""
 _ANY_SERIES: Final = 1 << 31
 
@@ -111,6 +111,7 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     region_map = await read_map(client)
     for name, tenant in region_map.tenants.items():
         key = metrics.TENANTS + name
+        await client.put(f"{metrics.ABANDONED}{tenant.identity}")
         limit = _ANY_SERIES if f"metrics/{name}" in lost else tenant.max_series
         await client.put(key, rewrite(region_map.view[key], replace(tenant, regions=(), max_series=limit)))
     await client.delete(metrics.CURSORS, prefix=True)

@@ -17,6 +17,7 @@ from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
 from plasmacloud.lab.targets.cluster.storm.state import Storm
 
 _NAME: Final = "storm"
+_SERIES: Final = 16  # enough to reach every region
 _PAUSE_S: Final = 2.0
 _TIMEOUT_S: Final = 15.0
 
@@ -30,6 +31,7 @@ class ServiceLoad:
         self._numbers = itertools.count(1)
         self._objects: set[int] = set()
         self._samples: set[int] = set()
+        self._audited_samples: set[int] = set()
 
     async def prepare(self) -> None:
         """Create the access key and the bucket. Raises `CloudError`."""
@@ -45,7 +47,7 @@ class ServiceLoad:
                     await s3.ask("PUT", S3Path(_NAME, str(number)), _body(number))
                 self._objects.add(number)
                 storm.journal.observations.acknowledged += 1
-            line = f"{_NAME} number={number} {time.time_ns()}\n".encode()
+            line = f"{_NAME},series={number % _SERIES} number={number} {time.time_ns()}\n".encode()
             if (await self._api.send("POST", "/write", line, role="metrics", timeout_s=_TIMEOUT_S)).is_complete:
                 self._samples.add(number)
                 storm.journal.observations.acknowledged += 1
@@ -59,8 +61,11 @@ class ServiceLoad:
 
         await storm.require("healing/data-services", idle)
         objects, samples, self._objects, self._samples = self._objects, self._samples, set(), set()
+        self._audited_samples |= samples
+        samples = set(self._audited_samples)  # A merge or a restore could also lose earlier samples.
         storm.journal.check("data/objects", await storm.persisting(lambda: self._read_objects(objects)))
         storm.journal.check("data/samples", await storm.persisting(lambda: self._read_samples(samples)))
+        self._audited_samples -= samples
         storm.journal.observations.lost += len(objects) + len(samples)
 
     async def _read_objects(self, unread: set[int]) -> str:
@@ -77,7 +82,7 @@ class ServiceLoad:
         return f"{len(unread)} acknowledged objects cannot be read: {problem}" if unread else ""
 
     async def _read_samples(self, unread: set[int]) -> str:
-        answer = await self._api.get(f"/api/v1/query?query={_NAME}_number[1d]", role="metrics")
+        answer = await self._api.get(f"/api/v1/query?query={_NAME}_number[1y]", role="metrics")
         unread -= {int(float(value)) for series in answer["data"]["result"] for _, value in series["values"]}
         return f"{len(unread)} acknowledged samples are missing" if unread else ""
 
