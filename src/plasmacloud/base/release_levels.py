@@ -21,6 +21,9 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "on-host-stop": 5,
     "ec2-rule-editing": 5,
     "metrics-epochs": 5,
+    "auto-repair": 5,
+    "VmSpec.hosts": 5,
+    "VmSpec.prefer_hosts": 5,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

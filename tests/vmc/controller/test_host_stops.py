@@ -5,7 +5,8 @@ from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.vmc.controller.drain import DrainWait, lapse_s, progress
-from plasmacloud.vmc.controller.host_stops import BOOT_GRACE_S, RETURN_AFTER_S, RETURN_WITHIN_S, TOGETHER_S
+from plasmacloud.vmc.controller.host_stops import BOOT_GRACE_S, TOGETHER_S
+from plasmacloud.vmc.controller.repair.scheduler import RETURN_AFTER_S, RETURN_WITHIN_S
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.migration_settings import HOST_STOP_KEY, HostStop

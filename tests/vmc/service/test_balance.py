@@ -7,8 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from vm_cluster import Cluster
 
+from plasmacloud.sim.vms.layouts import score
 from plasmacloud.vmc.controller.capacity import host_capacities
 from plasmacloud.vmc.controller.placement import fullness
+from plasmacloud.vmc.controller.repair.planner import Goal
 from plasmacloud.vmc.model.inventory import Host, Inventory, InventoryReader, Vm
 from plasmacloud.vmc.model.records import HostLease, HostRecord, Owner, Phase, PoolRecord, Report, RunState, VmSpec
 from plasmacloud.vmc.service.balance import TOLERANCE, next_move, plan, vms_in_transition
@@ -69,7 +71,7 @@ def clouds(draw: st.DrawFn) -> Inventory:
 
 
 @given(clouds())
-def test_each_move_improves_the_balance_and_keeps_vms_protected(before: Inventory) -> None:
+def test_each_move_improves_the_layout_and_balancing_keeps_vms_protected(before: Inventory) -> None:
     steps = [before]
     moves, _ = plan(before)
     for move in moves:
@@ -77,6 +79,9 @@ def test_each_move_improves_the_balance_and_keeps_vms_protected(before: Inventor
         vms = {**steps[-1].vms, move.vm: msgspec.structs.replace(steps[-1].vms[move.vm], owner=owner)}
         steps.append(msgspec.structs.replace(before, vms=vms))
     for move, (one, other) in zip(moves, pairwise(steps), strict=True):
+        assert score(other) < score(one)
+        if move.goal is not Goal.BALANCE:
+            continue
         was, now = how_full(one), how_full(other)
         assert was[move.source] - was[move.target] > TOLERANCE
         assert was[move.source] > now[move.source] >= now[move.target] > was[move.target]

@@ -221,3 +221,13 @@ def test_only_a_lost_and_empty_host_can_be_removed(plane: RunningPlane, plasma: 
     assert plasma("host", "remove", "h1").stdout == "h1 is removed\n"
     assert sorted(hosts(plasma)) == ["h2", "h3"]
     assert "there is no host 'h1'" in plasma("host", "remove", "h1").stderr
+
+
+def test_a_vm_follows_the_tag_that_it_requires(alike_plane: RunningPlane, plasma: Plasma) -> None:
+    launch_licensed = ("vm", "launch", "ticker", "a", "--hosts", "tag:licensed")
+    assert "matches no host" in plasma(*launch_licensed).stderr
+    assert plasma("host", "set", "h3", "--tags", "licensed").stdout == "h3 has the tags licensed\n"
+    assert plasma(*launch_licensed).exit_code == ExitCode.OK
+    assert "h1 is not among its required hosts" in plasma("host", "what-if", "-o", "json").stdout
+    assert plasma("vm", "set", "a", "--hosts", "", "--prefer-hosts", "h2").exit_code == ExitCode.OK
+    assert json.loads(plasma("host", "balance", "-o", "json").stdout)["moved"] == {"a": "h2"}

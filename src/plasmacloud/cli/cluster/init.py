@@ -182,10 +182,12 @@ async def _set_defaults(client: "Client", machine: "MachineConfig") -> None:
     """Write the settings that only new clusters get. Repeating the command on an existing one changes nothing."""
     from plasmacloud.client import Txn, missing, put
     from plasmacloud.cluster.records import MACHINES
-    from plasmacloud.vmc.model.migration_settings import HOST_STOP_KEY, HostStop
+    from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
 
     is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY))
-    await client.txn(is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record)))
+    await client.txn(
+        is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record), put(AUTO_REPAIR_KEY, AutoRepair.FULL.record))
+    )
 
 
 def _ways_to_sign_in(machine: "MachineConfig", roles: tuple[str, ...], user: str) -> list[str]:

@@ -8,9 +8,12 @@ from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
 from plasmacloud.client import Client
 from plasmacloud.vmc.model.migration_settings import (
+    AutoRepair,
     HostStop,
+    read_auto_repair,
     read_bandwidth,
     read_host_stop,
+    write_auto_repair,
     write_bandwidth,
     write_host_stop,
 )
@@ -24,7 +27,7 @@ def migration() -> None:
 @migration.command(epilog=examples("plasma cluster migration show -o json"))
 @cluster_command
 def show(settings: Settings) -> None:
-    """Show the bandwidth limit, and what happens to the guests of a host that stops."""
+    """Show the bandwidth limit, and when VMs migrate without a request."""
     _print(settings, *settings.run(_read))
 
 
@@ -43,29 +46,41 @@ def show(settings: Settings) -> None:
     help="When a host stops or reboots: migrate its guests live and return them afterwards, or shut them down and "
     "start them on other hosts.",
 )
+@click.option(
+    "--auto-repair",
+    type=click.Choice([mode.value for mode in AutoRepair]),
+    help="Migrate VMs automatically. rules restores failover capacity, anti-affinity groups, and required and "
+    "preferred hosts; full also evens out the load.",
+)
 @cluster_command
-def change(settings: Settings, bandwidth: int | None, on_host_stop: str | None) -> None:
+def change(settings: Settings, bandwidth: int | None, on_host_stop: str | None, auto_repair: str | None = None) -> None:
     """Change the settings. They also apply to migrations and stops in progress."""
-    if bandwidth is None and on_host_stop is None:
-        raise click.UsageError("pass --bandwidth or --on-host-stop")
+    if bandwidth is None and on_host_stop is None and auto_repair is None:
+        raise click.UsageError("pass --bandwidth, --on-host-stop or --auto-repair")
 
-    async def write(client: Client) -> tuple[int, HostStop]:
+    async def write(client: Client) -> tuple[int, HostStop, AutoRepair]:
         if bandwidth is not None:
             await write_bandwidth(client, bandwidth)
         if on_host_stop is not None:
             await write_host_stop(client, HostStop(on_host_stop))
+        if auto_repair is not None:
+            await write_auto_repair(client, AutoRepair(auto_repair))
         return await _read(client)
 
     _print(settings, *settings.run(write))
 
 
-async def _read(client: Client) -> tuple[int, HostStop]:
-    return await read_bandwidth(client), await read_host_stop(client)
+async def _read(client: Client) -> tuple[int, HostStop, AutoRepair]:
+    return await read_bandwidth(client), await read_host_stop(client), await read_auto_repair(client)
 
 
-def _print(settings: Settings, bandwidth: int, policy: HostStop) -> None:
+def _print(settings: Settings, bandwidth: int, policy: HostStop, repair: AutoRepair) -> None:
     if settings.output == "table":
         click.echo(f"bandwidth  {f'{format_size(bandwidth)}/s for each migration' if bandwidth else 'unlimited'}")
         click.echo(f"host stop  {policy}")
+        click.echo(f"repair     {repair}")
     else:
-        emit({"bandwidth_bytes_per_s": bandwidth or None, "on_host_stop": policy.value}, settings.output)
+        emit(
+            {"bandwidth_bytes_per_s": bandwidth or None, "on_host_stop": policy.value, "auto_repair": repair.value},
+            settings.output,
+        )

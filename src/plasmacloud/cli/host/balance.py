@@ -13,7 +13,6 @@ from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Inventory
-    from plasmacloud.vmc.service.balance import BalanceMove
 
 _MIGRATION_TIMEOUT_S = 3600.0
 """Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
@@ -29,10 +28,11 @@ class NotBalanced(PlasmaError):
 @click.option("--dry-run", is_flag=True, help="Only show which VMs would move, and where.")
 @cloud_command
 def balance(settings: CloudSettings, dry_run: bool) -> None:
-    """Live-migrate VMs from loaded hosts to emptier ones until the load is about equal.
+    """Live-migrate VMs until the placement rules hold and the load is about equal.
 
-    VMs move one at a time. A move is skipped if it would leave another VM without failover capacity. After Ctrl-C, VMs
-    that have not moved yet stay where they are. The exit code is 9 if a VM could not move.
+    The moves restore required hosts, failover capacity, anti-affinity groups, preferred hosts and an even load, in that
+    order. VMs move one at a time. After Ctrl-C, VMs that have not moved yet stay where they are. The exit code is 9 if
+    a VM could not move.
     """
     from plasmacloud.vmc.service.vms import VmError
 
@@ -58,13 +58,13 @@ def _print_plan(settings: CloudSettings, inventory: "Inventory") -> None:
 
     moves, after = plan(inventory)
     if settings.output != "table":
-        plain = [{"name": move.vm, "from": move.source, "to": move.target, "why": _why(move)} for move in moves]
+        plain = [{"name": move.vm, "from": move.source, "to": move.target, "why": move.why} for move in moves]
         emit({"moves": plain, "hosts": _fullness(inventory, after)}, settings.output)
         return
     if moves:
         table(
             ["VM", "FROM", "TO", "WHY"],
-            [[*map(safe, (move.vm, move.source, move.target, _why(move)))] for move in moves],
+            [[*map(safe, (move.vm, move.source, move.target, move.why))] for move in moves],
         )
         click.echo()
     _print_load(inventory, after, then="THEN")
@@ -87,7 +87,7 @@ def _carry_out(settings: CloudSettings) -> tuple[dict[str, str], dict[str, str]]
         move = next_move(inventory, without=stayed)
         if move is None:
             return moved, stayed
-        errors.say(f"migrating {safe(move.vm)} from {safe(move.source)} to {safe(move.target)}: {_why(move)}")
+        errors.say(f"migrating {safe(move.vm)} from {safe(move.source)} to {safe(move.target)}: {safe(move.why)}")
         try:
             _move(settings, move.vm, move.target)
             moved[move.vm] = move.target
@@ -101,10 +101,6 @@ def _move(settings: CloudSettings, vm: str, target: str) -> None:
     settings.run(
         lambda cloud: follow(cloud, vm, lambda cloud: cloud.migrate(vm, target), _MIGRATION_TIMEOUT_S, has_moved)
     )
-
-
-def _why(move: "BalanceMove") -> str:
-    return f"{safe(move.source)} is {move.source_full:.0%} full, {safe(move.target)} {move.target_full:.0%}"
 
 
 def _fullness(before: "Inventory", after: "Inventory") -> dict[str, dict[str, float]]:

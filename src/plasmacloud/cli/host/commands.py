@@ -31,6 +31,7 @@ with the keeper; other hosts start them once the lease has expired.
     lazy={
         "list": Lazy("plasmacloud.cli.host.listing:list_hosts", "List hosts with their state and capacity."),
         "show": Lazy("plasmacloud.cli.host.show:show", "Show a host's capabilities and VMs."),
+        "set": Lazy("plasmacloud.cli.host.update:set_host", "Set the tags by which VMs select a host."),
         "what-if": Lazy("plasmacloud.cli.host.what_if:what_if", "Show where VMs would restart if a host died."),
         "drain": Lazy("plasmacloud.cli.host.drain:drain", "Move all VMs off a host for maintenance."),
         "undrain": Lazy("plasmacloud.cli.host.undrain:undrain", "Let a drained host accept VMs again."),

@@ -48,6 +48,7 @@ def _facts(host: "HostDetails") -> list[tuple[str, str | None]]:
         *(("condition", condition.message) for condition in host.conditions),
         ("drained for", host.drain.reason if host.drain else None),
         ("declared by", f"{host.death.operator}: {host.death.reason}" if host.death else None),
+        ("tags", ", ".join(host.tags)),
         ("accelerator", host.accelerator),
         ("QEMU", host.qemu),
         ("hardware", f"up to version {host.hardware}" if host.hardware else None),

@@ -214,7 +214,7 @@ def regions(seeds: range) -> None:
 @click.option("--seeds", type=SeedRange(), default="1..1000", show_default=True, help="Range of seeds to run.")
 @click.option("--mutant", default="", metavar="NAME", help="Inject this deliberate bug; `list` prints the names.")
 def vms(seeds: range, mutant: str) -> None:
-    """Simulate VM failover, migration and disk replication under crashes and delays.
+    """Simulate VM failover, migration, placement repair and disk replication under crashes and delays.
 
     The exit status is 1 if a rule was violated.
     """

@@ -22,19 +22,18 @@ from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
-from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities
-from plasmacloud.vmc.controller.migration import can_migrate
-from plasmacloud.vmc.controller.placement import HostCapacity, fits
+from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, after_move, find_move
+from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.records import Owner, Phase
+from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import format_progress
 from plasmacloud.vmc.service.machine_loss import MachineLosses
-from plasmacloud.vmc.service.protection import join_names, vms_without_failover
+from plasmacloud.vmc.service.protection import join_names, once_placed, vms_without_failover
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
-_WORK: Final = 5_000
-"""The total number of VM placements to simulate in search of a remedy. It is bounded because a page waits for it."""
+_WORK: Final = 15_000
+"""The planner's work limit. It is low because a page waits for the result."""
 _SERVICES: Final = {"s3": "LightningStor", "flaredb": "FlareDB", "network": "PrismNet"}
 _ADD_MACHINE: Final = "plasma cluster token"
 _ALARM_REMEDIES: Final = {
@@ -76,6 +75,8 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
         *_of_storage(snapshot),
         *_of_disks(snapshot, [danger for danger in dangers if danger.kind in (Kind.DISKS, Kind.IMAGES)]),
         *_of_services(snapshot),
+        *itertools.islice(_of_required_hosts(snapshot.inventory), _SAID),
+        *itertools.islice(_of_groups(snapshot.inventory), _SAID),
         *(each for each in hosts if not each.down),
     ]
 
@@ -137,42 +138,43 @@ def _of_services(snapshot: Snapshot) -> Iterator[Advice]:
 
 
 def find_remedy(inventory: Inventory) -> tuple[str, str]:
-    """Find one step that gives every VM failover capacity. Return its description and command, or empty strings."""
+    """Find one step that restores failover capacity. Return its description and command, or empty strings."""
     for host in inventory.hosts.values():
         if host.drain is not None and host.lease is not None:
             taken_back = {**inventory.hosts, host.name: msgspec.structs.replace(host, drain=None)}
             if not vms_without_failover(msgspec.structs.replace(inventory, hosts=taken_back)):
                 return f"undrain {host.name}", f"plasma host undrain {quote(host.name)}"
-    running = [vm for vm in inventory.vms.values() if vm.owner is not None and vm.owner.phase is Phase.RUNNING]
-    running.sort(key=lambda vm: (vm.spec.memory_mib if vm.spec is not None else 0, vm.name))
-    hosts = [room for room in host_capacities(inventory) if not room.closed]
-    moves = (
-        (vm, room.host)
-        for vm in running
-        for room in hosts
-        if _can_take(room, vm, inventory) and can_migrate(vm, inventory, room.host)
-    )
-    for vm, to in itertools.islice(moves, max(1, _WORK // len(inventory.vms)) if running else 0):
-        if not vms_without_failover(_moved(inventory, vm, to)):
-            assert vm.owner is not None
-            return f"move {vm.name} from {vm.owner.host} to {to}", f"plasma vm migrate {vm.name} --to {quote(to)}"
-    return "", ""
+    move = find_move(once_placed(inventory), Scope(goals=frozenset({Goal.FAILOVER}), work_limit=_WORK))
+    return (f"move {move.vm} from {move.source} to {move.target}", _migration(move)) if move else ("", "")
 
 
-def _can_take(room: HostCapacity, vm: Vm, inventory: Inventory) -> bool:
-    assert vm.owner is not None
-    if vm.spec is None or room.host == vm.owner.host:
-        return False
-    return all(fits(demand, room) for demand in (demand_of_running(inventory, vm), *demands(inventory, {vm.name: ""})))
+def _migration(move: PlannedMove) -> str:
+    return f"plasma vm migrate {move.vm} --to {quote(move.target)}"
 
 
-def _moved(inventory: Inventory, vm: Vm, to: str) -> Inventory:
-    lease = inventory.hosts[to].lease
-    assert vm.owner is not None
-    assert lease is not None, "only live hosts have capacity"
-    owner: Owner = msgspec.structs.replace(vm.owner, host=to, incarnation=lease.incarnation)
-    vms = {**inventory.vms, vm.name: msgspec.structs.replace(vm, owner=owner)}
-    return msgspec.structs.replace(inventory, vms=vms)
+def _of_required_hosts(inventory: Inventory) -> Iterator[Advice]:
+    for vm in inventory.vms.values():
+        spec, owner = vm.spec, vm.owner
+        if spec and owner and owner.phase is Phase.RUNNING and not inventory.is_among(owner.host, spec.hosts):
+            says = f"runs on {owner.host}, but requires the hosts {','.join(spec.hosts)}: migrate or restart it"
+            yield Advice(subject=vm.name, says=says, command=f"plasma vm migrate {vm.name}", runbook="misplaced-vm")
+
+
+def _of_groups(inventory: Inventory) -> Iterator[Advice]:
+    """Yield one move for each group that could be spread further, unless a member is moving or about to return."""
+    groups = {name: vm.spec.spread_group for name, vm in inventory.vms.items() if vm.spec and vm.spec.spread}
+    owners = {name: owner for name in groups if (owner := inventory.vms[name].owner)}
+    in_service = {name for name, host in inventory.hosts.items() if host.ready and not host.closed}
+    done = {groups[name] for name, owner in owners.items() if owner.next_host or owner.returns_to in in_service}
+    while not done.issuperset(groups.values()):
+        excluded = frozenset(name for name, group in groups.items() if group in done)
+        move = find_move(inventory, Scope(goals=frozenset({Goal.SPREAD}), excluded=excluded, work_limit=_WORK))
+        if move is None:
+            return
+        says = f"should move to {move.target}: {move.why}"
+        yield Advice(subject=move.vm, says=says, command=_migration(move), cures=True, runbook="misplaced-vm")
+        done.add(groups[move.vm])
+        inventory = after_move(inventory, move)
 
 
 def _to_begin(inventory: Inventory) -> Iterator[Advice]:
@@ -202,8 +204,12 @@ def _of_room(inventory: Inventory, dangers: list[Risk]) -> Iterator[Advice]:
     step = step or (f"bring back {join_names(lost)}, or add a host" if lost else "add a host, or free up capacity")
     losses = MachineLosses(inventory, None, None)
     for danger in dangers[:_SAID]:
-        needs_software = not command and losses.missing_features(danger.vms, danger.machine)
-        says = f"must not die, {danger.why}: {'install that on the other hosts' if needs_software else step}"
+        remedy = step
+        if not command and losses.missing_features(danger.vms, danger.machine):
+            remedy = "install that on the other hosts"
+        elif not command and losses.confined(danger.vms, danger.machine):
+            remedy = "allow more hosts, or only prefer these"
+        says = f"must not die, {danger.why}: {remedy}"
         look = command or f"plasma host what-if {quote(danger.machine)}"
         yield Advice(
             subject=danger.machine, says=says, command=look, cures=bool(command), runbook="no-failover-capacity"
@@ -349,7 +355,10 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
             [each.vm for each in incident.returns if each.way is RecoveryState.WAITS] if incident is not None else []
         )
         if waiting:
-            says = f"is lost, and {join_names(waiting)} cannot run elsewhere: bring it back, or free up capacity"
+            remedies = dict.fromkeys(_remedy_for_waiting(snapshot.inventory, name) for name in waiting)
+            says = (
+                f"is lost, and {join_names(waiting)} cannot run elsewhere: bring it back, or {' and '.join(remedies)}"
+            )
             yield Advice(
                 subject=host.name,
                 says=says,
@@ -362,6 +371,16 @@ def _of_hosts(snapshot: Snapshot, incidents: list[Incident]) -> Iterator[Advice]
             yield Advice(
                 subject=host.name, says=says, command=f"plasma host remove {quote(host.name)}", runbook="plasmahostlost"
             )
+
+
+def _remedy_for_waiting(inventory: Inventory, name: str) -> str:
+    """Return what would let a VM of a lost host start on another one."""
+    vm = inventory.vms.get(name)
+    if vm is None or vm.spec is None or not any(host.ready for host in inventory.hosts.values()):
+        return "start another host"
+    if vm.spec.pool not in inventory.pools or hosts_with_disk(inventory, vm) == frozenset():
+        return "make a complete disk replica reachable"
+    return "change the required hosts" if vm.spec.hosts else "free up capacity"
 
 
 def _of_vms(snapshot: Snapshot) -> Iterator[Advice]:

@@ -19,12 +19,15 @@ from plasmacloud.sim.vms import (
     pool_mutants,
     replication,
 )
+from plasmacloud.sim.vms.layouts import LayoutWalk
 from plasmacloud.sim.vms.restored_store import RestoredStore
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
 W = TypeVar("W", ownership.World, replication.World)
 _STEPS: Final = 300
 _CALM_STEPS: Final = 2000
+_LAYOUT_EVERY: Final = 10
+"""Only every tenth seed runs a `LayoutWalk`, which costs several times as much as all the others."""
 
 _OF_CONTROLLERS: Final[dict[str, Callable[[], Reconciler]]] = {
     re.sub(r"\B(?=[A-Z])", "-", each.__name__).lower(): each for each in controllers.Mutant.__subclasses__()
@@ -54,6 +57,9 @@ def walks(seed: int, mutant: str = "") -> Iterable[Walk]:
     if not mutant:
         yield walk_with_restore(seed)
         yield walk_with_verdicts(seed)
+        if seed % _LAYOUT_EVERY == 0:
+            layout = LayoutWalk(random.Random(seed))
+            yield Walk(layout.steps, layout.run())
 
 
 class _Scheduler:

@@ -3,7 +3,7 @@
 from typing import Any
 
 import msgspec
-from litestar import Controller, Request, delete, get, post
+from litestar import Controller, Request, delete, get, patch, post
 from litestar.types import Scope
 
 from plasmacloud.client import Client
@@ -36,6 +36,12 @@ class HostDrain(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     reason: str = ""
     keep_disks: bool = False
+
+
+class HostChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to change a host. ``tags`` replaces all its tags."""
+
+    tags: tuple[str, ...]
 
 
 class HostRoutes(Controller):
@@ -74,6 +80,12 @@ class HostRoutes(Controller):
         """Return the VMs that the current drain has moved off the host, highest priority first."""
         return [vm for vm in await read_evacuated_vms(client, name) if actor_of(scope).may("vm.read", vm)]
 
+    @patch("/{name:str}", summary="Change a host", responses=_ACTION_RESPONSES, opt=needs("host.change"))
+    async def change_host(self, name: str, data: HostChange, client: Client, scope: Scope) -> HostDetails:
+        """Set the tags by which VMs require or prefer the host."""
+        await hosts.set_tags(client, name, data.tags)
+        return visible_host(await read_host(client, name), actor_of(scope))
+
     @delete("/{name:str}", summary="Remove a host", responses=_ACTION_RESPONSES, opt=needs("host.change"))
     async def remove_host(self, name: str, client: Client) -> None:
         """Remove a host permanently. Refused while it is alive or still has VMs."""
@@ -100,7 +112,7 @@ class HostRoutes(Controller):
         opt=needs("host.drain"),
     )
     async def undrain_host(self, name: str, client: Client) -> DrainAnswer:
-        """Let the host accept VMs again. VMs that have left do not return automatically."""
+        """Let the host accept VMs again. Only automatic repair moves running VMs to it."""
         return DrainAnswer(drained=False, was_drained=await hosts.undrain(client, name))
 
     @post(

@@ -21,7 +21,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
         if target is not None and target.lease is not None:
             lives.add((target.name, target.lease.incarnation))
         for life in lives:
-            taken.setdefault(life, []).append(_what_it_takes(vm.spec, vm.owner))
+            taken.setdefault(life, []).append(reservation(vm.spec, vm.owner))
     found = []
     for host in inventory.hosts.values():
         if host.ready and host.record is not None:
@@ -29,6 +29,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
             room = HostCapacity(
                 host=host.name,
                 zone=inventory.zones.get(host.name, ""),
+                tags=host.tags,
                 cpus=host.record.cpus,
                 memory_mib=host.record.memory_mib - len(there) * host.record.vm_overhead_mib,
                 vm_overhead_mib=host.record.vm_overhead_mib,
@@ -50,7 +51,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
     return tuple(found)
 
 
-def _what_it_takes(spec: VmSpec, owner: Owner) -> Demand:
+def reservation(spec: VmSpec, owner: Owner) -> Demand:
     """Return the resources of a placed VM. A VM resized while running counts with the larger of its two sizes."""
     return Demand(
         vm=spec.name,
@@ -71,6 +72,8 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             home=vm.owner.returns_to if vm.owner else "",
             priority=vm.spec.priority,
             spread=vm.spec.spread_group,
+            hosts=vm.spec.hosts,
+            prefer_hosts=vm.spec.prefer_hosts,
             segment=vm.spec.segment,
             tls=inventory.pools[vm.spec.pool].tls,
             pool_hosts=inventory.pools[vm.spec.pool].hosts,
@@ -94,6 +97,8 @@ def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:
         cpus=vm.owner.cpus,
         memory_mib=vm.owner.memory_mib,
         spread=vm.spec.spread_group,
+        hosts=vm.spec.hosts,
+        prefer_hosts=vm.spec.prefer_hosts,
         segment=vm.owner.segment,
         tls=pool is not None and pool.tls,
         pool_hosts=pool.hosts if pool else None,

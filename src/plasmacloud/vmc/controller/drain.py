@@ -139,7 +139,7 @@ def progress(inventory: Inventory, host: str, began_with: Collection[str]) -> Pr
     )
 
 
-def _should_run_on(vm: Vm, host: str) -> bool:
+def should_run_on(vm: Vm, host: str) -> bool:
     """Return whether a VM is assigned or moving to ``host``, and is meant to keep running."""
     spec, owner = vm.spec, vm.owner
     if owner is None or (owner.next_host or owner.host) != host:
@@ -151,7 +151,7 @@ def _place_elsewhere(
     inventory: Inventory, hosts: Collection[str], stuck: Mapping[str, str], *, prefer_live: bool = False
 ) -> Mapping[str, Choice]:
     """Place the VMs of these hosts on the others. ``stuck`` maps the VMs that cannot leave to the reason."""
-    there = [vm for vm in inventory.vms.values() for host in hosts if _should_run_on(vm, host)]
+    there = [vm for vm in inventory.vms.values() for host in hosts if should_run_on(vm, host)]
     going = {vm.name: "" for vm in there if not vm.illegible and vm.name not in stuck}
     if prefer_live:  # A VM that restarts on any drained host will need capacity elsewhere, and has reserved none.
         going |= {vm.name: "" for vm in inventory.vms.values() if _restarts_on_drained_host(vm, inventory)}
@@ -218,7 +218,7 @@ def _runs(vm: Vm, incarnation: str) -> bool:
 
 def _restarts_on_drained_host(vm: Vm, inventory: Inventory) -> bool:
     host = inventory.hosts.get(vm.owner.host) if vm.owner is not None and restarts_in_place(vm.spec, vm.owner) else None
-    return host is not None and host.closed and not vm.illegible and _should_run_on(vm, host.name)
+    return host is not None and host.closed and not vm.illegible and should_run_on(vm, host.name)
 
 
 def is_moving(vm: Vm) -> bool:
@@ -226,5 +226,5 @@ def is_moving(vm: Vm) -> bool:
     owner = vm.owner
     if owner is None:
         return False
-    moved = (Cause.HOST_DRAINED.value, Cause.HOST_RETURNED.value, Cause.MIGRATED.value)
+    moved = (Cause.HOST_DRAINED.value, Cause.HOST_RETURNED.value, Cause.REPAIRED.value, Cause.MIGRATED.value)
     return bool(owner.next_host) or (owner.phase in _STARTING and owner.cause in moved)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reasons_to_leave
-from plasmacloud.vmc.controller.migration import guest_incompatibility, transfer, was_booted
+from plasmacloud.vmc.controller.migration import guest_incompatibility, reaches_disk, transfer, was_booted
 from plasmacloud.vmc.controller.next_step import Change, NeedHost, Rules
 from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
 from plasmacloud.vmc.controller.ownership import OwnerEditor
@@ -142,17 +142,12 @@ def _better_hosts(
     return [
         host
         for host in capacities
-        if _reaches_disk(inventory.hosts[host.host], vm)
+        if reaches_disk(inventory.hosts[host.host], vm)
         and not any(
             each.effect.includes(Effect.MIGRATE) or each.kind in kinds
             for each in affecting(host.conditions, bridges, Effect.AVOID)
         )
     ]
-
-
-def _reaches_disk(host: Host, vm: Vm) -> bool:
-    export = vm.current_export
-    return host.record is None or export is None or host.record.reaches.get(export.address, True)
 
 
 def _live_target(vm: Vm, inventory: Inventory, targets: list[HostCapacity]) -> Choice | None:

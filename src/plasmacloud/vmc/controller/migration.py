@@ -73,6 +73,12 @@ def can_migrate(vm: Vm, inventory: Inventory, target: str) -> bool:
     return owner.drain_attempts < limit and (vm.running_hardware or 0) <= there.record.hardware
 
 
+def reaches_disk(host: Host, vm: Vm) -> bool:
+    """Return whether a host is not known to be cut off from the server that exports the VM's disk."""
+    export = vm.current_export
+    return host.record is None or export is None or host.record.reaches.get(export.address, True)
+
+
 def choose_target(vm: Vm, inventory: Inventory) -> Choice:
     """Choose the target of a user-requested migration. A choice without a host explains why the VM stays."""
     spec, owner = vm.spec, vm.owner

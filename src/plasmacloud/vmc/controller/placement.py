@@ -1,6 +1,7 @@
 """VM placement: one pure function that chooses hosts for all launches and failovers, and explains its choices.
 
-VMs are placed in order of priority and then of size, since the largest fit on the fewest hosts. Each goes to the host
+VMs are placed in order of priority and then of size, since the largest fit on the fewest hosts. For the same reason,
+those that require certain hosts come first within their priority. Each goes to the host
 that would be least loaded in memory and CPUs afterwards, so VMs spread out and hosts of different sizes fill evenly.
 VMs of an anti-affinity group (`Demand.spread`) go to the host with the fewest of that group, and among those
 to the zone with the fewest. Ties are broken by host name, so the result is deterministic.
@@ -26,6 +27,7 @@ from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.model.cpu_models import lacking_cpu
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.host_health import PROBATION, affecting, bridges_used
+from plasmacloud.vmc.model.host_selectors import selects
 from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, network_of
 
 CPUS_SHARED: Final = 4
@@ -56,7 +58,16 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     cpu_flags: tuple[str, ...] = ()
     features: tuple[str, ...] = ()
     zone: str = ""
+    tags: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
+
+    @property
+    def on_probation(self) -> bool:
+        return bool(self.conditions) and any(each.kind == PROBATION for each in self.conditions)
+
+    def is_among(self, selectors: tuple[str, ...]) -> bool:
+        """Return whether a VM's list of required or preferred hosts includes this host."""
+        return not selectors or selects(selectors, self.host, self.zone, self.tags)
 
 
 class Demand(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +93,8 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     failed_on: tuple[str, ...] = ()  # a host for each failed attempt; those with the fewest are preferred
     needs_restart_on: frozenset[str] = frozenset()  # the hosts that it cannot migrate to, which are the last resort
     optional: bool = False  # it runs well where it is, so it does not move to a host that it would have to leave
+    hosts: tuple[str, ...] = ()  # see `VmSpec.hosts`
+    prefer_hosts: tuple[str, ...] = ()
     home: str = ""  # see `Owner.returns_to`
     disk_hosts: tuple[str, ...] = ()  # the hosts with its replicas; the first that fits is preferred
 
@@ -115,9 +128,9 @@ def _place_in_order(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) ->
     return choices
 
 
-def _turn(demand: Demand) -> tuple[int, int, int, str]:
+def _turn(demand: Demand) -> tuple[int, bool, int, int, str]:
     """Return the sort key for the placement order."""
-    return -demand.priority, -demand.memory_mib, -demand.cpus, demand.vm
+    return -demand.priority, not demand.hosts, -demand.memory_mib, -demand.cpus, demand.vm
 
 
 def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
@@ -135,7 +148,8 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
             bool(conditions_for(demand, room, Effect.AVOID)),
             _of_its_kind(demand, room),
             crowding(room.zone, occupied),
-            bool(room.conditions) and any(each.kind == PROBATION for each in room.conditions),
+            room.on_probation,
+            not room.is_among(demand.prefer_hosts),
             room.host != demand.home,
             fullness(with_demand(room, demand)) - (_DISK_ADVANTAGE if room.host == disk_host else 0.0),
             room.host,
@@ -171,6 +185,7 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
     """Return whether the host meets all requirements of the VM."""
     return (
         not room.closed
+        and room.is_among(demand.hosts)
         and not (room.conditions and _blocking_condition(demand, room))
         and not _lacks_devices(demand, room)
         and (room.certificate or not demand.tls)
@@ -207,6 +222,8 @@ def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
 
 def _lack(demand: Demand, room: HostCapacity) -> str:
     """Describe why a VM does not fit on a host."""
+    if not room.is_among(demand.hosts):
+        return f"is not among its required hosts ({','.join(demand.hosts)})"
     if room.closed:
         return "is drained"
     if lack := _blocking_condition(demand, room) or _lacks_devices(demand, room):
@@ -243,12 +260,24 @@ def with_demand(room: HostCapacity, demand: Demand) -> HostCapacity:
     )
 
 
+def without_demand(room: HostCapacity, demand: Demand) -> HostCapacity:
+    """Return the host's capacity after the VM has left it."""
+    return msgspec.structs.replace(
+        room,
+        cpus_taken=room.cpus_taken - demand.cpus,
+        memory_mib=room.memory_mib + room.vm_overhead_mib,
+        memory_taken_mib=room.memory_taken_mib - demand.memory_mib,
+        spread={**room.spread, demand.spread: _of_its_kind(demand, room) - 1} if demand.spread else room.spread,
+    )
+
+
 def fullness(room: HostCapacity) -> float:
     """Return a host's load from 0 to 1: the larger of its memory and vCPU utilization."""
     return max(room.memory_taken_mib / max(1, room.memory_mib), room.cpus_taken / max(1, room.cpus * CPUS_SHARED))
 
 
 def _why_nowhere(demand: Demand, rooms: Sequence[HostCapacity]) -> str:
+    rooms = sorted(rooms, key=lambda room: not room.is_among(demand.hosts))
     parts = [f"{room.host} {_lack(demand, room)}" for room in rooms[:_NAMED]]
     if len(rooms) > _NAMED:
         parts.append(f"{len(rooms) - _NAMED} more hosts cannot take it either")
@@ -270,6 +299,8 @@ def _why_there(demand: Demand, fitting: Sequence[HostCapacity], rooms: Sequence[
     parts += [
         f"{it.host} {each.summary}" for it in fitting[:_NAMED] for each in conditions_for(demand, it, Effect.NOTE)
     ]
+    if demand.prefer_hosts:
+        parts.append(f"it prefers the hosts {','.join(demand.prefer_hosts)}")
     if fitting[0].host == demand.home:
         parts.append(f"it ran on {demand.home} until that host stopped")
     if fitting[0].host in demand.disk_hosts:

@@ -1,19 +1,21 @@
 """The controller as a task in each host's agent. One instance leads, and the others stand by."""
 
+import asyncio
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import Client, ClientError, Mirror, RequestRefused, StatusCode
+from plasmacloud.control.cluster_level import MAINTENANCE
 from plasmacloud.control.loop import Companion, ElectedLoop
 from plasmacloud.vmc.controller.reconciler import Controller
 from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, PREFIX
 
-if TYPE_CHECKING:
-    from plasmacloud.client import Client
+_RETRY_S = 1.0
 
 
 async def run_controller(
-    client: "Client",
+    client: Client,
     host_name: str,
     here_s: Callable[[], float] = lambda: math.inf,
     since_outage_s: Callable[[], float] = lambda: math.inf,
@@ -24,6 +26,7 @@ async def run_controller(
 
     See `Controller` for the three clocks, and `ElectedLoop` for ``companion``.
     """
+    maintenance = _MaintenanceLock()
     loop = ElectedLoop(
         client,
         election=CONTROLLER_ELECTION,
@@ -31,7 +34,35 @@ async def run_controller(
         companion=companion,
         prefixes=[PREFIX],
         reconciler=Controller(
-            host_name, here_s=here_s, since_outage_s=since_outage_s, since_quorum_loss_s=since_quorum_loss_s
+            host_name,
+            here_s=here_s,
+            since_outage_s=since_outage_s,
+            since_quorum_loss_s=since_quorum_loss_s,
+            in_maintenance=maintenance.is_held,
         ),
     )
-    await loop.run()
+    watching = asyncio.create_task(maintenance.watch(client))
+    try:
+        await loop.run()
+    finally:
+        await cancel_all(watching)
+
+
+class _MaintenanceLock:
+    """Watches the lock that upgrades and drills hold. In the controller's mirror, it would widen the watched range."""
+
+    def __init__(self) -> None:
+        self._mirror: Mirror | None = None
+
+    def is_held(self) -> bool:
+        return self._mirror is not None and bool(self._mirror.current)
+
+    async def watch(self, client: Client) -> None:
+        while True:
+            try:
+                async with client.mirror([MAINTENANCE]) as self._mirror:
+                    await asyncio.Event().wait()
+            except ClientError as error:
+                if isinstance(error, RequestRefused) and error.code == StatusCode.PERMISSION_DENIED:
+                    return  # This store user is limited to PlasmaVMC's keys.
+                await asyncio.sleep(_RETRY_S)

@@ -112,6 +112,16 @@ def _images_of(spec: VmSpec) -> set[str]:
     return {spec.image, *(volume.image for volume in spec.volumes)}
 
 
+def selector_refusals(before: VmSpec | None, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
+    """Yield a refusal for each new entry of the required or preferred hosts that matches no host, alive or not."""
+    for field, verb in (("hosts", "requires"), ("prefer_hosts", "prefers")):
+        for selector in getattr(spec, field):
+            is_new = selector not in getattr(before, field, ())
+            if is_new and not any(inventory.is_among(host, [selector]) for host in inventory.hosts):
+                hint = f"set --{field.replace('_', '-')} to existing hosts, as HOST, zone:ZONE or tag:TAG"
+                yield Refusal(f"{spec.name} {verb} {selector!r}, which matches no host", hint)
+
+
 def host_refusals(before: VmSpec | None, spec: VmSpec, inventory: Inventory) -> Iterator[Refusal]:
     """Yield a refusal if a new or enlarged VM would fit no host, not even an empty one or one that is down."""
     hosts = [host.record for host in inventory.hosts.values() if host.record is not None]

@@ -3,7 +3,7 @@
 An undecodable record affects only its own host or VM, which lists the key in ``illegible``.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -14,6 +14,7 @@ from plasmacloud.control.zone_records import ZONES, decode_zones
 from plasmacloud.vmc.model import host_health, records
 from plasmacloud.vmc.model.devices import Devices, GuestStatus, Plugged
 from plasmacloud.vmc.model.host_health import HISTORIES, HostHistory
+from plasmacloud.vmc.model.host_selectors import selects, tags_in
 from plasmacloud.vmc.model.records import (
     ConfirmedDeath,
     Copies,
@@ -45,6 +46,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     death: ConfirmedDeath | None = None
     illegible: tuple[str, ...] = ()
     history: HostHistory | None = None
+    tags: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
     """The conditions that affect placement. A host that is not `ready` has none."""
 
@@ -177,6 +179,10 @@ class Inventory(msgspec.Struct, frozen=True, kw_only=True):
     """This maps each disk to the hosts of its live, in-sync replicas. The host of the primary comes first."""
     replicas: ReplicaStatus = ReplicaStatus({}, {})
 
+    def is_among(self, host: str, selectors: Collection[str]) -> bool:
+        """Return whether a VM's list of required or preferred hosts includes this host."""
+        return selects(selectors, host, self.zones.get(host, ""), self.hosts[host].tags if host in self.hosts else ())
+
 
 _FIELDS: Final[Mapping[str, tuple[type[Any], type[Any], str]]] = {
     records.HOSTS: (HostRecord, Host, "record"),
@@ -237,7 +243,7 @@ class InventoryReader:
         servers = [fields["record"] for fields in found[DiskServer].values() if "record" in fields]
         inventory = Inventory(
             hosts={
-                name: Host(name=name, history=_history(view, name), **fields)
+                name: Host(name=name, history=_history(view, name), tags=tags_in(view, name), **fields)
                 for name, fields in sorted(found[Host].items())
             },
             pools={name: fields["record"] for name, fields in pools if "record" in fields},

@@ -37,6 +37,7 @@ class Cause(Enum):
     HOST_DRAINED = "host drained"  # by an operator, or because it is stopping
     HOST_RETURNED = "host returned"  # after its stop, so the VM migrates back
     HOST_UNHEALTHY = "host unhealthy"  # it is alive, but has a condition
+    REPAIRED = "placement repaired"  # by a live migration that `controller.repair` has planned
     MIGRATED = "migrated"  # by live migration
     ENDED = "ended by itself"
     STORE_RESTORED = "store restored"  # to a time before the VM's current generation

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 SETTINGS_KEY: Final = PREFIX + "migration/settings"
 HOST_STOP_KEY: Final = PREFIX + "migration/host-stop"
+AUTO_REPAIR_KEY: Final = PREFIX + "migration/auto-repair"
 MIN_BANDWIDTH: Final = 20 << 20
 """In bytes per second. At this rate, two passes over a guest's memory fit into the time limit of its migration."""
 MAX_BANDWIDTH: Final = 1 << 40
@@ -40,6 +41,37 @@ class HostStop(StrEnum):
     def record(self) -> bytes:
         """The value of `HOST_STOP_KEY`."""
         return msgspec.json.encode(self)
+
+
+class AutoRepair(StrEnum):
+    """Which of the planner's moves the controller makes by itself. A cluster without the setting makes none."""
+
+    OFF = "off"
+    RULES = "rules"  # all but those that only even out the load
+    FULL = "full"
+
+    @property
+    def record(self) -> bytes:
+        """The value of `AUTO_REPAIR_KEY`."""
+        return msgspec.json.encode(self)
+
+
+def auto_repair_in(view: Mapping[str, "KeyValue"]) -> AutoRepair:
+    """Return the setting in a view of the store."""
+    stored = view.get(AUTO_REPAIR_KEY)
+    return next((each for each in AutoRepair if stored is not None and stored.value == each.record), AutoRepair.OFF)
+
+
+async def read_auto_repair(client: "Client") -> AutoRepair:
+    """Return which moves the controller makes by itself. Raises `ClientError`."""
+    return auto_repair_in({stored.key.decode(): stored for stored in await client.get(AUTO_REPAIR_KEY)})
+
+
+async def write_auto_repair(client: "Client", mode: AutoRepair) -> None:
+    """Set which moves the controller makes by itself. Raises `LevelError` and `ClientError`."""
+    if mode is not AutoRepair.OFF:
+        await require(client, "auto-repair")
+    await client.put(AUTO_REPAIR_KEY, mode.record)
 
 
 def host_stop_in(view: Mapping[str, "KeyValue"]) -> HostStop:

@@ -275,6 +275,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """VMs that are started before this one when they also need starting."""
     spread: str = ""
     """The anti-affinity group. VMs of one group run on different hosts if capacity allows."""
+    hosts: tuple[str, ...] = ()
+    """The only hosts that may run it; see `host_selectors`. Empty means all."""
+    prefer_hosts: tuple[str, ...] = ()
+    """The hosts that it runs on if they can take it."""
     network: Network = "none"
     """``user`` selects QEMU's user-mode networking: outbound only, through the host."""
     segment: str = ""
@@ -412,7 +416,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     requested_targets: tuple[str, ...] = ()  # those of the attempts for a user's request that names no target
     after_power_cut: bool = False  # this generation is a planned restart of a guest that did not shut down
     returns_to: str = ""  # the host whose stop has displaced the VM
-    return_attempts: int = 0  # how often a migration back to that host has begun
+    repair_attempts: int = 0  # how often a return or a repair has tried to migrate this generation
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):

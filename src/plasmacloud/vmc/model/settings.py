@@ -19,6 +19,7 @@ from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, 
 from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.guest_network import check_addresses, check_domains, check_interfaces
 from plasmacloud.vmc.model.hardware import HardwareVersion
+from plasmacloud.vmc.model.host_selectors import check_selectors
 from plasmacloud.vmc.model.network_names import NetworkName
 from plasmacloud.vmc.model.nic_names import check_nic_names
 from plasmacloud.vmc.model.records import MAX_PRIORITY, MAX_SHUTDOWN_TIMEOUT_S, CloudInit
@@ -43,13 +44,14 @@ def check_mac(text: str) -> str:
     return mac
 
 
-def _check_tags(tags: Iterable[str]) -> tuple[str, ...]:
+def check_tags(tags: Iterable[str], owner: str = "VM") -> tuple[str, ...]:
+    """Return the tags of a VM or host, sorted and without duplicates. Raises `ConfigError`."""
     unique = tuple(sorted(set(tags)))
     for tag in unique:
         if _TAG.fullmatch(tag) is None:
             raise ConfigError(f"{tag!r} is not a valid tag", hint="use up to 63 letters, digits and _ . : = / + -")
     if len(unique) > _MAX_TAGS:
-        raise ConfigError(f"a VM can have at most {_MAX_TAGS} tags")
+        raise ConfigError(f"a {owner} can have at most {_MAX_TAGS} tags")
     return unique
 
 
@@ -290,12 +292,36 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             see="../cluster/machines.md#reboot-a-host",
         ),
     ] = None
+    hosts: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Required hosts",
+            "The only hosts that may run the VM, even after a failure, such as h1,zone:a,tag:fast. Empty means any.",
+            default_text="any host",
+            check=check_selectors,
+            metavar="HOSTS",
+            comma_separated=True,
+            see="../cluster/machines.md#choose-the-hosts-of-a-vm",
+        ),
+    ] = None
+    prefer_hosts: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Preferred hosts",
+            "The hosts that run the VM whenever they can, such as h1,zone:a,tag:fast. Empty means any.",
+            default_text="any host",
+            check=check_selectors,
+            metavar="HOSTS",
+            comma_separated=True,
+            see="../cluster/machines.md#choose-the-hosts-of-a-vm",
+        ),
+    ] = None
     tags: Annotated[
         tuple[str, ...] | None,
         Setting(
             "Tags",
             f"Up to {_MAX_TAGS} labels, such as prod or team=web.",
-            check=_check_tags,
+            check=check_tags,
             flag="--tag",
             metavar="TAG",
         ),

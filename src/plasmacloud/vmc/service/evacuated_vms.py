@@ -31,15 +31,15 @@ async def read_evacuated_vms(client: "Client", host: str) -> tuple[str, ...]:
 def evacuated_from(inventory: Inventory, host: str, moves: Iterable[tuple[str, Move]]) -> tuple[str, ...]:
     """Return the VMs that the drain has moved or is moving off the host, highest priority first.
 
-    VMs that have changed host again since then are excluded. ``moves`` holds (VM name, move) pairs since the drain
-    began, in order of generation.
+    VMs that have changed host again since then, other than by a repair, are excluded. ``moves`` holds (VM name, move)
+    pairs since the drain began, in order of generation.
     """
     last: dict[str, Move] = {}
     for name, move in moves:
         vm = inventory.vms.get(name)
         owner = vm.owner if vm is not None else None
         done = owner is not None and owner.uuid == move.uuid and move.generation <= owner.generation
-        if done and move.from_host != move.to_host and not move.problem:
+        if done and move.from_host != move.to_host and not move.problem and move.cause != Cause.REPAIRED.value:
             last[name] = move
     found = [name for name, move in last.items() if (move.cause, move.from_host) == (Cause.HOST_DRAINED.value, host)]
     away = [name for name in found if _runs(inventory, name)]

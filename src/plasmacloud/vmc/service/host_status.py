@@ -48,6 +48,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str | None = None
     tunnels: bool | None = None
     bridges: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
 
 
@@ -81,6 +82,7 @@ def _status(host: Host, room: HostCapacity | None, inventory: Inventory) -> Host
         incarnation=record.incarnation if record else None,
         tunnels=record.tunnels if record else None,
         bridges=record.bridges if record else (),
+        tags=host.tags,
         conditions=host.conditions,
     )
 

@@ -1,6 +1,7 @@
-"""Drain, undrain and remove hosts. These functions only write records; the controller does the work."""
+"""Tag, drain, undrain and remove hosts. These functions only write records; the controller does the work."""
 
 import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from plasmacloud.client import Txn, missing
@@ -9,7 +10,9 @@ from plasmacloud.common.tasks.records import new_task
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HISTORIES
+from plasmacloud.vmc.model.host_selectors import HOST_TAGS, HostTags
 from plasmacloud.vmc.model.records import Drain
+from plasmacloud.vmc.model.settings import check_tags
 from plasmacloud.vmc.service.vms import NoSuchHost as NoSuchHost
 from plasmacloud.vmc.service.vms import VmError, read_inventory
 from plasmacloud.vmc.service.vms import no_such_host as no_such_host
@@ -56,6 +59,15 @@ async def undrain(client: "Client", host: str) -> bool:
     return inventory.hosts[host].drained
 
 
+async def set_tags(client: "Client", host: str, tags: Iterable[str]) -> tuple[str, ...]:
+    """Replace a host's tags, and return them. Raises `ConfigError` or `NoSuchHost`."""
+    record, inventory = HostTags(check_tags(tags, "host")), await read_inventory(client)
+    if host not in inventory.hosts:
+        raise no_such_host(host, inventory.hosts)
+    await client.put(HOST_TAGS + host, rewrite((await client.get(HOST_TAGS + host)).first, record))
+    return record.tags
+
+
 async def remove(client: "Client", host: str) -> None:
     """Remove a host that has no lease and no VMs. Raises `HostInUse` or `NoSuchHost`."""
     inventory = await read_inventory(client)
@@ -68,7 +80,8 @@ async def remove(client: "Client", host: str) -> None:
             hint = f"stop them, or release them with `plasma host confirm-dead {host}`"
         raise HostInUse(f"{host} still has VMs: {', '.join(vms)}", hint=hint)
     forget = [
-        delete(prefix + host) for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS, HISTORIES)
+        delete(prefix + host)
+        for prefix in (records.HOSTS, records.SWITCHES, records.DRAINS, records.DEATHS, HISTORIES, HOST_TAGS)
     ]
     if not (await client.txn(Txn().when(missing(records.ALIVE + host)).then(*forget))).succeeded:
         raise HostInUse(f"{host} is alive", hint="stop its `plasma host run` first")

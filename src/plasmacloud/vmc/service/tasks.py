@@ -42,13 +42,20 @@ DERIVED_KINDS: Final = (
     "restart",
     "failover",
     "evacuate",
+    "relocate",
     "recover",
     "drain",
     "copy",
     "rebalance",
 )
 """The kinds of recorded tasks whose work `find_tasks` lists."""
-_MOVING: Final = (Cause.MIGRATED.value, Cause.HOST_DRAINED.value, Cause.HOST_RETURNED.value, Cause.HOST_UNHEALTHY.value)
+_MOVING: Final = (
+    Cause.MIGRATED.value,
+    Cause.HOST_DRAINED.value,
+    Cause.HOST_RETURNED.value,
+    Cause.REPAIRED.value,
+    Cause.HOST_UNHEALTHY.value,
+)
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):

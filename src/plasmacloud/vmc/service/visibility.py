@@ -19,6 +19,7 @@ from plasmacloud.common.network_model.visibility import visible_network_record
 from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.host_health import HEARTBEAT_SOURCE, HISTORIES, HostHistory
+from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
@@ -31,7 +32,15 @@ _BY_VM: Final = (
     *(records.VMS, records.OWNERS, records.EXPORTS, records.REPORTS),
     *(records.ARRIVALS, records.DEPARTURES, records.FREEZES, records.MOVES),
 )
-_SHARED: Final = (records.HOSTS, records.ALIVE, records.DRAINS, records.DEATHS, records.SWITCHES, records.IMAGE_SERVERS)
+_SHARED: Final = (
+    records.HOSTS,
+    records.ALIVE,
+    records.DRAINS,
+    records.DEATHS,
+    records.SWITCHES,
+    records.IMAGE_SERVERS,
+    HOST_TAGS,
+)
 
 
 def sees_cluster(actor: Actor) -> bool:

@@ -16,6 +16,7 @@ _KINDS: Final = {
     for kind, causes in {
         "failover": (Cause.HOST_LOST, Cause.HOST_RESTARTED, Cause.CUT_OFF),
         "evacuate": (Cause.HOST_DRAINED, Cause.HOST_UNHEALTHY),
+        "relocate": (Cause.HOST_RETURNED, Cause.REPAIRED),
         "recover": (Cause.ENDED, Cause.NOT_STARTED, Cause.WRITES_LOST, Cause.STORE_RESTORED),
     }.items()
     for cause in causes
@@ -33,7 +34,8 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
             task = new_task(
                 _KINDS[move.cause], vm, "vm", origin=CLUSTER, at_ns=move.detected_ns, identity=identity, uuid=move.uuid
             )
-            yield with_goal(task, goal, f"{move.cause}: {move.from_host}" if move.from_host else move.cause)
+            detail = move.why if _KINDS[move.cause] == "relocate" else move.from_host
+            yield with_goal(task, goal, f"{move.cause}: {detail}" if detail else move.cause)
     elif key.startswith(COPIES) and (copies := record_at(view, key, Copies)) and copies.joining:
         if (
             copies.size_bytes

@@ -11,6 +11,7 @@ from plasmacloud.lab.targets.cluster.storm.journal import Journal
 from plasmacloud.lab.targets.cluster.year.calendar import MONTHLY, PARTS, YEARLY, events_of
 from plasmacloud.lab.targets.cluster.year.checks import GAUGES, judge_year, trend_of
 from plasmacloud.lab.targets.cluster.year.deployment import next_bug_fix_release
+from plasmacloud.lab.targets.cluster.year.layout import layout_problem
 from plasmacloud.lab.targets.cluster.year.observations import Event, YearObservations
 from plasmacloud.lab.targets.cluster.year.reference_vm import replica_problems
 from plasmacloud.lab.targets.cluster.year.store_usage import count_keys, overfull_histories
@@ -142,3 +143,16 @@ def test_the_slow_scribe_differs_only_in_its_interval():
 def test_a_chart_shows_every_month_and_the_limit_of_a_whole_year(months, limits):
     html = str(trend_charts([trend_of("memory", [500.0] * months)]))
     assert (html.count("h0"), html.count('class="lim"')) == (months, limits)
+
+
+@pytest.mark.parametrize(
+    ("h1", "h2", "problem"), [("ac", "bd", ""), ("ab", "cd", "group"), ("acd", "b", "could take c")]
+)
+def test_a_shared_host_or_an_uneven_load_is_a_layout_problem(h1, h2, problem):
+    specs = {vm: {"cpus": 1, "memory_mib": 32, "spread": "dns" if vm in "ab" else ""} for vm in "abcd"}
+    common = {"state": "ready", "cpus": 2, "memory_mib": 4096, "memory_taken_mib": 0}
+    hosts = [
+        {"name": name, "vms": list(vms), "cpus_taken": len(vms), **common} for name, vms in (("h1", h1), ("h2", h2))
+    ]
+    text = layout_problem(hosts, specs)
+    assert problem in text if problem else not text

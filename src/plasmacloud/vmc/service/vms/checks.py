@@ -18,6 +18,7 @@ from plasmacloud.vmc.model.admission import (
     host_refusals,
     hosts_that_count,
     refusals,
+    selector_refusals,
     unsupported,
 )
 from plasmacloud.vmc.model.configuration import Configuration, configure
@@ -28,6 +29,7 @@ from plasmacloud.vmc.model.network_warnings import network_warnings
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.references import full_network, is_named_network
+from plasmacloud.vmc.model.snapshots import is_copy
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.projects.allocation import Allocator
 from plasmacloud.vmc.service.vms.errors import (
@@ -95,6 +97,7 @@ async def admit(
         raise VmError(refusal.problem, hint=refusal.hint)
     for refusal in () if exempt else (*now.quota_refusals([spec]), *now.size_refusals(before, spec)):
         raise QuotaExceeded(refusal.problem, hint=refusal.hint)
+    _check_selectors(now, before, spec, warn, is_inherited=exempt or (before is None and is_copy(spec)))
     is_strict = not exempt and has_strict_defaults(now.view, spec.project)
     for refusal in host_refusals(before, spec, now.inventory):
         if is_strict and spec.running:
@@ -118,6 +121,15 @@ async def admit(
                 warn(warning)
     except (NetworkError, PoolFull) as error:
         raise VmError(str(error), hint=error.hint) from error
+
+
+def _check_selectors(now: Allocator, before: VmSpec | None, spec: VmSpec, warn: Warn, *, is_inherited: bool) -> None:
+    """Refuse hosts that do not exist. A clone or a restored VM keeps them, with a warning."""
+    for refusal in selector_refusals(before, spec, now.inventory):
+        if not is_inherited:
+            raise VmError(refusal.problem, hint=refusal.hint)
+        if warn is not None:
+            warn(f"{refusal.problem}; {refusal.hint}")
 
 
 def check_cloud_init(now: Allocator, before: VmSpec | None, spec: VmSpec, seed: CloudInit | None) -> None:

@@ -10,6 +10,7 @@ from plasmacloud.control.conditions import CONDITIONS
 from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import records, replica_status
 from plasmacloud.vmc.model.host_health import HISTORIES
+from plasmacloud.vmc.model.host_selectors import HOST_TAGS
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import Move
@@ -33,6 +34,7 @@ PREFIXES: Final = (
     records.ARRIVALS,
     records.DEPARTURES,
     ZONES,
+    HOST_TAGS,
     CONDITIONS,
     HISTORIES,
 )

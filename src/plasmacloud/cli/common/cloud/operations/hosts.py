@@ -57,6 +57,11 @@ class HostOperations(CloudAccess):
             ).operator
         return (await confirm_dead(self._client, host, operator=operator, reason=reason)).operator
 
+    async def set_host_tags(self, host: str, tags: list[str]) -> tuple[str, ...]:
+        if self._api:
+            return (await self._api.call("PATCH", at("hosts", host), HostDetails, {"tags": tags}, repeatable=True)).tags
+        return await hosts.set_tags(self._client, host, tags)
+
     async def remove_host(self, host: str) -> None:
         if self._api:
             await self._api.call("DELETE", at("hosts", host), object)

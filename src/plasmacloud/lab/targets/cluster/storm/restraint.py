@@ -50,7 +50,9 @@ class Restraint:
         moves = [move for move in records.values() if move["generation"] > self._generations[uuid]]
         # The consoles do not show all hosts, because a guest can die on its new host before it prints anything.
         hosts = {self._hosts[uuid], *(move["to_host"] for move in moves)}
-        causes = [move["cause"] for move in moves if move["cause"] not in ("migrated", "host returned")]
+        causes = [
+            move["cause"] for move in moves if move["cause"] not in ("migrated", "host returned", "placement repaired")
+        ]
         # An evacuation is usually a live migration, so any other cause explains the restart better.
         cause = min(causes, key=lambda it: it == "host unhealthy", default="no cause")
         is_justified = storm.causes.justify_restart(uuid, hosts, cause)

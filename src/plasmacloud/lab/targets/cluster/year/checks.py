@@ -42,7 +42,7 @@ _RULES: Final = {
     "full-copies": ("restraint/full-copy", "only a replaced drive or a power cut causes a full copy of a disk"),
     "data": ("data/", "every replica and snapshot has every acknowledged write"),
     "truth": ("truth/", "the cluster has the objects and settings that were requested"),
-    "healing": ("healing/", "the cluster is fully protected after each event"),
+    "healing": ("healing/", "the cluster is fully protected after each event, and spread and balanced each month"),
     "leftovers": ("leftovers/", "deleted objects leave nothing behind"),
 }
 _LIMITS: Final = {

@@ -17,6 +17,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.recovery import boot_new_m
 from plasmacloud.lab.targets.cluster.storm.operations.requests import follow_manual
 from plasmacloud.lab.targets.cluster.storm.state import Storm
 from plasmacloud.lab.targets.cluster.year.calendar import POWER_CUT
+from plasmacloud.lab.targets.cluster.year.layout import require_layout
 from plasmacloud.lab.targets.cluster.year.observations import CERTIFICATE
 from plasmacloud.lab.targets.cluster.year.state import Year
 from plasmacloud.verify.events import FaultInjected, FaultProof
@@ -79,7 +80,7 @@ async def _replace(year: Year, machine: str, boot: Callable[[Storm, str], Awaita
         await boot(storm, machine)
     await heal(storm)
     await follow_manual(storm, "pool", "rebalance", "--wait", f"{2 * storm.deadline_s:g}s")
-    await follow_manual(storm, "host", "balance")
+    await require_layout(year)
     await heal(storm)
     for name in year.deployment.names:
         await asyncio.to_thread(year.deployment.fill_drive, name)

@@ -20,6 +20,7 @@ from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed
 from plasmacloud.lab.targets.cluster.year import calendar, maintenance, routine
 from plasmacloud.lab.targets.cluster.year.deployment import YearDeployment
+from plasmacloud.lab.targets.cluster.year.layout import require_layout
 from plasmacloud.lab.targets.cluster.year.observations import Event, YearObservations
 from plasmacloud.lab.targets.cluster.year.reference_vm import ReferenceVm
 from plasmacloud.lab.targets.cluster.year.state import Year
@@ -77,7 +78,7 @@ class YearRig(DeploymentRig):
 
     async def _configure(self, deployment: Deployment, api: Api) -> None:
         await deployment.set_up("cluster", "failover", "set", "--lease", f"{self._lease_s}s")
-        await deployment.set_up("cluster", "migration", "set", "--on-host-stop", "migrate")
+        await deployment.set_up("cluster", "migration", "set", "--on-host-stop", "migrate", "--auto-repair", "full")
 
     @property
     def _lease_s(self) -> int:
@@ -94,6 +95,7 @@ class YearRig(DeploymentRig):
             for events in calendar.stages_of(month, self.plan.trials, parts):
                 await self._run_stage(year, events, restraint)
             self._begin("audit")
+            await require_layout(year)
             await audit_contents(year.storm)
             await measure_usage(year, store)
             await restraint.judge()

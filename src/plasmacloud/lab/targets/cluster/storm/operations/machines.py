@@ -100,6 +100,26 @@ async def switch_off(storm: Storm, *machines: str) -> None:
     await run_all(*map(stop, machines))
 
 
+@operation("PATCH /v1/hosts/{name}", slow=True)
+async def repair_placement(storm: Storm, step: Step) -> None:
+    """Make a VM prefer a tagged host. Unless a rule holds the VM back, it moves there, but it must never restart."""
+
+    async def elsewhere() -> str:
+        return "" if step.vm in (await storm.api.get(f"/v1/hosts/{machine}"))["vms"] else "it has not moved"
+
+    if any(server.plan.python != sys.executable for server in storm.deployment.servers.values()):
+        raise NotApplicable("an earlier release cannot repair the placement")
+    machine = await storm.machine(step)
+    await ensure_running(storm, step.vm)
+    await change(storm, f"PATCH /v1/hosts/{machine}", {"tags": [machine]})
+    await change(storm, f"PATCH /v1/vms/{step.vm}", {"prefer_hosts": [f"tag:{machine}"]})
+    await follow_manual(storm, "cluster", "migration", "set", "--auto-repair", "full")
+    storm.journal.write(f"    {step.vm} prefers {machine}: {await storm.persisting(elsewhere) or 'it runs there'}")
+    await follow_manual(storm, "cluster", "migration", "set", "--auto-repair", "off")
+    await insist(storm, f"PATCH /v1/vms/{step.vm}", {"prefer_hosts": []})
+    await heal(storm)
+
+
 async def _resume_guests(storm: Storm) -> None:
     for vm in storm.disks:
         if storm.facts[f"vm/{vm}"] == PAUSED:

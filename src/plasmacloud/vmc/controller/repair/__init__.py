@@ -1,0 +1,1 @@
+"""Placement repair: `layout` rates where VMs run, `planner` finds a better place, and `scheduler` moves them."""

@@ -1,0 +1,153 @@
+"""Where the VMs run, reduced to what is needed to rate a migration quickly. No I/O."""
+
+from collections import Counter
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from plasmacloud.control.conditions import Effect
+from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reservation
+from plasmacloud.vmc.controller.drain import should_run_on
+from plasmacloud.vmc.controller.migration import can_migrate, reaches_disk
+from plasmacloud.vmc.controller.placement import (
+    CPUS_SHARED,
+    Demand,
+    HostCapacity,
+    conditions_for,
+    fits,
+    place,
+    with_demand,
+    without_demand,
+)
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import Phase
+
+T = TypeVar("T")
+Steps = Generator[int, None, T]
+"""A computation that can be suspended. It yields the work of each step, in units of one VM tried on one host."""
+
+
+class Guest(NamedTuple):
+    """A VM that can be migrated, with its demand at its next start and now, and with what its host reserves for it."""
+
+    name: str
+    host: str
+    demand: Demand
+    running: Demand
+    reserved: Demand
+
+
+class Penalty(NamedTuple):
+    """The soft rules that one VM breaks on one host, the most important first.
+
+    The difference between two hosts equals the change in the whole cluster's count of pairs and of misplaced VMs.
+    """
+
+    group_on_host: int
+    group_in_zone: int
+    is_unpreferred: bool
+    is_away_from_home: bool
+
+
+class Layout:
+    """The capacity of the ready ``hosts``, and the ``guests`` that run normally on those that are in service."""
+
+    def __init__(self, inventory: Inventory) -> None:
+        self.inventory = inventory
+        self.hosts = {each.host: each for each in host_capacities(inventory)}
+        self.guests: dict[str, Guest] = {}
+        self._assigned: dict[str, list[Demand]] = {host: [] for host in self.hosts}
+        self._in_zone = Counter[tuple[str, str]]()
+        for each in self.hosts.values():
+            self._in_zone.update({(each.zone, group): count for group, count in each.spread.items()})
+        for demand in demands(inventory, dict.fromkeys(inventory.vms, "")):
+            self._add(inventory.vms[demand.vm], demand)
+
+    def _add(self, vm: Vm, demand: Demand) -> None:
+        if vm.illegible or vm.spec is None or vm.owner is None:
+            return
+        name = vm.owner.next_host or vm.owner.host
+        if name not in self.hosts or not should_run_on(vm, name):
+            return
+        self._assigned[name].append(demand)
+        host = self.inventory.hosts[name]
+        if host.closed or host.agent_is_silent or host.lease is None or host.lease.incarnation != vm.owner.incarnation:
+            return
+        if vm.owner.phase is Phase.RUNNING and vm.matches_spec:
+            running = demand_of_running(self.inventory, vm)
+            self.guests[vm.name] = Guest(vm.name, name, demand, running, reservation(vm.spec, vm.owner))
+
+    def penalty(self, guest: Guest, host: str) -> Penalty:
+        """Return the rules that a guest would break on this host, if all others stayed where they are."""
+        demand, there = guest.demand, self.hosts[host]
+        on_host = in_zone = 0
+        if demand.spread:
+            on_host = there.spread.get(demand.spread, 0) - (host == guest.host)
+            if there.zone:
+                in_zone = self._in_zone[there.zone, demand.spread] - (there.zone == self.hosts[guest.host].zone)
+        return Penalty(on_host, in_zone, not there.is_among(demand.prefer_hosts), demand.home not in ("", host))
+
+    def accepts(self, guest: Guest, target: str) -> bool:
+        """Return whether a guest can migrate live to this host, and the host is healthy."""
+        there, vm = self.hosts[target], self.inventory.vms[guest.name]
+        return (
+            target != guest.host
+            and fits(guest.demand, there)
+            and fits(guest.running, there)
+            and not conditions_for(guest.running, there, Effect.AVOID)
+            and reaches_disk(self.inventory.hosts[target], vm)
+            and can_migrate(vm, self.inventory, target)
+        )
+
+    def hosts_after(self, guest: Guest, target: str) -> tuple[HostCapacity, HostCapacity]:
+        """Return the capacity of the source and of the target after a migration."""
+        return without_demand(self.hosts[guest.host], guest.reserved), with_demand(self.hosts[target], guest.reserved)
+
+    def unprotected(self) -> Steps[dict[str, int]]:
+        """Return the priority of each VM that would fit nowhere if its host died."""
+        return _unprotected(self.hosts, self._assigned)
+
+    def unprotected_after(self, guest: Guest, target: str) -> Steps[dict[str, int]]:
+        """Return `unprotected` for the layout after a migration."""
+        arrived = replace(guest.demand, home="") if target == guest.demand.home else guest.demand
+        changed = {
+            guest.host: [each for each in self._assigned[guest.host] if each.vm != guest.name],
+            target: [*self._assigned[target], arrived],
+        }
+        hosts = self.hosts | {each.host: each for each in self.hosts_after(guest, target)}
+        return _unprotected(hosts, self._assigned | changed)
+
+    def unprotected_during(self, guest: Guest, target: str) -> Steps[dict[str, int]]:
+        """Return `unprotected` for the other hosts' VMs, while both ends of a migration reserve its capacity."""
+        others = {host: vms for host, vms in self._assigned.items() if host not in (guest.host, target)}
+        return _unprotected(self.hosts | {target: self.hosts_after(guest, target)[1]}, others)
+
+
+def _unprotected(hosts: Mapping[str, HostCapacity], assigned: Mapping[str, Sequence[Demand]]) -> Steps[dict[str, int]]:
+    priorities: dict[str, int] = {}
+    for lost, vms in assigned.items():
+        survivors = [each for each in hosts.values() if each.host != lost]
+        if not vms or _fit_in_any_order(vms, survivors):
+            yield len(vms)
+            continue
+        choices = place(vms, survivors)
+        priorities |= {each.vm: each.priority for each in vms if not choices[each.vm].host}
+        yield len(vms) * len(hosts)
+    return priorities
+
+
+def _fit_in_any_order(vms: Sequence[Demand], hosts: Iterable[HostCapacity]) -> bool:
+    """Return whether the hosts that suit all these VMs would hold them even if each were as large as the largest.
+
+    One of those hosts then has capacity left at every step of `place`, so the simulation is unnecessary.
+    """
+    memory_mib, cpus, slots = max(each.memory_mib for each in vms), max(each.cpus for each in vms), 0
+    for host in hosts:
+        by_memory = (host.memory_mib - host.memory_taken_mib) // (memory_mib + host.vm_overhead_mib)
+        count = min(by_memory, (host.cpus * CPUS_SHARED - host.cpus_taken) // cpus)
+        if count > 0 and all(fits(each, host) for each in vms):
+            slots += count
+            if slots >= len(vms):
+                return True
+    return False
