@@ -16,6 +16,7 @@ from plasmacloud.client.ops import delete
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.cluster.members import list_machines
+from plasmacloud.cluster.replica_hold import STORAGE_STOPS
 from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 from plasmacloud.cluster.systemd import UNIT, control, runs_here
 from plasmacloud.control.zone_records import ZONES
@@ -40,7 +41,8 @@ async def leave_store(client: Client, name: str) -> bool:
 
 async def forget(client: Client, name: str) -> None:
     """Delete a machine's records, after which its certificate is no longer renewed or, if closed, accepted."""
-    await client.txn(Txn().then(delete(records.MACHINES + name), delete(records.ALIVE + name), delete(ZONES + name)))
+    prefixes = records.MACHINES, records.ALIVE, ZONES, STORAGE_STOPS
+    await client.txn(Txn().then(*(delete(prefix + name) for prefix in prefixes)))
 
 
 async def give_up_authority(client: Client, machine: MachineConfig) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the replicas of VM disks in place while the whole cluster is stopped and started.
+"""Keeps the replicas of VM disks in place while the whole cluster, or a storage machine, is stopped and started.
 
 Storage servers never stop or start at exactly the same time. Without the hold, those that run would replace the others'
 replicas, and every disk would need a full resync.
@@ -12,7 +12,8 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.client import Client, Txn, delete, mod_revision
+from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.cluster.records import MACHINES
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.policy import RoleState
@@ -20,6 +21,9 @@ from plasmacloud.cluster.supervisor.readiness import ask_state
 
 REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
 """The key that storage servers obey. It repeats `vmc.model.records`, which `cluster` may not import."""
+STORAGE_STOPS: Final = "/plasmacloud/vmc/v1/storage-stops/"
+"""This repeats `vmc.model.storage_records` too."""
+_STOP_TTL_S: Final = 30 * 60
 LONGEST_S: Final = 300.0
 """How long the machines that are back wait for the others."""
 _LOOK_S: Final = 1.0
@@ -28,6 +32,14 @@ _LOOK_S: Final = 1.0
 async def hold_replicas(client: Client, machines: Mapping[str, str]) -> None:
     """Set the hold until these machines, given with their API URLs, are back. Raises `ClientError`."""
     await client.put(REPLICA_HOLD, msgspec.json.encode(machines))
+
+
+async def announce_storage_stop(client: Client, machine: str) -> None:
+    """Make the other storage servers await this machine's replicas, unless it has left. Raises `ClientError`."""
+    lease = await client.lease_grant(_STOP_TTL_S)
+    await client.txn(
+        Txn().when(mod_revision(MACHINES + machine) > 0).then(put(STORAGE_STOPS + machine, "{}", lease=lease.id))
+    )
 
 
 def is_back(state: MachineState | None) -> bool:

@@ -162,7 +162,9 @@ def test_a_full_copy_waits_for_the_lease_and_for_announced_maintenance():
     stopped = HostRecord(
         name="n2", incarnation="", boot_id="", accelerator="", qemu="", cpus=1, memory_mib=1, stopping=True
     )
-    peers.hosts = {"n2": Host(name="n2", record=stopped)}
+    peers.hosts, peers.stopped = {}, {"n2"}
+    assert waits_s(peers) // 60 == 30
+    peers.hosts, peers.stopped = {"n2": Host(name="n2", record=stopped)}, ()
     assert waits_s(peers) // 60 == 30
     peers.settings = FailoverSettings(suspension=Suspension())
     assert waits_s(peers) == 7200

@@ -16,9 +16,9 @@ from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.replica_hold import hold_replicas
+from plasmacloud.cluster.replica_hold import announce_storage_stop, hold_replicas
 from plasmacloud.cluster.supervisor.halt import STORAGE_ROLES
-from plasmacloud.cluster.supervisor.machine_state import MachineState
+from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S, ask_state
 
 EVERYTHING: Final = STORAGE_ROLES | {"store"}
@@ -47,6 +47,11 @@ def is_cluster_stop(roles: Mapping[str, Collection[str]], stopping: Collection[s
     return len(stopping) > 1 and any(group and group.issubset(stopping) for group in groups)
 
 
+def _is_storage_only(state: MachineState | None) -> bool:
+    """Return whether a machine has replicas, but no host agent that would announce its stop."""
+    return state is not None and {role.name for role in state.roles} & {"host", "pool"} == {"pool"}
+
+
 async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
     """Yield `needed_roles` again and again. In a stop of the cluster, first hold the replicas in place."""
     loop, stopping, held = asyncio.get_running_loop(), {machine.name}, set[str]()
@@ -57,6 +62,9 @@ async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
             found = await client.get(records.ALIVE, prefix=True, serializable=True)
             alive = [records.decode(kv.value, records.MachineStatus) for kv in found]
             roles = {each.name: [role.name for role in each.roles] for each in alive}
+            if _is_storage_only(read_state(machine.run_dir)):
+                with contextlib.suppress(ClientError):
+                    await announce_storage_stop(client, machine.name)
             while asked := [ask_state(each.url, machine.tls) for each in alive if each.name != machine.name]:
                 early, others = loop.time() < together_until_s, list(filter(None, await asyncio.gather(*asked)))
                 stopping -= {each.name for each in others}  # A machine that no longer answers keeps its last state.

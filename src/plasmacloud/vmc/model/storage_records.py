@@ -21,6 +21,8 @@ DEFAULT_REPLICAS: Final = 2
 MAX_REPLICAS: Final = 3
 DEFAULT_OVERCOMMIT: Final = 3.0
 
+STORAGE_STOPS: Final = "/plasmacloud/vmc/v1/storage-stops/"
+"""A machine without a host announces its stop under its name here, on a lease. Its storage server withdraws that."""
 REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
 """While this key exists, absent storage servers are awaited and not replaced. A cluster shutdown sets it."""
 

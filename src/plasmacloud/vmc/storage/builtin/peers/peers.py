@@ -46,6 +46,7 @@ class Peers:
         self.observations: Mapping[str, Observation] = {}
         self.settings = FailoverSettings()
         self.hosts: Mapping[str, Host] = {}
+        self.stopped: Collection[str] = ()  # the machines without a host that have announced their stop
         self.zones: Mapping[str, str] = {}
         self.is_settled = True
         self.alive: Mapping[str, DiskServer] = {}
@@ -173,7 +174,7 @@ class Peers:
             return False
         if self.settings.suspension is not None:
             return True
-        kept = {host.name for host in self.hosts.values() if host.keeps_disks}
+        kept = {host.name for host in self.hosts.values() if host.keeps_disks}.union(self.stopped)
         kept -= {machine for server, machine in self._machines.items() if server != name}  # It has a new server.
         # A server that left before this process started may be on any of these machines.
         return missing_s < _MAINTENANCE_S and (self._known[name].host in kept if name in self._known else bool(kept))

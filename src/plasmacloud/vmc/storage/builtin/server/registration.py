@@ -18,7 +18,7 @@ from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 from plasmacloud.vmc.model.scrubs import ScrubStatus
-from plasmacloud.vmc.model.storage_records import ResyncProgress
+from plasmacloud.vmc.model.storage_records import STORAGE_STOPS, ResyncProgress
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
 from plasmacloud.vmc.storage.builtin.images.unbootable import UnbootableImages
@@ -128,6 +128,8 @@ class Registration:
             server, pool = self._records()
             outdated = (server, pool) != told or not self.leads
             if outdated and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
+                if self._first_held_at is None and server.host:
+                    await self._client.delete(STORAGE_STOPS + server.host)
                 self._registered(await self._write(POOLS + self._name, pool, lease))
                 told = server, pool
             try:

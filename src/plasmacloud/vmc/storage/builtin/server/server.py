@@ -39,7 +39,7 @@ from plasmacloud.vmc.model.records import (
     decode_record,
 )
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, ResyncProgress
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS, ResyncProgress
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
@@ -64,6 +64,7 @@ from plasmacloud.vmc.storage.builtin.scrub.checksummer import Checksummer
 from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
+from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
 from plasmacloud.vmc.storage.builtin.server.serials import Serials
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
@@ -77,7 +78,17 @@ from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.nbd import wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, log_hosts_without_certificates
 
-_PREFIXES: Final = (*placement.PREFIXES, ALIVE, DEATHS, DRIVE_DRAINS, EXPORTS, FAILOVER, HOSTS, REPLICA_HOLD)
+_PREFIXES: Final = (
+    *placement.PREFIXES,
+    ALIVE,
+    DEATHS,
+    DRIVE_DRAINS,
+    EXPORTS,
+    FAILOVER,
+    HOSTS,
+    REPLICA_HOLD,
+    STORAGE_STOPS,
+)
 _VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
 _LOOK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
@@ -85,8 +96,6 @@ _RESYNCS_AT_ONCE: Final = 8
 _STOP_S: Final = 20.0
 _AWAIT_PEERS_S: Final = 600.0
 """How long a disk waits for its other replicas after a restore of the store."""
-_QUARANTINE_S: Final = 24 * 3600.0
-"""How long a replica is kept that was already surplus when this server started. The store might have been restored."""
 
 log = get_logger("pool")
 
@@ -165,7 +174,7 @@ class PoolServer:
         self._own: set[str] = set()  # the VMs for which `_concerns` holds
         self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
         self._pool_view = PoolView(name=self._server, pool=name, address=address, tls=tls.required)
-        self._discard_at: dict[str, float] = {}  # by disk: when its replica here may be deleted if it is surplus
+        self._quarantine = Quarantine(files.directory / "quarantine", time.monotonic())
         self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._moving = ""  # the disk that may move now
         self._moves_at = 0.0  # when to move it even if its guest has not paused
@@ -195,7 +204,7 @@ class PoolServer:
             await self._disk_set.reopen()
             log.info("serving disks", pool=self._name, address=self._address, disks=len(self.disks))
             async with asyncio.TaskGroup() as tasks:
-                for job in (self._registration.run(), self._health.run(), self._follow()):
+                for job in (self._registration.run(), self._health.run(), self._quarantine.run(), self._follow()):
                     tasks.create_task(job)
                 tasks.create_task(self._monitor.probes.run())
                 tasks.create_task(self.snapshots.run())
@@ -314,7 +323,7 @@ class PoolServer:
         for name, disk in list(self.disks.items()):
             if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.file_status().notes.vm})):
                 self._disk_set.remove(name)
-                self._discard_at.pop(name, None)
+                self._quarantine.forget(name)
                 self._monitor.forget(name)
 
     def _concerns(self, vm: Vm) -> bool:
@@ -366,6 +375,7 @@ class PoolServer:
         self._needs_all_records = any(map(self._awaits_placement, self._records.with_new_names(self._own | self._due)))
         peers = self._monitor.peers
         peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
+        peers.stopped = {key.removeprefix(STORAGE_STOPS) for key in view if key.startswith(STORAGE_STOPS)}
         peers.zones = self._placement.inventory.zones
         peers.register(self._placement.places.active(self._name), self._placement.machines, time.monotonic())
         self._survey_peers()
@@ -455,11 +465,11 @@ class PoolServer:
         )
         view = self._monitor.for_disk(vm, disk, copy, view, self._placement)
         if is_member and copies is not None and copies.epoch >= copy.epoch:
-            self._discard_at[disk.name] = 0.0
+            self._quarantine.exempt(disk.name)
         elif copies is not None and is_surplus(copies, copy, view) and not self._may_get_back(copies):
-            due = self._discard_at.setdefault(disk.name, time.monotonic() + _QUARANTINE_S)
+            is_due = self._quarantine.has_ended(disk.name, view.store_id, copy.epoch, time.monotonic())
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
-            view = msgspec.structs.replace(view, may_discard=time.monotonic() >= due or is_full)
+            view = msgspec.structs.replace(view, may_discard=is_due or is_full)
         return next_step(vm, state, copy, view)
 
     def _may_get_back(self, copies: Copies) -> bool:
