@@ -2,9 +2,11 @@
 
 import asyncio
 from unittest import mock
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+from vm_cluster import Cluster
 
 from plasmacloud.client import KeyValue
 from plasmacloud.common.authorization.actor import Actor
@@ -15,6 +17,8 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.common.tasks.records import TaskRecord
+from plasmacloud.operations.api import status_routes
+from plasmacloud.operations.health.snapshot import SnapshotReader
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove
 from plasmacloud.vmc.model.image_catalog import IMAGES
@@ -147,3 +151,14 @@ def test_the_refusal_to_delete_an_image_in_use_names_only_a_visible_vm(monkeypat
     monkeypatch.setattr(image_requests, "_vms_that_need", mock.AsyncMock(return_value=["web@rival"]))
     with pytest.raises(image_requests.ImageRefused, match=named):
         asyncio.run(image_requests.delete_image(None, "debian", "default", None, force=False, actor=actor))
+
+
+def test_the_status_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(monkeypatch):
+    cluster = Cluster(1)
+    cluster.launch("web@rival")
+    cluster.settle()
+    snapshot = SnapshotReader().read(cluster.store.view, None, 0, None)
+    monkeypatch.setattr(status_routes, "read_snapshot", AsyncMock(return_value=snapshot))
+    monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
+    actors = ADMIN, actor_with(lambda _, project: project != "rival")
+    assert ["rival" in repr(asyncio.run(status_routes.get_status.fn(None, each))) for each in actors] == [True, False]

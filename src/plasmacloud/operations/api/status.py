@@ -29,7 +29,7 @@ class HostVerdict(msgspec.Struct, frozen=True, kw_only=True):
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether any one machine may fail, and what to do if not.
 
-    For a caller who sees only some projects, the report covers the VMs of those projects and omits the machines.
+    For a caller who sees only some VMs, the report covers those VMs and omits the machines.
     ``zones`` says the same about each whole zone, and has no effect on ``may_die``.
     """
 

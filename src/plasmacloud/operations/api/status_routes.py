@@ -14,7 +14,7 @@ from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
-from plasmacloud.vmc.service.visibility import sees_cluster, visible_inventory
+from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory
 
 
 @get("/v1/status", summary="Get the status", responses=refusals(STORE), opt=lists("vm.read"), tags=["status"])
@@ -22,7 +22,7 @@ async def get_status(client: Client, scope: Scope) -> StatusReport:
     """Return whether any one machine may fail. This also works while the store has no quorum."""
     actor, snapshot = actor_of(scope), await read_snapshot(client)
     overview = build_overview(snapshot)
-    if sees_cluster(actor):
+    if sees_cluster(actor) and all(sees_vm(actor, name) for name in snapshot.inventory.vms):  # Any text may name a VM.
         return cluster_report(overview)
     return project_report(visible_inventory(snapshot.inventory, actor), overview.protections, snapshot.now_ns)
 

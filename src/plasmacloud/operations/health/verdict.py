@@ -1,13 +1,14 @@
 """The verdict: one sentence on whether the cluster can lose any one machine now, with its key figures."""
 
-from collections.abc import Iterable, Mapping
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from plasmacloud.common.network_model.health import judge_networks
-from plasmacloud.control.conditions import Effect
+from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.flaredb.health import judge_metrics
 from plasmacloud.lightningstor.health import object_health
 from plasmacloud.operations.health.conditions import find_conditions
@@ -75,7 +76,13 @@ def judge(
     wanted = [vm for vm in snapshot.inventory.vms.values() if _is_wanted(vm)]
     without_quorum = snapshot.store is not None and snapshot.store.spare < 0  # No host can report on its guests.
     up = 0 if without_quorum else sum(_is_up(vm, snapshot) for vm in wanted)
-    level, headline, why, since_ns = _say(snapshot, dangers, incidents, wanted)
+    findings = itertools.chain(
+        _cluster_outages(snapshot, wanted),
+        _vm_outages(snapshot, incidents, wanted),
+        _risks(snapshot, dangers),
+        _defects(snapshot),
+    )
+    level, headline, why, since_ns = next(findings, _Finding(Level.PASS, "Any one host may die"))
     return Verdict(
         level=level,
         headline=headline,
@@ -100,56 +107,81 @@ def judge_vms(snapshot: Snapshot, vms: Iterable[Vm], protections: Mapping[str, P
     return Verdict(level=level, headline=headline if wanted else "No VMs are running", up=up, wanted=len(wanted))
 
 
-def _say(
-    snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident], wanted: list[Vm]
-) -> tuple[Level, str, str, int]:
-    """Return the level, headline, reason and start time."""
+class _Finding(NamedTuple):
+    """A candidate for the verdict. The first one that is found decides."""
+
+    level: Level
+    headline: str
+    why: str = ""
+    since_ns: int = 0
+
+
+def _cluster_outages(snapshot: Snapshot, wanted: list[Vm]) -> Iterator[_Finding]:
+    """Yield what stops the store, failover or a whole pool."""
     store, hosts = snapshot.store, snapshot.inventory.hosts.values()
     if store is not None and (store.spare < 0 or not store.leader):
-        return Level.FAIL, *_without_majority(store), 0
+        yield _Finding(Level.FAIL, *_without_majority(store))
     if store is not None and (obstacle := store.obstacle()):
-        return Level.FAIL, "The store has no healthy majority", obstacle, 0
+        yield _Finding(Level.FAIL, "The store has no healthy majority", obstacle)
     if snapshot.failover_suspended:
         lost_hosts = [host.name for host in hosts if host.lease is None]
         if stuck := [vm.name for vm in wanted if vm.owner is not None and vm.owner.host in lost_hosts]:
-            return Level.FAIL, "Failover is suspended", f"{join_names(stuck)} will not restart elsewhere", 0
+            yield _Finding(Level.FAIL, "Failover is suspended", f"{join_names(stuck)} will not restart elsewhere")
     backends = sorted(backend_problems(snapshot), key=lambda problem: not problem.down)
     if backends and backends[0].down and any(vm.spec and vm.spec.pool == backends[0].pool for vm in wanted):
-        return Level.FAIL, backends[0].sentence, backends[0].why, 0
+        yield _Finding(Level.FAIL, backends[0].sentence, backends[0].why)
+
+
+def _vm_outages(snapshot: Snapshot, incidents: list[Incident], wanted: list[Vm]) -> Iterator[_Finding]:
+    """Yield what keeps single VMs or disks down."""
+    store, hosts = snapshot.store, snapshot.inventory.hosts.values()
     if running := next((incident for incident in incidents if incident.under_way), None):
-        return Level.FAIL, running.what, "", running.began_ns
+        yield _Finding(Level.FAIL, running.what, "", running.began_ns)
     if not any(host.lease is not None for host in hosts):
-        return Level.FAIL if wanted else Level.WARN, "No host is alive", "" if wanted else "no VM can run", 0
+        yield _Finding(Level.FAIL if wanted else Level.WARN, "No host is alive", "" if wanted else "no VM can run")
     if down := [vm for vm in wanted if is_down(vm, snapshot.inventory) and not is_too_large(vm, snapshot.inventory)]:
         names = [vm.name for vm in down]
-        return Level.FAIL, f"{join_names(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down), 0
+        yield _Finding(
+            Level.FAIL, f"{join_names(names)} {'is' if len(down) == 1 else 'are'} down", _why_down(snapshot, down)
+        )
     if lost := MachineLosses(snapshot.inventory, snapshot.disks, store).unavailable:
         level = Level.FAIL if any(vm.name in lost for vm in wanted) else Level.WARN
         which = f"disk of {lost[0]} is" if len(lost) == 1 else f"disks of {join_names(lost)} are"
-        return level, f"The {which} unavailable", "no server with a complete copy is online", 0
-    conditions = [each for each in find_conditions(snapshot) if each.effect.includes(Effect.WARN)]
-    if conditions and conditions[0].down:
-        return Level.FAIL, conditions[0].sentence, "", 0
+        yield _Finding(level, f"The {which} unavailable", "no server with a complete copy is online")
+    if (conditions := _warning_conditions(snapshot)) and conditions[0].down:
+        yield _Finding(Level.FAIL, conditions[0].sentence)
+
+
+def _risks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[_Finding]:
+    """Yield why the next failure would cause an outage."""
     if snapshot.failover_suspended:
-        return Level.WARN, "Failover is suspended", "no VM restarts elsewhere if its host dies", 0
+        yield _Finding(Level.WARN, "Failover is suspended", "no VM restarts elsewhere if its host dies")
     unsafe = unsafe_data(snapshot)
     if dangers and all(serving for serving, _ in unsafe):
-        return Level.WARN, *_endangered(snapshot, dangers), 0
+        yield _Finding(Level.WARN, *_endangered(snapshot, dangers))
     if unsafe:
-        return Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1], "", 0
+        yield _Finding(Level.WARN if unsafe[0][0] else Level.FAIL, unsafe[0][1])
+
+
+def _defects(snapshot: Snapshot) -> Iterator[_Finding]:
+    """Yield what needs attention although any one machine may die."""
+    store = snapshot.store
     if full := [pool for pool in snapshot.inventory.pools if snapshot.disks.is_full(pool)]:
-        return Level.WARN, f"The pool {full[0]} is full", "guests stall when their disks cannot grow", 0
+        yield _Finding(Level.WARN, f"The pool {full[0]} is full", "guests stall when their disks cannot grow")
     if failing := [server for server in snapshot.disks.servers.values() if server.problem and not server.backend]:
-        return Level.WARN, f"The disk of the storage server {failing[0].name} is failing", failing[0].problem, 0
+        yield _Finding(Level.WARN, f"The disk of the storage server {failing[0].name} is failing", failing[0].problem)
     if damage := [each for server in snapshot.disks.servers.values() if server.scrub for each in server.scrub.damage]:
-        return Level.WARN, "A pool has damaged data", f"{damage[0].description}: {damage[0].problem.value}", 0
-    if backends:
-        return Level.WARN, backends[0].sentence, backends[0].why, 0
-    if conditions:
-        return Level.WARN, conditions[0].sentence, "", 0
+        yield _Finding(Level.WARN, "A pool has damaged data", f"{damage[0].description}: {damage[0].problem.value}")
+    if backends := sorted(backend_problems(snapshot), key=lambda problem: not problem.down):
+        yield _Finding(Level.WARN, backends[0].sentence, backends[0].why)
+    if conditions := _warning_conditions(snapshot):
+        yield _Finding(Level.WARN, conditions[0].sentence)
     if store is not None and store.alarms:
-        return Level.WARN, f"The store {' and '.join(store.alarms.values())}", "", 0
-    return Level.PASS, "Any one host may die", "", 0
+        yield _Finding(Level.WARN, f"The store {' and '.join(store.alarms.values())}")
+
+
+def _warning_conditions(snapshot: Snapshot) -> list[Condition]:
+    return [each for each in find_conditions(snapshot) if each.effect.includes(Effect.WARN)]
 
 
 def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:
