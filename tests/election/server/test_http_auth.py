@@ -12,6 +12,7 @@ from server_rig import Rig, call, new_name, running_rig
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.pki import init_authority, issue
+from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.authentication import Authenticator, check_operator, subject_of
 from plasmacloud.common.http_api.http_client import HttpFailed, client_tls
 from plasmacloud.common.http_api.problems import Problem
@@ -167,3 +168,15 @@ def test_the_certificate_subject_is_its_common_name_or_dns_name() -> None:
     assert subject_of(None) == ""
     assert subject_of({"subject": ((("organizationName", "o"),), (("commonName", "ann"),))}) == "ann"
     assert subject_of({"subject": (), "subjectAltName": (("DNS", "host"),)}) == "host"
+
+
+def test_a_replaced_token_file_takes_effect_and_an_empty_one_opens_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.common.http_api.token_file._REREAD_S", 0)
+    file, replacement = tmp_path / "token", "n" * 32
+    file.write_text(TOKEN)
+    guard = Authenticator(token=make_access(listen="127.0.0.1:1", token_file=file).current_token, certificates=False)
+    for content in (replacement, ""):
+        file.write_text(content)
+        guard.admit(authorization=f"Bearer {replacement}", subject="", origin="", host="h")
+        with pytest.raises(Problem):
+            guard.admit(authorization=f"Bearer {TOKEN}", subject="", origin="", host="h")

@@ -10,6 +10,7 @@ from plasmacloud.base.memory.oom_score import own_oom_score
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.vmc.controller.placement import Demand, HostCapacity, place
 from plasmacloud.vmc.host.agent.local_vms import LocalVms
+from plasmacloud.vmc.host.config import HostConfig, StoreConfig
 from plasmacloud.vmc.host.keeper import priority
 from plasmacloud.vmc.host.keeper.priority import rank_as_guest
 from plasmacloud.vmc.host.memory_reserve import default_reserve, guest_memory
@@ -66,3 +67,18 @@ def test_only_the_records_of_local_vms_wake_the_agent():
     del records[OWNERS + "here"]
     assert local.update([OWNERS + "here"], {"here": "its guest must be killed"})
     assert local.names == {"arriving"}
+
+
+def test_detected_totals_follow_the_machine_and_configured_ones_do_not(monkeypatch):
+    monkeypatch.setattr("os.cpu_count", lambda: 8)
+    monkeypatch.setattr("plasmacloud.vmc.host.config.physical_mib", lambda: 8192)
+    given = {
+        "name": "h1",
+        "data_dir": "",
+        "store": StoreConfig(endpoints=()),
+        "console": "",
+        "cpus": 2,
+        "memory_mib": 512,
+    }
+    assert HostConfig(**given).totals() == (2, 512)
+    assert HostConfig(**given, uses_all_cpus=True, memory_reserve="fixed").totals() == (8, 7168)

@@ -151,6 +151,8 @@ def run(
             cpus=cpus or os.cpu_count() or 1,
             memory_mib=share.memory_mib,
             vm_overhead_mib=share.vm_overhead_mib,
+            uses_all_cpus=not cpus,
+            memory_reserve="" if memory else memory_reserve or default,
             lease_ttl_s=int(lease),
             stop_within_s=stop_timeout,
             log_level=log_level,

@@ -10,7 +10,7 @@ import msgspec
 from plasmacloud.base.address import Address, is_loopback, parse_address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import ServerTls, TlsFiles
-from plasmacloud.common.http_api.token_file import read_token
+from plasmacloud.common.http_api.token_file import TokenFile
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -22,9 +22,14 @@ class Access(msgspec.Struct, frozen=True):
     listen: Address
     token: str = ""
     tls: TlsFiles | None = None
+    token_file: TokenFile | None = None
 
     def __repr__(self) -> str:
         return f"Access({self.listen})"
+
+    def current_token(self) -> str:
+        """Return the token that is valid now. ``token`` is the one from the server's start."""
+        return self.token_file.current() if self.token_file else self.token
 
     @property
     def url(self) -> str:
@@ -55,14 +60,15 @@ def make_access(
         raise ConfigError("--tls-cert and --tls-key must be given together")
     if client_ca is not None and tls_cert is None:
         raise ConfigError("--client-ca requires --tls-cert and --tls-key")
-    token = read_token(token_file) if token_file else ""
+    source = TokenFile(token_file) if token_file else None
+    token = source.current() if source else ""
     if not insecure and not is_loopback(address.host):
         _refuse_unprotected(address, tls=tls_cert is not None, proof=identified or bool(token) or client_ca is not None)
     if tls_cert is None:
-        return Access(address, token)
+        return Access(address, token, None, source)
     files = TlsFiles(tls_cert, tls_key, client_ca)
     ServerTls(files)  # Load the files now, so that an error can name them.
-    return Access(address, token, files)
+    return Access(address, token, files, source)
 
 
 def _refuse_unprotected(address: Address, *, tls: bool, proof: bool) -> None:

@@ -6,7 +6,7 @@ is compared in constant time, and never appears in a log, a process title or an 
 """
 
 import hmac
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from plasmacloud.common.http_api.problems import FORBIDDEN, INVALID, UNAUTHENTICATED, Problem
@@ -48,7 +48,7 @@ class Authenticator:
     Hints name ``command`` as the client, which must have the flags --token-file, --cert and --key.
     """
 
-    def __init__(self, *, token: str, certificates: bool, command: str = "plasma ha") -> None:
+    def __init__(self, *, token: str | Callable[[], str], certificates: bool, command: str = "plasma ha") -> None:
         self._command = command
         self._token = token
         self._certificates = certificates
@@ -57,18 +57,19 @@ class Authenticator:
         """Raise `Problem` unless this caller may make changes."""
         if origin and origin.partition("://")[2] != host:
             raise Problem(FORBIDDEN, "calls from web pages of another origin are refused")
-        if not self._token and not self._certificates:
+        token = self._token() if callable(self._token) else self._token
+        if not token and not self._certificates:
             return
         if self._certificates and subject:
             return
-        if self._token and _same_token(authorization, self._token):
+        if token and _same_token(authorization, token):
             return
         ways = []
-        if self._token:
+        if token:
             ways.append("the header 'Authorization: Bearer TOKEN'" + self._flags("--token-file"))
         if self._certificates:
             ways.append("a client certificate" + self._flags("--cert, --key"))
-        wrong = "the token is wrong" if authorization and self._token else "the request has no credentials"
+        wrong = "the token is wrong" if authorization and token else "the request has no credentials"
         raise Problem(UNAUTHENTICATED, wrong, hint=f"send {' or '.join(ways)}")
 
     def _flags(self, flags: str) -> str:

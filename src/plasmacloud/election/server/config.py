@@ -9,6 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.common.http_api.token_file import TokenFile
 from plasmacloud.election.backend import DEFAULT_ELECTION, ETCD_SCHEME, POSTGRES_SCHEMES
 from plasmacloud.election.server.hooks import DEFAULT_TIMEOUT_S, Hook, HookEvent, parse_hook
 from plasmacloud.election.server.quorum import Limits
@@ -30,6 +31,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     monitor_interval_s: float = 0.5
     peers: tuple[str, ...] = ()
     token: str = ""
+    token_source: TokenFile | None = None
     tls_cert: Path | None = None
     tls_key: Path | None = None
     client_ca: Path | None = None
@@ -113,6 +115,7 @@ def make_config(
         monitor_interval_s=monitor_interval_s,
         peers=tuple(parse_url(peer, what="--peer").text for peer in peers),
         token=access.token,
+        token_source=access.token_file,
         tls_cert=tls_cert,
         tls_key=tls_key,
         client_ca=client_ca,

@@ -165,7 +165,8 @@ def make_app(service: ElectionService, verifier: Verifier | None = None, audit: 
         values={
             "service": service,
             "authenticator": Authenticator(
-                token=config.token, certificates=config.client_ca is not None and not config.identified
+                token=config.token_source.current if config.token_source else config.token,
+                certificates=config.client_ca is not None and not config.identified,
             ),
             "replies": IdempotencyCache(),
             "staleness": (lambda: b"") if verifier is None else partial(render_staleness, verifier),

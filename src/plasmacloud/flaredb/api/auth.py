@@ -35,7 +35,7 @@ class ForbiddenCaller(MetricsError):
 def admit(http: web.BaseRequest, access: Access, verifier: Verifier | None, action: str, tenant: str) -> None:
     """Authorize a request or raise `MetricsError`. For IAM, a tenant is the project of the same name."""
     token = _token(http.headers.get("Authorization", ""))
-    if access.token and hmac.compare_digest(token.encode(errors="replace"), access.token.encode()):
+    if access.token and hmac.compare_digest(token.encode(errors="replace"), access.current_token().encode()):
         return
     tls, roster = http.get_extra_info("ssl_object"), roster_of(access.tls.certificate if access.tls else None)
     certificate = (tls.getpeercert(binary_form=True) or b"") if access.certificates and tls else None

@@ -32,8 +32,8 @@ class Callers:
             None if verifier is None else IdentityGuard(verifier, only_here=self._only_here, tls=access.tls)
         )
         self._certificate = None if access.tls is None else access.tls.certificate
-        self._token = access.token
-        self._authenticator = Authenticator(token=access.token, certificates=access.certificates, command="")
+        self._token = access.current_token
+        self._authenticator = Authenticator(token=access.current_token, certificates=access.certificates, command="")
 
     async def admit(self, connection: Connection, handler: BaseRouteHandler) -> None:
         """Authorize a request and attribute its tasks to the caller, or raise `Problem`.
@@ -62,7 +62,7 @@ class Callers:
             )
 
     def _admit_by_token(self, connection: Connection) -> None:
-        if not self._token:
+        if not self._token():
             hint = "run the command on a machine of the cluster, or set iam = true for this server"
             raise Problem(UNAUTHENTICATED, "only the cluster's machines may use this server", hint=hint)
         Authenticator(token=self._token, certificates=False, command="").admit(

@@ -1,11 +1,13 @@
 """A host's startup configuration. Paths are strings, because it is passed to the agent as JSON."""
 
+import os
 from pathlib import Path
 
 import msgspec
 
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.vmc.host.memory_reserve import guest_memory, physical_mib
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +50,15 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     stop_within_s: float = 30.0
     log_level: str = "info"
     log_format: str = "text"
+    uses_all_cpus: bool = False
+    memory_reserve: str = ""  # empty if the operator has fixed ``memory_mib``
+
+    def totals(self) -> tuple[int, int]:
+        """Return the CPUs and the MiB that guests may use now. Hot-plugging and offlining change them."""
+        cpus = (os.cpu_count() or 1) if self.uses_all_cpus else self.cpus
+        return cpus, guest_memory(
+            physical_mib(), self.memory_reserve
+        ).memory_mib if self.memory_reserve else self.memory_mib
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):

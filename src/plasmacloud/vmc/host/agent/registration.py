@@ -90,6 +90,7 @@ class Registration:
 
     def _record(self) -> HostRecord:
         host = self._config.host
+        cpus, memory_mib = host.totals()
         qemu, hardware, cpu = self._qemu.current
         self._tunnels = self._tunnels or bool(tunnel_address(self._listen, self._client))
         return HostRecord(
@@ -104,8 +105,8 @@ class Registration:
             cpu_implied_flags=cpu.implied_flags,
             cpu_vendor=cpu_vendor(),
             qemu=".".join(map(str, qemu.version)),
-            cpus=host.cpus,
-            memory_mib=host.memory_mib,
+            cpus=cpus,
+            memory_mib=memory_mib,
             vm_overhead_mib=host.vm_overhead_mib,
             console=host.console,
             tls=host.tls,

@@ -2,6 +2,7 @@
 
 The controller drains a stopping host, and the agent postpones this deadline for as long as the drain makes progress.
 Without the store, the controller or the agent, the deadline passes, and the remaining guests are powered down.
+This last resort cannot be left to the controller: the machine goes down anyway, and systemd would kill the guests.
 """
 
 import math

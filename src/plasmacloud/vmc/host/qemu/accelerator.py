@@ -3,7 +3,9 @@
 Being able to open /dev/kvm proves nothing: under some hypervisors a nested guest dies, or every instruction traps. So a
 minimal guest must write to its disk and print a tick. KVM is refused if that takes several times more CPU time than
 under emulation. CPU time is compared, not elapsed time, so that a busy or slow machine does not lose KVM. The result is
-cached until the machine reboots or QEMU changes, unless the test of KVM merely timed out.
+cached until the machine reboots, QEMU changes or /dev/kvm comes or goes, unless the test of KVM merely timed out.
+
+A keeper never changes its choice, because its running guests can migrate only to the accelerator that they began with.
 """
 
 import math
@@ -44,6 +46,7 @@ class _Proof(msgspec.Struct, frozen=True, kw_only=True):
     qemu: str
     version: tuple[int, ...]
     accelerator: str
+    has_kvm: bool = True
 
 
 class Boot(NamedTuple):
@@ -72,7 +75,8 @@ def find_accelerator(qemu: "Qemu", remembered: Path, chosen: str = "") -> str:
         return chosen
     if chosen:
         raise ConfigError(f"invalid {VARIABLE}: {chosen!r}", hint="use kvm or tcg, or unset it to test both")
-    known = _Proof(boot_id=boot_id(), qemu=str(qemu.system), version=qemu.version, accelerator="")
+    has_kvm = os.access("/dev/kvm", os.R_OK | os.W_OK)
+    known = _Proof(has_kvm=has_kvm, boot_id=boot_id(), qemu=str(qemu.system), version=qemu.version, accelerator="")
     try:
         before = msgspec.json.decode(remembered.read_bytes(), type=_Proof)
     except (OSError, msgspec.MsgspecError):
@@ -80,7 +84,7 @@ def find_accelerator(qemu: "Qemu", remembered: Path, chosen: str = "") -> str:
     if before.accelerator and msgspec.structs.replace(before, accelerator="") == known:
         return before.accelerator
     boots = {"tcg": _boot(qemu, "tcg", math.inf)}
-    if os.access("/dev/kvm", os.R_OK | os.W_OK):
+    if has_kvm:
         limit_s = math.inf if boots["tcg"].problem else max(_KVM_CPU_AT_LEAST_S, _KVM_CPU_FACTOR * boots["tcg"].cpu_s)
         boots = {"kvm": _boot(qemu, "kvm", limit_s), **boots}
     for accelerator, boot in boots.items():
