@@ -75,7 +75,7 @@ COMPONENTS: Final = (
         "(`plasma vm show` warns about this). If two hosts fail at once, their VMs restart on other hosts as far as "
         "capacity allows, and the rest wait.\n\n"
         "**What to do**: [replace a failed disk](../cluster/pools-and-drives.md). "
-        "Start a failed host when it is repaired; VMs do not move back automatically "
+        "Start a failed host when it is repaired; without automatic repair, move VMs back yourself "
         "(`plasma host undrain --bring-back`, `plasma host balance`). If the host is permanently lost, run "
         "`plasma host remove`. [More](failure-behaviour.md)",
     ),
