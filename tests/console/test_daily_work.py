@@ -168,6 +168,12 @@ def test_a_vm_is_edited_backed_up_deleted_and_restored(cloud: BrowserCloud, page
     submit(open_form(row(page, "disks", "data"), "Grow", size="4MiB"), "Grew data")
     expect(row(page, "disks", "data")).to_contain_text("4.0 MiB")
     submit(open_form(page, "Back up"), "Backed up clock")
+    dialog = open_form(page.locator(".vm-backups tbody tr"), "In place")
+    expect(dialog.locator("#preview")).to_contain_text("replaces these disks of clock: root")
+    expect(dialog.locator("#retype:invalid")).to_be_visible()
+    assert problems_of(page, "restore-in-place") == []
+    dialog.locator("#retype").fill("clock")
+    submit(dialog, "Restored the backup")
 
     type_command(page, "vm delete clock")
     dialog = page.get_by_role("dialog")

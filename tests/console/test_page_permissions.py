@@ -57,6 +57,7 @@ def assert_needs(permission, is_shown):
         ("root", "/identity", 'data-form="token revoke"', f"iam.change {WHOLE_CLUSTER}"),
         ("root", "/networks", 'data-form="network confirm"', "network.change @shop"),
         ("owner", "/vms/web@shop", 'class="viewers"', "vm.console web@shop"),
+        ("owner", "/vms/web@shop", 'class="vm-backups"', "backup.read web@shop"),
         ("owner", "/projects", "oncall", "iam.bind @shop"),
         ("auditor", "/projects", "oncall", f"iam.read {WHOLE_CLUSTER}"),
     ],

@@ -46,6 +46,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
                 folder, source = FolderDestination(place / "vms/web"), VmSource("web", None)
                 await take_backup(pool.client, folder, source, machine="n1", key=None, trial=True, keep=1)
                 await data.write(SECTOR, b"Tuesday")
+                await root.write(SECTOR, b"update")
             in_place = ("backup", "restore-vm", place, "web", "--in-place", "--yes")
             assert "has not been stopped" in pool.cli.fails(*in_place)
 
@@ -60,8 +61,12 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             stuck = replace((await read_spec(pool.client, "web"))[0], rollback=f"1:{'0' * 16}")
             await pool.client.put(VMS + "web", encode_record(stuck))
             await asyncio.to_thread(wait_until, lambda: "no longer exists" in pool.log())
-            pool.cli.ok(*in_place)
+            assert "keeps: root, restored" in pool.cli.ok(*in_place, "--disk", "data", "--dry-run")
+            pool.cli.ok(*in_place, "--disk", "data")
             await until_replicated("web-*data", b"Monday")
+            assert sectors("web-????????") == [b"update"] * 2
+            pool.cli.ok(*in_place)
+            await until_replicated("web-????????", b"system")
 
             max(place.glob("vms/web/chunks/*/*")).unlink()
             copy = ("backup", "restore-vm", place, "web", "--as", "copy")
@@ -69,6 +74,7 @@ def test_only_the_data_is_restored_and_nothing_is_left_behind(store, tmp_path):
             result = pool.cli(*copy, "--allow-damaged")
             assert (result.exit_code, f"at offset {SECTOR * 512} of the disk" in result.stdout) == (7, True)
             spec, _ = await read_spec(pool.client, "copy")
+            assert spec.declared_image == stuck.image
             owner = Owner(uuid=spec.uuid, generation=1, phase=Phase.FENCING, host="h1")
             await pool.client.put(OWNERS + "copy", encode_record(owner))
             await until_replicated("copy-????????", b"system")

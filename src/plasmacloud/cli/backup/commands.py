@@ -24,9 +24,11 @@ from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
+    from plasmacloud.operations.backup.catalog.registry import Destination
     from plasmacloud.operations.backup.destinations import BackupDestination
+    from plasmacloud.operations.backup.jobs.machine_table import Machine
+    from plasmacloud.operations.backup.jobs.model import TableSettings
     from plasmacloud.operations.backup.records import Backup
-    from plasmacloud.operations.backup.schedule import Schedule
     from plasmacloud.operations.backup.services.machines import MachineSource
     from plasmacloud.operations.backup.sources import Source
 
@@ -74,40 +76,45 @@ def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _schedule(settings: Settings, place: str, given: dict[str, Any], **more: Any) -> "Schedule":
-    from plasmacloud.operations.backup.destinations import open_destination
-    from plasmacloud.operations.backup.encryption import read_key
-    from plasmacloud.operations.backup.schedule import Schedule
-    from plasmacloud.operations.backup.selection import Selection
+def _read_table(
+    settings: Settings, place: str, given: dict[str, Any], notice: Callable[[str], object], every_s: float = 0.0
+) -> "tuple[Machine, TableSettings, Destination]":
+    from plasmacloud.operations.backup.catalog.registry import Destination
+    from plasmacloud.operations.backup.jobs.machine_table import Machine
+    from plasmacloud.operations.backup.jobs.model import TableSettings
 
-    key = given["key_file"] and read_key(given["key_file"])
     named = tuple(f"{kind}/{pattern}" for kind in _KINDS for pattern in given[kind])
     if named and given["store_only"]:
         raise click.UsageError("--store-only cannot be combined with --vms, --buckets, --metrics or --images")
     if given["widen"] and (named or given["store_only"]):
         raise click.UsageError("--all cannot be combined with another selection")
     everything = given["widen"] or not (named or given["store_only"] or _is_unconfigured(settings, place))
-    selection = Selection(
-        named=None if everything else named,
-        tls=settings.tls,
-        machine=_own_machine(settings, given["machine_config"]) if key else None,
-        **{name: given[name] for name in ("election", "metrics_token_file", "boot", "boot_expect", "boot_timeout_s")},
-    )
     keep = {rule: given[f"keep_{rule}"] for rule in _RULES if given[f"keep_{rule}"] is not None}
     if click.get_current_context().get_parameter_source("keep") is not ParameterSource.DEFAULT:
         keep["last"] = given["keep"]
-    open_destination(place, given["s3_credentials"])  # fail now if the settings are invalid
-    return Schedule(
-        place=lambda: open_destination(place, given["s3_credentials"]),
-        subjects=selection.sources,
-        machine=given["machine"],
-        key=key,
-        tls=settings.tls,
+    destination = Destination.of("", place, given["key_file"], given["s3_credentials"])
+    destination.open()  # Fail now if the settings are invalid.
+    selected = TableSettings(
+        place=destination.place,
+        every_s=every_s,
         keep=keep,
-        automatic=everything,
-        widen=given["widen"],
-        **more,
+        named=None if everything else named,
+        metrics_token_file=str(given["metrics_token_file"] or ""),
+        has_election=bool(given["election"]),
+        **{name: given[name] for name in ("widen", "boot", "boot_expect", "boot_timeout_s")},
     )
+    files = functools.cache(lambda: _own_machine(settings, given["machine_config"]))
+    return Machine(given["machine"], settings.tls, given["election"], files, notice), selected, destination
+
+
+async def _inherited_secrets(client: "Client", place: str) -> dict[str, Path]:
+    """Return this machine's copies of the key and credentials that another machine has declared for ``place``."""
+    from plasmacloud.operations.backup.catalog.registry import Destination, Destinations
+
+    named = Destination.of("", place)
+    declared = (await Destinations().by_place(client)).get(named.place, named)
+    files = {"key_file": Path(declared.key_file), "s3_credentials": Path(declared.s3_credentials)}
+    return {name: file for name, file in files.items() if file.is_file()}
 
 
 def _is_unconfigured(settings: Settings, place: str) -> bool:
@@ -159,7 +166,9 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
         "include": Lazy("plasmacloud.cli.backup.coverage:include", "Undo an exclusion."),
-        "job": Lazy("plasmacloud.cli.backup.job:job", "Manage daily backups of selected VMs."),
+        "job": Lazy("plasmacloud.cli.backup.job:job", "Manage scheduled backups of selected VMs."),
+        "catalog": Lazy("plasmacloud.cli.backup.catalog:catalog", "List the sources that have backups."),
+        "destination": Lazy("plasmacloud.cli.backup.catalog:destination", "Manage the cluster's destinations."),
         "verify": Lazy("plasmacloud.cli.backup.verify:verify", "Read back stored backups, and record any damage."),
         "prune": Lazy("plasmacloud.cli.backup.prune:prune", "Delete expired backups without taking one."),
         "restore": Lazy("plasmacloud.cli.backup.restore:restore", "Restore a backup into a new store."),
@@ -199,20 +208,23 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
 
     Everything that is not excluded is backed up, unless you select sources. The store is always included. Without any
-    --keep option, the rules that PLACE remembers apply. If PLACE is the destination of this machine's schedule, the
-    schedule's key and credentials are the defaults.
+    --keep option, the rules that PLACE remembers apply. If PLACE is one of the cluster's destinations, this
+    machine's copies of its key and credentials are the defaults.
 
     Exit code 7 means that PLACE is not writable or that a backup could not be restored.
     """
-    for name, file in _scheduled_secrets(_machine_config(settings, given["machine_config"]), place).items():
+    from msgspec.structs import replace
+
+    secrets = _scheduled_secrets(_machine_config(settings, given["machine_config"]), place)
+    if not secrets and settings.own_cluster:
+        secrets = settings.run(lambda client: _inherited_secrets(client, place))
+    for name, file in secrets.items():
         given[name] = given[name] or file
     progress, taken = Progress(), dict[str, dict[str, Any]]()
-    schedule = _schedule(
-        settings,
-        place,
-        given,
+    machine, selected, destination = _read_table(settings, place, given, errors.say)
+    schedule = replace(
+        machine.schedule(selected, destination),
         trial=not no_trial,
-        notice=errors.say,
         progress=lambda source, read: progress(source.below, read),
     )
 
@@ -242,26 +254,25 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
 def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log_format: str, **given: Any) -> None:
     """Take backups on a schedule and run backup jobs, in the foreground. Logs go to stderr.
 
-    Run it on several machines, with separate destinations or a shared one. With a shared destination, the first machine
-    to find a backup due takes it. `plasma doctor` warns when the latest backup is too old.
+    The destinations and the schedule become the cluster's, and machines without their own follow them. The first
+    machine to find a backup due takes it. `plasma doctor` warns when the latest backup is too old.
     """
     from plasmacloud.base.logging import configure_logging, get_logger
     from plasmacloud.base.signals import stop_on_signals
-    from plasmacloud.base.tasks import run_until_first_ends
-    from plasmacloud.operations.backup.destinations import open_destination
+    from plasmacloud.operations.backup.catalog.registry import Destination
+    from plasmacloud.operations.backup.jobs.machine_table import MachineTable
     from plasmacloud.operations.backup.jobs.runner import JobRunner
 
     configure_logging(log_level, log_format)
-    schedule = _schedule(settings, place, given, every_s=every_s, notice=functools.cache(get_logger("backup").warning))
-    destinations = {} if _is_unconfigured(settings, place) else {"": schedule.place}
+    machine, selected, to = _read_table(settings, place, given, functools.cache(get_logger("backup").warning), every_s)
+    schedule, declared = machine.schedule(selected, to), [] if _is_unconfigured(settings, place) else [to]
     for name, _, where in (each.partition("=") for each in given["destinations"]):
         if not name or not where:
             raise click.UsageError("--destination must have the form NAME=PLACE")
-        destinations[name] = functools.partial(open_destination, where, given["s3_credentials"])
+        declared.append(Destination.of(name, where, given["key_file"], given["s3_credentials"]))
 
     async def work(client: "Client") -> None:
-        jobs = JobRunner(client, schedule, destinations)
-        task = asyncio.create_task(run_until_first_ends(schedule.run(client), jobs.run()))
+        task = asyncio.create_task(JobRunner(client, schedule, {}, MachineTable(machine, selected, to, declared)).run())
         stop_on_signals(task.cancel, log=get_logger("backup"))
         await asyncio.wait([task])
         if not task.cancelled():

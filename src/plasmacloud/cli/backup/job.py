@@ -1,10 +1,13 @@
 """`plasma backup job`: list, change and run the backup jobs that are stored in the cluster."""
 
 import time
+from datetime import datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import click
 
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -13,7 +16,7 @@ from plasmacloud.cli.vm.progress import safe
 
 @click.group(cls=LazyGroup, epilog=examples("plasma backup job put nightly --at 02:30", "plasma backup job list"))
 def job() -> None:
-    """Manage daily backups of selected VMs. These commands need a login or a cluster machine."""
+    """Manage scheduled backups of selected VMs. These commands need a login or a cluster machine."""
 
 
 @job.command("list", epilog=examples("plasma backup job list -o yaml"))
@@ -31,7 +34,7 @@ def list_jobs(settings: CloudSettings) -> None:
     rows = [
         [
             each.name,
-            f"{each.settings.at} UTC",
+            safe(each.when),
             safe(", ".join(each.settings.projects)) or "all",
             safe(", ".join(each.settings.tags)) or "any",
             safe(each.settings.destination) or "default",
@@ -39,25 +42,37 @@ def list_jobs(settings: CloudSettings) -> None:
         ]
         for each in msgspec.convert(jobs, list[BackupJob])
     ]
-    table(["JOB", "DAILY AT", "PROJECTS", "TAGS", "DESTINATION", "STATE"], rows)
+    table(["JOB", "SCHEDULE", "PROJECTS", "TAGS", "DESTINATION", "STATE"], rows)
 
 
 @job.command(epilog=examples("plasma backup job put shop --at 02:30 --in-project shop --exclude-disk scratch"))
 @click.argument("name", metavar="JOB")
-@click.option("--at", required=True, metavar="HH:MM", help="The time of day, in UTC.")
+@click.option("--at", required=True, metavar="SCHEDULE", help="Such as 02:30, hourly, 'mon..fri 21:00' or monthly.")
+@click.option("--time-zone", metavar="NAME", help="The schedule's time zone, such as Europe/Berlin.  [default: UTC]")
 @click.option("--in-project", "projects", multiple=True, metavar="NAME", help="Select only VMs of these projects.")
 @click.option("--tag", "tags", multiple=True, help="Select only VMs that have any of these tags.")
 @click.option("--exclude-disk", "exclude_disks", multiple=True, metavar="[VM/]DISK", help="Leave out this disk's data.")
+@click.option("--destination", default="", metavar="NAME", help="One of the cluster's destinations.  [default: `to`]")
 @click.option(
-    "--destination", default="", metavar="NAME", help="A destination of the backup role.  [default: its `to`]"
+    "--keep",
+    type=click.IntRange(min=1),
+    default=14,
+    show_default=True,
+    help="Keep this many latest backups, and the last one of as many days.",
 )
-@click.option("--keep", type=click.IntRange(min=1), default=14, show_default=True, help="Daily backups to keep.")
 @click.option("--keep-weekly", type=click.IntRange(min=0), default=0, help="Weekly backups to keep.")
 @click.option("--keep-monthly", type=click.IntRange(min=0), default=0, help="Monthly backups to keep.")
 @cloud_command
 def put(settings: CloudSettings, name: str, **fields: Any) -> None:
     """Create JOB, or replace all of its settings. Options that you omit return to their defaults."""
-    _show(settings, _call(settings, "PUT", name, body=fields), f"{name} runs daily at {fields['at']} UTC")
+    saved = _call(settings, "PUT", name, body={field: value for field, value in fields.items() if value is not None})
+    for warning in saved.get("warnings", ()):
+        errors.say(f"warning: {warning}")
+    zone = fields["time_zone"] or "UTC"
+    sentence = f"{name} has the schedule {fields['at']} {zone}"
+    if "next_ns" in saved:
+        sentence += f"; its next run is on {datetime.fromtimestamp(saved['next_ns'] / 1e9, ZoneInfo(zone)):%a %F %R %Z}"
+    _show(settings, saved, sentence)
 
 
 @job.command(epilog=examples("plasma backup job run nightly"))

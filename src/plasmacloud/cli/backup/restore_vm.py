@@ -2,23 +2,21 @@
 
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, Progress
-from plasmacloud.cli.backup.restore import find_backup
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, Progress, open_place
+from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.operations.backup.records import Backup
-
-_FIRST_START_S = 120.0
+    from plasmacloud.operations.backup.services.restore_plan import RestorePlan, RestoreRequest
 
 
 _ALLOW_DAMAGED = click.option(
@@ -47,6 +45,8 @@ class _LostRanges:
 @click.option(
     "--in-place", is_flag=True, help="Overwrite the disks of the existing, stopped VM, and keep its settings."
 )
+@click.option("--disk", default="", help="With --in-place: overwrite only this disk.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
 @_ALLOW_DAMAGED
 @KEY
@@ -62,9 +62,8 @@ def restore_vm(
     pool: str | None,
     start: bool,
     in_place: bool,
-    yes: bool,
-    allow_damaged: bool,
-    **files: Path | None,
+    disk: str,
+    **options: Any,
 ) -> int:
     """Restore BACKUP, or the newest verified backup, as a new VM. Only --in-place overwrites a VM.
 
@@ -72,42 +71,14 @@ def restore_vm(
     also keeps its MAC addresses, and its IP address if that is still free. It stays in its project, unless --as names
     another as NAME@PROJECT.
     """
-    from plasmacloud.common.authorization.projects import project_of, qualify
-    from plasmacloud.operations.backup.reading import open_chunks
-    from plasmacloud.operations.backup.services.disk_restore import restore_in_place
-    from plasmacloud.operations.backup.services.old_formats import restore_images_of
-    from plasmacloud.operations.backup.services.vm_restore import VmRestore, finish_restore
-    from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
-    from plasmacloud.vmc.service.vms import check_name
+    from plasmacloud.operations.backup.services.restore_plan import RestoreRequest
 
     if in_place and (new_name or pool):
         raise click.UsageError("--in-place cannot be combined with --as or --pool")
-    _, chosen, _ = found = find_backup(settings, place, f"vms/{check_name(vm)}", name, damaged=allow_damaged, **files)
-    wanted = check_name(qualify(new_name or "", project_of(vm)) or vm)
-    progress, lost = functools.partial(Progress(), wanted), _LostRanges()
-    if in_place and not yes:
-        confirm(f"Everything written to {vm} since {chosen.name} will be lost. Continue?")
-
-    async def overwrite(client: "Client") -> None:
-        async with open_chunks(*found, f"vms/{vm}") as reader:
-            upload = VolumeUpload(client, reader, settings.tls, progress, lost if allow_damaged else None)
-            await restore_in_place(upload, vm, errors.say, start=start)
-        click.echo(f"restored the disks of {vm} from {chosen.name}")
-
-    async def create(client: "Client") -> None:
-        if "@" not in (new_name or ""):
-            await _check_project(client, chosen, vm)
-        errors.say(f"reading {chosen.name}")
-        job = VmRestore(client, settings.tls, errors.say, progress, pool=pool, lost=lost if allow_damaged else None)
-        spec = await job.run(*found, vm, wanted, start=start)
-        next_step = "" if start else f"; start it with: plasma vm start {wanted}"
-        click.echo(f"restored {wanted} from {chosen.name}{next_step}")
-        if not await finish_restore(client, spec, settings.tls, _FIRST_START_S) and restore_images_of(spec):
-            commands = "; ".join(f"plasma image delete {image}" for image in restore_images_of(spec))
-            errors.say(f"after the VM's first start, remove its temporary images with: {commands}")
-
-    settings.run(overwrite if in_place else create)
-    return lost.exit_code
+    if disk and not in_place:
+        raise click.UsageError("--disk needs --in-place; to add a copy of a disk, use attach-disk")
+    request = RestoreRequest(name=new_name or "", pool=pool or "", start=start, in_place=in_place, disk=disk)
+    return _restore(settings, place, vm, name, request, **options)
 
 
 @click.command(epilog=examples("plasma backup attach-disk /mnt/nas/plasma db1 --disk data --to rescue"))
@@ -130,27 +101,53 @@ def attach_disk(
     disk: str,
     target: str,
     disk_name: str,
-    allow_damaged: bool,
-    **files: Path | None,
+    **options: Any,
 ) -> int:
     """Add a copy of one disk of BACKUP, or of the newest verified backup, to a VM, to fetch single files from it."""
-    from plasmacloud.operations.backup.reading import open_chunks
-    from plasmacloud.operations.backup.services import disk_restore
-    from plasmacloud.operations.backup.services.volume_upload import VolumeUpload
-    from plasmacloud.vmc.service.vms import check_name
+    from plasmacloud.common.authorization.projects import project_of, relative_name
+    from plasmacloud.operations.backup.services.restore_plan import RestoreRequest
 
-    _, chosen, _ = found = find_backup(settings, place, f"vms/{check_name(vm)}", name, damaged=allow_damaged, **files)
-    progress, lost = functools.partial(Progress(), target), _LostRanges()
+    request = RestoreRequest(name=relative_name(target, project_of(vm)), disk=disk or "root", disk_name=disk_name)
+    return _restore(settings, place, vm, name, request, **options)
 
-    async def work(client: "Client") -> None:
-        await _check_project(client, chosen, vm)
-        async with open_chunks(*found, f"vms/{vm}") as reader:
-            upload = VolumeUpload(client, reader, settings.tls, progress, lost if allow_damaged else None)
-            await disk_restore.attach_disk(upload, disk, target, disk_name, errors.say)
 
-    settings.run(work)
-    click.echo(f"added the disk {disk_name} to {target} from {chosen.name}")
-    errors.say(f"it is ready when `plasma vm disk list {target}` shows it as attached")
+def _restore(
+    settings: Settings,
+    place: str,
+    vm: str,
+    name: str | None,
+    request: "RestoreRequest",
+    *,
+    allow_damaged: bool,
+    yes: bool = False,
+    dry_run: bool = False,
+    **files: Path | None,
+) -> int:
+    import msgspec
+
+    from plasmacloud.operations.backup.catalog.registry import Destination
+    from plasmacloud.operations.backup.catalog.vm_backups import find_backups_at
+    from plasmacloud.operations.backup.services.restore_operation import Restore
+    from plasmacloud.operations.backup.services.restore_plan import LATEST
+
+    home, lost = open_place(settings, place, files["s3_credentials"]), _LostRanges()
+
+    async def prepare(client: "Client") -> "tuple[Restore, RestorePlan]":
+        history = await find_backups_at(client, home, Destination.of(place, place, **files), vm)
+        restore = Restore(history, name or LATEST, request, lost if allow_damaged else None)
+        if request.mode == "new-disk" or (request.mode == "new-vm" and "@" not in request.name):
+            await _check_project(client, restore.chosen.backup, vm)
+        return restore, await restore.plan()
+
+    restore, planned = settings.run(prepare)
+    show_plan(plan := msgspec.to_builtins(planned), settings.output, dry_run=dry_run)
+    if dry_run:
+        return ExitCode.OK
+    if request.in_place and not yes:
+        confirm_overwrite(plan)
+    progress = functools.partial(Progress(), planned.target)
+    images = settings.run(lambda client: restore.run(client, settings.tls, errors.say, progress))
+    show_result(plan, images, started=request.start)
     return lost.exit_code
 
 

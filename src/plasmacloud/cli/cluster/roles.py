@@ -42,7 +42,7 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
     if not machine.endpoints:
         own = given.get("store", {}).get("listen-client") or address_of(machine, STORE_PORT)
         machine = msgspec.structs.replace(machine, endpoints=(own,))
-    if "key-file" in given.get("backup", {}):
+    if "backup" in given:
         given = {**given, "backup": {"machine-config": str(file.absolute()), **given["backup"]}}
     if "to" in given.get("backup", {}):  # Users back up and restore their VMs in the destination of the schedule.
         shared = {

@@ -1,12 +1,14 @@
-"""`plasma vm backup`: list, take and restore the backups of one VM, in the destination that the API servers have."""
+"""`plasma vm backup`: list, take and restore the backups of one VM, at the cluster's destinations."""
 
 import time
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlencode
 
 import click
 
 from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
@@ -32,7 +34,7 @@ def backup() -> None:
 @_vm_argument
 @project_command("vm")
 def list_backups(settings: CloudSettings, vm: str) -> None:
-    """List a VM's backups, newest first. The VM need not exist any more."""
+    """List a VM's backups at all destinations and under its former names, newest first. It may be deleted."""
     found = _call(settings, "GET", vm)
     if settings.output != "table":
         emit(found, settings.output)
@@ -43,10 +45,12 @@ def list_backups(settings: CloudSettings, vm: str) -> None:
             f"{datetime.fromtimestamp(each['taken_ns'] / 1e9).astimezone():%Y-%m-%d %H:%M:%S}",
             format_size(each["size_bytes"]),
             _verification(each),
+            safe(each.get("destination", "default")),
+            safe(_contents(each)),
         ]
         for each in found
     ]
-    table(["BACKUP", "TAKEN", "SIZE", "TEST RESTORE"], rows)
+    table(["BACKUP", "TAKEN", "SIZE", "TEST RESTORE", "DESTINATION", "DISKS"], rows)
 
 
 @backup.command(epilog=examples("plasma vm backup create web1"))
@@ -71,32 +75,64 @@ def create(settings: CloudSettings, vm: str) -> int:
     return ExitCode.OK if made["verified"] else ExitCode.STORAGE
 
 
-@backup.command(epilog=examples("plasma vm backup restore web1 vm-20261223T060000Z --as web1-of-monday --start"))
+@backup.command(
+    epilog=examples(
+        "plasma vm backup restore web1 vm-20261223T060000Z --as web1-of-monday --start",
+        "plasma vm backup restore web1 --in-place --dry-run",
+        "plasma vm backup restore db1 --disk data --as rescue   # add a copy of one disk to the VM rescue",
+    )
+)
 @_vm_argument
-@click.argument("name", metavar="BACKUP")
-@click.option("--as", "new_name", default="", metavar="NAME", help="Name of the new VM.  [default: the original name]")
+@click.argument("name", default="latest", metavar="[BACKUP]")
+@click.option(
+    "--as", "new_name", default="", metavar="NAME", help="The new VM, or the VM that gets --disk.  [default: VM]"
+)
 @click.option("--pool", default="", help="Pool for the new VM's disks.  [default: the original pool]")
 @click.option("--start", is_flag=True, help="Start the VM after restoring it.")
+@click.option("--in-place", is_flag=True, help="Overwrite the disks of the stopped VM, and keep its settings.")
+@click.option("--disk", default="", help="Restore only this disk: in place, or else as the further disk `restored`.")
+@click.option("--destination", default="", metavar="NAME", help="Use only the backups at this destination.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan.")
+@click.option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
 @project_command("vm")
-def restore(settings: CloudSettings, vm: str, name: str, new_name: str, pool: str, start: bool) -> None:
-    """Restore BACKUP as a new VM in the same project. An existing VM is never overwritten."""
-    made = _call(settings, "POST", vm, name, "restore", body={"name": new_name, "pool": pool, "start": start})
+def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run: bool, yes: bool, **given: Any) -> None:
+    """Restore BACKUP, or the newest verified backup, as a new VM in the same project. Only --in-place overwrites."""
+    body = {field: value for field, value in {"name": new_name, **given}.items() if value}
+    if dry_run or given["in_place"]:
+        query = {"target": new_name} | {key: body[key] for key in body.keys() & {"in_place", "disk", "destination"}}
+        plan = _call(settings, "GET", vm, name, "plan", query=f"?{urlencode(query)}")
+        show_plan(plan, settings.output, dry_run=dry_run)
+        if dry_run:
+            return
+        if not yes:
+            confirm_overwrite(plan)
+        name, body["destination"] = plan["backup"], plan["destination"]  # A newer one may appear meanwhile.
+    made = _call(settings, "POST", vm, name, "restore", body=body)
     if settings.output != "table":
         emit(made, settings.output)
         return
-    for remark in made["remarks"]:
+    # A server of release 0.4.0 returns no plan.
+    plan = made.get("plan") or {"mode": "new-vm", "target": made["name"], "backup": name, "summary": []}
+    for remark in [] if given["in_place"] else [*plan["summary"], *made["remarks"]]:
         errors.say(remark)
-    click.echo(f"restored {safe(made['name'])} from {name}")
-    if commands := "; ".join(f"plasma image delete {image}" for image in made["temporary_images"]):
-        errors.say(f"after the VM's first start, remove its temporary images with: {commands}")
+    show_result(plan, made["temporary_images"], started=given["start"])
 
 
-def _call(settings: CloudSettings, method: str, vm: str, *below: str, body: object = None) -> Any:
+def _contents(backup: dict[str, Any]) -> str:
+    parts = [", ".join(backup.get("disks") or ["not recorded"])]
+    if excluded := backup.get("excluded_disks"):
+        parts.append(f"without {', '.join(excluded)}")
+    if backup.get("of_earlier_vm"):
+        parts.append("of an earlier VM with this name")
+    return "; ".join(parts)
+
+
+def _call(settings: CloudSettings, method: str, vm: str, *below: str, body: object = None, query: str = "") -> Any:
     from plasmacloud.cli.common.cloud.api_connection import COPY_S
     from plasmacloud.iam.client.session import at
 
     async def work(api: "ApiConnection") -> object:
-        return await api.call(method, at("vms", vm, "backups", *below), object, body, within_s=COPY_S)
+        return await api.call(method, at("vms", vm, "backups", *below) + query, object, body, within_s=COPY_S)
 
     return settings.run_api(work, hint="run `plasma login` or pass --api; or use `plasma backup` with a destination")
 
@@ -105,7 +141,7 @@ def _verification(backup: dict[str, Any]) -> str:
     return (
         "verified"
         if backup["verified"]
-        else safe(f"failed: {backup['problem']}")
+        else safe(f"{'failed' if backup.get('available', True) else 'unavailable'}: {backup['problem']}")
         if backup["problem"]
         else "not verified"
     )

@@ -49,6 +49,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     done: str = ""
     then: str = ""
     secret: str = ""
+    preview: str = ""
     sources: dict[str, str] = {}
     """The API paths from which the choices of fields are loaded."""
 
@@ -81,6 +82,7 @@ def _plan(entry: Entry) -> Plan:
         done=entry.format(form.done),
         then=entry.url(form.then),
         secret=form.secret,
+        preview=re.sub(r"&\w+=(?=&|$)", "", entry.url(form.preview)),  # Empty parameters are left out.
         sources=sources,
     )
 

@@ -39,7 +39,7 @@ def backups_page(scene: PageContext) -> Page:
         at="/backups",
         said=said,
         top={
-            "verdict": components.heading("Backups", f"{said}. Restore lists all backups, including manual ones."),
+            "verdict": components.heading("Backups", f"{said}. A VM's page lists all its backups."),
             "jobs": _jobs(scene) if scene.sees_cluster else Markup(),
             "tools": el("div", paging.search_box(scene, "Search VMs"), restore, class_="tools"),
             "backups": paging.paged_table(
@@ -59,21 +59,33 @@ def _jobs(scene: PageContext) -> Markup:
     def row(job: BackupJob) -> list[Child]:
         settings, values = job.settings, {"job": job.name}
         for field in settings.__struct_fields__:
-            value = getattr(settings, field)
+            value = settings.zone if field == "time_zone" else getattr(settings, field)
             values[field] = "\n".join(value) if isinstance(value, tuple) else str(value)
         return [
             job.name,
-            f"{settings.at} UTC",
+            job.when,
+            settings.destination or "default",
             ", ".join(settings.projects) or "all",
             ", ".join(settings.tags) or "any",
+            ", ".join(settings.exclude_disks) or "none",
             components.moment(job.finished_ns, scene.snapshot.now_ns) if job.finished_ns else "never",
             job.describe(scene.snapshot.now_ns),
             actions(
                 button(scene, "backup job run", job=job.name),
-                button(scene, "backup job put", "Edit", **values),
-                button(scene, "backup job delete", job=job.name),
+                None if job.table else button(scene, "backup job put", "Edit", **values),
+                None if job.table else button(scene, "backup job delete", job=job.name),
             ),
         ]
 
-    head: list[Child] = ["job", "daily at", "projects", "tags", "last run", "state", components.ACTIONS]
+    head: list[Child] = [
+        "job",
+        "schedule",
+        "destination",
+        "projects",
+        "tags",
+        "excluded disks",
+        "last run",
+        "state",
+        components.ACTIONS,
+    ]
     return components.listing("Jobs", head, [row(job) for job in jobs_in(scene.view)], "There are no backup jobs.")

@@ -6,6 +6,7 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.task_pages import tasks_panel
+from plasmacloud.console.web.vm_backups_panel import backups_panel
 from plasmacloud.console.web.vm_devices import disks_panel, nics_panel, snapshots_panel
 from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Inventory, Vm
@@ -51,6 +52,7 @@ def vm_page(scene: PageContext, name: str) -> Page | None:
             "facts": _facts(vm, scene.snapshot.inventory),
             "actions": _actions(scene, vm, state),
             **viewers.vm_parts(scene, vm),
+            "backups": backups_panel(scene, name),
             "history": tasks_panel(scene, "vm", name),
         },
         columns=(
@@ -126,8 +128,6 @@ def _actions(scene: PageContext, vm: Vm, state: str) -> Markup:
         *(button(scene, f"vm {verb}", name=vm.name) for verb in (*verbs, "set")),
         button(scene, "vm rename", vm=vm.name) if state == "stopped" else None,
         button(scene, "vm clone", vm=vm.name),
-        button(scene, "vm backup create", vm=vm.name),
-        button(scene, "vm backup restore", vm=vm.name),
         button(scene, "vm delete", name=vm.name),
     )
 

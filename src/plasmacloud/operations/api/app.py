@@ -8,6 +8,7 @@ from plasmacloud.common.audit.writer import Audit
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.operations.api.backup_catalog_routes import BackupCatalogRoutes
 from plasmacloud.operations.api.backup_job_routes import BackupJobRoutes
 from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
 from plasmacloud.operations.api.network_routes import TopologyToolRoutes
@@ -27,12 +28,13 @@ def make_app(
     *,
     backups: BackupTarget | None = None,
 ) -> IdentifiedRequests:
-    """Build the application. Without ``backups``, the backup routes refuse and say how to configure a destination."""
+    """Build the application. ``backups`` takes the place of the cluster's default backup destination."""
     routes: list[ControllerRouterHandler] = [
         *STATE_ROUTES,
         *STATUS_ROUTES,
         BackupRoutes,
         BackupJobRoutes,
+        BackupCatalogRoutes,
         TopologyToolRoutes,
     ]
     values = {"backups": Backups(backups)}

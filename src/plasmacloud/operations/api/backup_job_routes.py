@@ -1,8 +1,10 @@
 """The routes that list, change and run backup jobs."""
 
+import time
 from typing import Final
 
 from litestar import Controller, delete, get, post, put
+from msgspec.structs import asdict
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import needs
@@ -14,6 +16,13 @@ _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
 _CHANGE: Final = needs("cluster.change")
 
 
+class SavedJob(BackupJob, frozen=True, kw_only=True):
+    """A job with the time of its next run, and with warnings of settings that match nothing."""
+
+    next_ns: int
+    warnings: list[str]
+
+
 class BackupJobRoutes(Controller):
     """Routes for backup jobs, which belong to the cluster and not to a project."""
 
@@ -22,13 +31,15 @@ class BackupJobRoutes(Controller):
 
     @get("/", summary="List backup jobs", responses=refusals(STORE), opt=needs("cluster.read"))
     async def list_jobs(self, client: Client) -> list[BackupJob]:
-        """Return the jobs with the results of their last runs, sorted by name."""
+        """Return the jobs with the results of their last runs, sorted by name, and then the job `server.toml`."""
         return await store.list_jobs(client)
 
     @put("/{job:str}", status_code=200, summary="Create or change a backup job", responses=_REFUSALS, opt=_CHANGE)
-    async def put_job(self, job: str, data: JobSettings, client: Client) -> BackupJob:
-        """Replace all settings of the job. Its next run prunes by the new retention."""
-        return await store.put_job(client, job, data)
+    async def put_job(self, job: str, data: JobSettings, client: Client) -> SavedJob:
+        """Replace all settings of the job, without starting it. Its next run prunes by the new retention."""
+        warnings = await store.find_warnings(client, data)
+        saved = await store.put_job(client, job, data)
+        return SavedJob(**asdict(saved), next_ns=data.calendar.next_ns(time.time_ns()), warnings=warnings)
 
     @post("/{job:str}/run", status_code=202, summary="Run a backup job now", responses=_REFUSALS, opt=_CHANGE)
     async def run_job(self, job: str, client: Client) -> BackupJob:

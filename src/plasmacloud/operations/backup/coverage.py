@@ -107,8 +107,13 @@ def find_uncovered(
         source
         for source, created_ns in sources.items()
         if source not in excluded and (new_since_ns is None or created_ns < new_since_ns)
-        if now_ns - last_verified_ns(source, created_ns, reports) > allowed_age_s(reports) * 10**9
+        if now_ns - last_verified_ns(source, created_ns, reports) > allowed_age_s(_covering(source, reports)) * 10**9
     ]
+
+
+def _covering(source: str, reports: Sequence[Report]) -> Sequence[Report]:
+    """Return the schedules that include a source, or else all. A monthly job's VMs are not late after two days."""
+    return [each for each in reports if each.every_s and source in each.others] or reports
 
 
 def name_sources(sources: Sequence[str]) -> str:

@@ -164,6 +164,7 @@ async def _save_chunks(
                 "keys": len(manifest.files),
                 "data_bytes": sum(file.size_bytes for file in manifest.files.values()),
                 "skipped": manifest.skipped,
+                "volumes": manifest.volumes,
                 "excluded": manifest.excluded,
                 "incomplete": manifest.incomplete,
                 "read_bytes": writer.read_bytes,

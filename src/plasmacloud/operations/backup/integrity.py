@@ -152,4 +152,4 @@ async def _check_chunks(place: BackupDestination, backup: Backup, reader: ChunkR
         await record_damage(blobs, damaged=reader.damaged.keys(), cleared=reader.intact)
         if await references.read_list(blobs, backup.name) is None and await blobs.read(f"{backup.name}.json"):
             await references.record(blobs, backup.name, reader.manifest)
-    return replace(backup, damaged_chunks=len(reader.damaged))
+    return replace(backup, damaged_chunks=len(reader.damaged), volumes=reader.manifest.volumes)

@@ -19,7 +19,7 @@ from plasmacloud.flaredb.operations import read_map, update_tenant
 from plasmacloud.lightningstor import records as objects
 from plasmacloud.operations.backup.coverage import unstarted_copies
 from plasmacloud.operations.backup.inventory import read_incarnations, read_names, read_sources
-from plasmacloud.operations.backup.records import EXCLUDED, FOLDERS, LOST, REPORTS, UNSEARCHED
+from plasmacloud.operations.backup.records import ACCESS, EXCLUDED, FOLDERS, LOST, REPORTS, UNSEARCHED
 from plasmacloud.operations.backup.restore import PointInTime
 from plasmacloud.operations.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
 from plasmacloud.vmc.model import records as vm_records
@@ -80,7 +80,7 @@ async def unmark_lost(client: Client, source: str) -> None:
 
 async def forget_directories(client: Client) -> None:
     """Remove the identities of pool and backup directories from a restored store, whose machines may be new ones."""
-    for prefix in (_VMC + "directories/", FOLDERS, REPORTS):
+    for prefix in (_VMC + "directories/", FOLDERS, REPORTS, ACCESS):
         await client.delete(prefix, prefix=True)
 
 

@@ -23,6 +23,8 @@ UNSEARCHED: Final = "/plasmacloud/backup/v1/unsearched/"
 """The key prefix of the kinds, such as ``vms``, that a recovery has yet to search for sources newer than the store."""
 FOLDERS: Final = "/plasmacloud/backup/v1/folders/"
 """The key prefix of the remembered identities of backup folders."""
+ACCESS: Final = "/plasmacloud/backup/v1/access/"
+"""The key prefix of the `MachineAccess` records; the machine name follows."""
 NAME: Final = re.compile(r"(store|vm|election|metrics|bucket|images|machine)-\d{8}T\d{6}Z")
 CHUNK_NAME: Final = re.compile(NAME.pattern + r"/\d+")
 BY_SCHEDULE: Final = "schedule"
@@ -83,6 +85,8 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
     """When a VM's project was created, which tells apart projects of one name. Releases up to 0.3.0 left this out."""
     restores_silent: bool = False
     """Whether this snapshot of the store has the record of `silence.marked_for_backup`."""
+    volumes: tuple[str, ...] = ()
+    """The volumes of a VM that it holds. A backup of a release up to 0.4.0 gets them when it is next read back."""
     excluded: tuple[str, ...] = ()
     """The disks that its job leaves out."""
     warning: str = ""
@@ -155,6 +159,18 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     defects: dict[str, Defects] = {}
     """The keys are source names, and the empty name is the store. Sources with nothing to list are omitted."""
     problem: str = ""
+
+
+class MachineAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """Why a machine cannot use each of the cluster's destinations, by place. An empty string means that it can.
+
+    ``declared`` is a digest of the settings that the machine has last given to the cluster.
+    """
+
+    machine: str
+    default_place: str = ""
+    problems: dict[str, str] = {}
+    declared: str = ""
 
 
 async def read_report(client: "Client", machine: str) -> Report | None:

@@ -1,6 +1,5 @@
-"""Periodic backups, and their reports to the store, from which status and doctor read the backups' age."""
+"""One run of a job or command over its sources, and its report to the store, from which status and doctor read."""
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -13,10 +12,10 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
-from plasmacloud.common.tasks.origin import SCHEDULE, set_origin
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
-from plasmacloud.control.silence import until_resumed
 from plasmacloud.operations.backup import scope
+from plasmacloud.operations.backup.catalog.index import note_listing
+from plasmacloud.operations.backup.catalog.registry import read_destinations
 from plasmacloud.operations.backup.creation import take_recorded_backup
 from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.encryption import SealBroken
@@ -44,8 +43,6 @@ from plasmacloud.operations.backup.reports import (
 from plasmacloud.operations.backup.retention import Retention, space_to_reserve
 from plasmacloud.operations.backup.sources import Source, StoreSource
 
-_AGAIN_S: Final = 600.0
-_LEAST_S: Final = 10.0
 _CLOCK_S: Final = 60.0
 _UNLISTED_S: Final = 2.0
 """A run is listed as a task only after this time, because most runs find that nothing is due."""
@@ -90,6 +87,7 @@ class _Run:
         self.began_ns = time.time_ns()
         self.position = ""
         self.cluster = ""
+        self.indexed_place = ""
         self.store_only = False
         self.incarnations: dict[str, Incarnation] = {}
         self.taken: set[str] = set()
@@ -145,6 +143,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     widen: bool = False
     job: JobRun | None = None
+    requested_ns: int = 0
+    """A source is also due if its last backup is older than this."""
     notice: Callable[[str], object] = lambda _text: None
     progress: Callable[[Source, int], None] = lambda _source, _read_bytes: None
 
@@ -152,19 +152,6 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     def series(self) -> str:
         """The `Backup.series` of its backups."""
         return self.job.series if self.job else BY_SCHEDULE if self.every_s else BY_COMMAND
-
-    async def run(self, client: Client) -> None:
-        """Take backups as they become due, until cancelled."""
-        set_origin(SCHEDULE)
-        while True:
-            try:
-                await until_resumed(client)
-                problems = await self.take_due(client, log_backup)
-            except PlasmaError as error:
-                problems = [error]
-            for problem in problems:
-                log.error("backup failed", reason=str(problem))
-            await asyncio.sleep(max(_LEAST_S, min(_AGAIN_S, self.every_s / 10)))
 
     async def take_due(self, client: Client, tell: Announce) -> list[PlasmaError]:
         """Take all due backups, continuing after failures. Return the errors, and report them to the store."""
@@ -202,6 +189,8 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run.store_only = await scope.stays_store_only(home, widen=self.widen) and self.automatic
             if run.store_only:
                 self.notice(scope.NOTICE)
+            if (place := str(self.place())) in {each.place for each in await read_destinations(client)}:
+                run.indexed_place = place
             run.incarnations = await read_incarnations(client, self.tls)
             await drop_inherited_exclusions(client, run.incarnations)
             subjects += await self.subjects(client)
@@ -226,13 +215,16 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
             run.taken.add(subject.below)
             run.task.log(f"{subject.below or 'store'}: took {newest.name}")
             await self._list(top, subject.below, run)
+            if run.indexed_place and subject.below:
+                await note_listing(client, run.indexed_place, subject.below, await top.below(subject.below).backups())
         if newest.failed:
             raise StorageError(f"{newest.name} failed its test restore: {newest.problem}")
         run.errors[subject.below] = ""
 
     def _is_due(self, own: Sequence[Backup]) -> bool:
         if self.job is None:
-            return not self.every_s or not due_in_s(own, self.every_s, time.time())
+            is_requested = all(each.taken_ns < self.requested_ns <= time.time_ns() for each in own)
+            return is_requested or not self.every_s or not due_in_s(own, self.every_s, time.time())
         taken = [each for each in own if each.series and self.job.due_ns <= each.taken_ns <= time.time_ns()]
         return not taken or taken[0].trial is None or bool(taken[0].trial.problem or taken[0].damaged_chunks)
 

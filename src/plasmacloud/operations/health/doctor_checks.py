@@ -13,7 +13,7 @@ from plasmacloud.cluster.openings import describe_openings
 from plasmacloud.cluster.records import MachineStatus
 from plasmacloud.operations.backup.coverage import Coverage, find_uncovered, name_sources
 from plasmacloud.operations.backup.jobs.model import REPORTER
-from plasmacloud.operations.backup.records import Report
+from plasmacloud.operations.backup.records import MachineAccess, Report
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.service.protection import join_names
@@ -53,6 +53,7 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     space: Mapping[str, Space] = {}
     pools: tuple[DiskServer, ...] = ()
     backups: tuple[Report, ...] = ()
+    backup_access: tuple[MachineAccess, ...] = ()
     sources: Mapping[str, int] = {}
     coverage: Coverage = Coverage()
     shut_down: bool = False
@@ -66,6 +67,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
     return [
         *_of_access(facts),
         *_of_backups(facts),
+        *_of_backup_access(facts),
         *_of_coverage(facts),
         *_of_space(facts),
         *_of_machines(facts),
@@ -130,6 +132,34 @@ def _of_backups(facts: DoctorInputs) -> Iterator[Advice]:
             job = report.machine.partition(REPORTER)[2]
             command = f"plasma backup job run {job}" if job else f"plasma backup run {report.folder}"
             yield Advice(subject=report.machine, says=says, command=command, runbook="backup-failed")
+
+
+def _of_backup_access(facts: DoctorInputs) -> Iterator[Advice]:
+    roles = {machine.name: {role.name for role in machine.roles} for machine in facts.machines}
+    reports = [each for each in facts.backup_access if "backup" in roles.get(each.machine, {"backup"})]
+    command = "plasma backup destination list"
+    for report in reports:
+        for place, problem in report.problems.items():
+            if problem:
+                has_other = place != report.default_place and any(each.problems.get(place) == "" for each in reports)
+                says = f"cannot use the backup destination {place}: {problem}"
+                yield Advice(
+                    subject=report.machine,
+                    says=says,
+                    command=command,
+                    runbook="backup-destination-unusable",
+                    optional=has_other,
+                )
+    unchecked = [name for name, own in roles.items() if "backup" not in own and own & {"api", "console"}]
+    if unchecked and any(each.problems for each in reports):
+        says = "may lack the backup mount or key that the API needs: add an empty [backup] table, which checks them"
+        yield Advice(
+            subject=name_sources(unchecked),
+            says=says,
+            command=command,
+            runbook="backup-destination-unusable",
+            optional=True,
+        )
 
 
 def _of_coverage(facts: DoctorInputs) -> Iterator[Advice]:

@@ -17,7 +17,7 @@ from plasmacloud.common.s3_protocol.key_scopes import keys_of_unknown_origin
 from plasmacloud.control.cluster_level import read_status
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.inventory import read_coverage, read_sources
-from plasmacloud.operations.backup.records import REPORTS, Report
+from plasmacloud.operations.backup.records import ACCESS, REPORTS, MachineAccess, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
 from plasmacloud.vmc.model.migration_settings import lacks_host_stop
 from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord
@@ -47,6 +47,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         space=await _space(client),
         pools=await _read(client, SERVERS, DiskServer),
         backups=await _read(client, REPORTS, Report),
+        backup_access=await _read(client, ACCESS, MachineAccess),
         sources=await read_sources(client, tls),
         coverage=await read_coverage(client),
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),

@@ -3,11 +3,11 @@
 from plasmacloud.client import Client, Txn
 from plasmacloud.client.ops import delete
 from plasmacloud.operations.backup.jobs.store import DESTINATIONS
-from plasmacloud.operations.backup.records import FOLDERS, REPORTS
+from plasmacloud.operations.backup.records import ACCESS, FOLDERS, REPORTS
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 
 
 async def forget_directories_of(client: Client, machine: str) -> None:
     """Let a new machine of this name start with empty directories, which would otherwise count as unmounted disks."""
     identities = (delete(f"{prefix}{machine}:", prefix=True) for prefix in (DIRECTORIES, FOLDERS))
-    await client.txn(Txn().then(*identities, delete(REPORTS + machine), delete(DESTINATIONS + machine)))
+    await client.txn(Txn().then(*identities, *(delete(each + machine) for each in (REPORTS, DESTINATIONS, ACCESS))))

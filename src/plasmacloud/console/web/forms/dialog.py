@@ -32,6 +32,8 @@ def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:
         el("details", el("summary", "More settings"), el("div", advanced, class_="fields"), open=opened)
         if advanced
         else None,
+        el("ul", id="preview", aria_label="Plan", aria_live="polite") if form.preview else None,
+        [_overwrite_guard(form, each) for each in form.fields if form.preview and each.destructive],
         _retype(entry.values[form.retype]) if form.retype else None,
         el("div", el("small", "Equivalent command"), el("code", entry.command(), id="equivalent"), class_="equivalent"),
         el("progress", aria_label="Upload progress", hidden=True),
@@ -91,6 +93,11 @@ def _field(each: Field, entry: Entry, values: Values) -> Child:
             el("datalist", (el("option", value=it) for it in choices), id=f"{key}-list") if choices else None,
         ]
     return el("div", label, control, hint, class_="field whole" if wide else "field")
+
+
+def _overwrite_guard(form: Form, checkbox: Field) -> Markup:
+    warning = el("p", "The data that this overwrites is permanently lost.", class_="warning")
+    return el("div", warning, _retype(""), data_needed_by=checkbox.name, data_subject=form.fields[0].name)
 
 
 def _retype(name: str) -> Markup:

@@ -123,6 +123,8 @@ class Form:
     body: Callable[[dict[str, Any], "Entry"], object] | None = None
     """Builds the request's body from what the fields put into it, where that is not the body already."""
     headers: Mapping[str, str] = field(default_factory=dict)
+    preview: str = ""
+    """An API path whose ``summary`` says what the request would do. The dialog shows it as the values change."""
     then: str = ""
     """The page to open afterwards."""
     secret: str = ""

@@ -102,7 +102,9 @@ async function loadChoices(form) {
     const found = await send({ method: "GET", path }).catch((error) => { problem.textContent = error.message; return null; });
     if (path !== select.loaded) continue;
     if (found) problem.textContent = found.length ? "" : "There is nothing to choose from.";
-    select.replaceChildren(...(found ?? []).map((each) => new Option(each.verified === false ? `${each.name} (not verified)` : each.name, each.name)));
+    const labelOf = (each) => [each.name, each.verified === false && "(not verified)", each.excluded_disks?.length && `(without ${each.excluded_disks.join(", ")})`].filter(Boolean).join(" ");
+    const chosen = select.value;
+    select.replaceChildren(...(found ?? []).map((each) => new Option(labelOf(each), each.name, false, each.name === chosen)));
   }
 }
 
@@ -122,6 +124,19 @@ async function loadProject(form) { // Each project has its own images and networ
   }
 }
 
+function showEffect(form, { summary }) {
+  form.querySelector("#preview").replaceChildren(...summary.map((line) => Object.assign(document.createElement("li"), { textContent: line })));
+}
+
+function guardOverwrite(form) { // A form that destroys data only if a checkbox is ticked asks for the name only then.
+  const guard = form.querySelector("[data-needed-by]");
+  if (!guard) return;
+  const retype = guard.querySelector("input"), destroys = form.elements[guard.dataset.neededBy].checked;
+  guard.hidden = retype.disabled = !destroys;
+  guard.querySelector("b").textContent = retype.dataset.expected = form.elements[guard.dataset.subject].value;
+  form.querySelector("[type=submit]").className = destroys ? "danger" : "primary";
+}
+
 function showDialog(html) {
   dialog.innerHTML = html;
   const form = dialog.firstElementChild, problem = form.querySelector(".problem");
@@ -131,10 +146,14 @@ function showDialog(html) {
   const preview = async () => {
     const mine = ++asked, plan = await planOf(form, false).catch(() => null);
     if (plan && mine === asked) equivalent.textContent = plan.command;
+    if (!plan || !form.querySelector("#preview")) return;
+    const effect = plan.preview ? await send({ method: "GET", path: plan.preview }).catch((error) => ({ summary: [error.message] })) : { summary: [] };
+    if (mine === asked) showEffect(form, effect);
   };
   form.addEventListener("input", (event) => {
     const name = form.elements.name, file = event.target.files?.[0];
     if (file && name && !name.value) name.value = file.name.toLowerCase().replace(/(\.(img|iso|qcow2|raw|vmdk|vhdx?|vdi|ova|xz|gz|zst|bz2))+$/, "").replace(/[^a-z0-9_.-]+/g, "-");
+    guardOverwrite(form);
     checkRetyped();
     clearTimeout(timer);
     timer = setTimeout(preview, 150);
@@ -167,6 +186,7 @@ function showDialog(html) {
       [submit.disabled, meter.hidden, status.textContent, window.onbeforeunload] = [false, true, "", null];
     }
   });
+  guardOverwrite(form);
   dialog.showModal();
   if (form.querySelector("select[data-source]")) loadChoices(form).then(preview);
 }

@@ -5,6 +5,7 @@ const WIDGETS = {
   ".viewer > .screen": () => import("./screen.js"),
   ".graphs": () => import("./graphs.js"),
   ".buckets": () => import("./buckets.js"),
+  ".vm-backups": () => import("./vm_backups.js"),
   ".query": () => import("./query_box.js"),
 };
 const running = new Map(); // each element's AbortController, which stops its widget

@@ -71,6 +71,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return held > 2 * live + 4 * CHUNK_BYTES or extra_extents > _MOST_EXTENTS
 
     @property
+    def volumes(self) -> tuple[str, ...]:
+        """The value of `Backup.volumes`. The file names of other sources must stay encrypted."""
+        return tuple(self.files) if self.source.startswith("vms/") else ()
+
+    @property
     def incomplete(self) -> str:
         """A summary of `unreadable` without the files' names, which an encrypted backup must not reveal."""
         reasons = "; ".join(sorted(set(self.unreadable.values()))[:3])

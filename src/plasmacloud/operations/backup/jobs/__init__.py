@@ -1,1 +1,1 @@
-"""Backup jobs: daily backups of selected VMs, which are defined in the store and run by any machine."""
+"""Backup jobs: scheduled backups, which are defined in the store and run by any machine."""

@@ -13,10 +13,15 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, exists, mod_revision, put
 from plasmacloud.client.ops import Op
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, PROJECTS
 from plasmacloud.common.tasks.origin import SCHEDULE, Origin, current_origin
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.operations.backup.jobs.model import JOBS, REPORTER, BackupJob, JobSettings, jobs_in
+from plasmacloud.operations.backup.catalog.registry import read_destinations
+from plasmacloud.operations.backup.inventory import read_names
+from plasmacloud.operations.backup.jobs.model import JOBS, REPORTER, TABLE_JOB, BackupJob, JobSettings, jobs_in
 from plasmacloud.operations.backup.records import REPORTS
+from plasmacloud.vmc.service.vms import read_inventory
 
 DESTINATIONS: Final = "/plasmacloud/backup/v1/destinations/"
 """The key prefix of the names of the destinations that each machine offers to jobs; the machine's name follows."""
@@ -36,11 +41,17 @@ async def list_jobs(client: Client) -> list[BackupJob]:
 
 async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob:
     """Create a job, or replace its settings."""
+    _refuse_table_job(name)
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,62}", name):
         raise ConfigError(f"{name!r} is not a valid job name", hint="use up to 63 lower-case letters, digits and '-'")
     settings.check()
+    await require_settings(client, None, settings := settings.normalized())
     offers = await client.get(DESTINATIONS, prefix=True)
-    if not any(settings.destination in msgspec.json.decode(each.value, type=list[str]) for each in offers):
+    names = {offer for each in offers for offer in msgspec.json.decode(each.value, type=list[str])}
+    names.update(each.name for each in await read_destinations(client))
+    if settings.destination == "default" and "default" not in names:
+        settings = replace(settings, destination="")
+    if settings.destination not in names:
         raise ConfigError(
             f"no machine has the backup destination {settings.destination!r}"
             if settings.destination
@@ -48,7 +59,19 @@ async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob
             hint='set `to`, or destination = ["NAME=PLACE"], under [backup] in server.toml',
         )
     new = BackupJob(name=name, id=secrets.token_hex(8), settings=settings, created_ns=time.time_ns())
-    return await update_job(client, name, lambda job: replace(job, settings=settings), new)
+    return await update_job(client, name, lambda job: job.edited(settings, time.time_ns()), new)
+
+
+async def find_warnings(client: Client, settings: JobSettings) -> list[str]:
+    specs = [vm.spec for vm in (await read_inventory(client)).vms.values() if vm.spec is not None]
+    projects = {DEFAULT_PROJECT, *await read_names(client, PROJECTS), *(spec.project for spec in specs)}
+    return list(settings.warnings(projects, specs))
+
+
+def _refuse_table_job(name: str) -> None:
+    if name == TABLE_JOB:
+        hint = "edit the table and run `plasma server --reload`; the job ends with `plasma backup destination delete`"
+        raise ConfigError("this job is declared under [backup] in server.toml", hint=hint)
 
 
 async def request_run(client: Client, name: str) -> BackupJob:
@@ -66,6 +89,7 @@ async def origin_of_run(client: Client, job: BackupJob, due_ns: int) -> Origin:
 
 async def delete_job(client: Client, name: str) -> None:
     """Delete a job. Its backups stay."""
+    _refuse_table_job(name)
     txn = (
         Txn().when(exists(JOBS + name)).then(*(delete(each + name) for each in (JOBS, REPORTS + REPORTER, _REQUESTERS)))
     )

@@ -18,23 +18,27 @@ from plasmacloud.vmc.service.vm_devices import add_disk
 _STALLED_S: Final = 600.0
 
 
-async def restore_in_place(upload: VolumeUpload, vm: str, say: Callable[[str], None], *, start: bool) -> None:
-    """Overwrite a stopped VM's disks. They are not touched before all of the backup has been read and checked."""
+async def restore_in_place(
+    upload: VolumeUpload, vm: str, say: Callable[[str], None], *, start: bool, disk: str = ""
+) -> None:
+    """Overwrite a stopped VM's disks, or one. They are not touched before all their data has been read and checked."""
     client, saved = upload.client, SavedVm.of(upload.reader.manifest).spec
     spec, _ = await read_spec(client, vm)
     if spec.uuid != saved.uuid and spec.instance_id != (saved.instance_id or saved.uuid):
         raise ConfigError(f"the backup is of an earlier VM that was also named {vm}", hint="restore it with --as NAME")
     if spec.running:
         raise vm_service.VmRuns(f"{vm} has not been stopped", hint=f"run: plasma vm stop {vm}")
-    planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=upload.sizes)
+    volumes = [volume_named(upload.sizes, disk, "the backup")] if disk else list(upload.sizes)
+    sizes = {volume: upload.sizes[volume] for volume in volumes}
+    planned = Snapshot(id="", name="in the backup", uuid="", disk="", pool="", taker="", sizes=sizes)
     check_volumes(spec, planned, (await find_copies(client, spec))[1])
     async with recording(client, "restore", vm, uuid=spec.uuid) as task:
         upload.report_to(task)
-        task.result, say = "restored its disks in place", task.tee(say)
-        async with upload.as_snapshot_of(spec, {volume: volume for volume in upload.sizes}) as snapshot:
+        task.result, say = f"restored {f'the disk {disk}' if disk else 'its disks'} in place", task.tee(say)
+        async with upload.as_snapshot_of(spec, {volume: volume for volume in volumes}) as snapshot:
             requested = await request_rollback(client, vm, snapshot.name, upload.tls, start=start)
-        for disk in sorted(disks_of(spec).keys() - upload.sizes.keys()):
-            say(f"the disk {disk} is not in the backup, and keeps its data")
+        for kept in sorted(disks_of(spec).keys() - upload.sizes.keys()):
+            say(f"the disk {kept} is not in the backup, and keeps its data")
         await await_rollback(client, requested, _STALLED_S, say)
 
 

@@ -45,6 +45,7 @@ class VmRestore:
 
     A VM returns to the project that its new name states, within that project's limits unless ``exempt`` is set. While
     ``recovering`` from a disaster, it keeps its identity under any name, and its dependencies may be restored later.
+    ``known_as`` is a name that the VM got after its backup, under which it keeps its identity too.
     """
 
     def __init__(
@@ -58,7 +59,9 @@ class VmRestore:
         recovering: bool = False,
         exempt: bool = False,
         lost: Lost = None,
+        known_as: str = "",
     ) -> None:
+        self._known_as = known_as
         self._lost = lost
         self._exempt = exempt
         self._recovering = recovering
@@ -69,7 +72,9 @@ class VmRestore:
     ) -> VmSpec:
         """Restore the VM ``vm`` as ``name``. With ``start=None``, it runs if it ran then. Raises `PlasmaError`."""
         if name in (await vm_service.read_inventory(self._client)).vms:
-            raise ConfigError(f"VM {name} already exists", hint="delete it, or choose another name with --as NAME")
+            raise ConfigError(
+                f"VM {name} already exists", hint="restore it in place, or under another name with --as NAME"
+            )
         async with recording(self._client, "restore", name) as task:
             task.log(f"reading {backup.name}")
             task.result = f"restored from {backup.name}"
@@ -134,7 +139,9 @@ class VmRestore:
         spec = replace(spec.in_pool(self._pool or old.pool), after=after)
         if any(address_conflicts(spec, (vm.spec for vm in vms.values() if vm.spec))):
             spec = with_own_addresses(spec, self._say)
-        if (name != old.name and not self._recovering) or mac_address(old.uuid) in map(mac_address, taken):
+        if (name not in (old.name, self._known_as) and not self._recovering) or mac_address(old.uuid) in map(
+            mac_address, taken
+        ):
             if old.segment or old.devices.nics:
                 self._say(
                     f"{name} gets new MAC addresses; a guest that is configured for the old ones must be adjusted"

@@ -26,6 +26,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import Backup, NotApplicable, Storm
 
+_DESTINATION: Final = "/v1/backup-destinations/default"
 _JOB: Final = "/v1/backup-jobs/nightly"
 
 
@@ -73,11 +74,13 @@ async def restore_in_place(storm: Storm, step: Step) -> None:
     await ensure_stopped(storm, step)
     storm.capture(step.vm)
     storm.causes.moved.add(disk.uuid)
-    status, _ = await storm.plasma(
-        "backup", "restore-vm", storm.deployment.backups, step.vm, backup.name, "--in-place", "--yes"
-    )
-    disk.roll_back(backup.capture, acknowledged=not status)
-    backup.was_restored = not status
+    if step.pick(True, False):
+        request = f"POST /v1/vms/{step.vm}/backups/{backup.name}/restore"
+        backup.was_restored = (await change(storm, request, {"in_place": True})).is_complete
+    else:
+        command = "backup", "restore-vm", storm.deployment.backups, step.vm, backup.name, "--in-place", "--yes"
+        backup.was_restored = not (await storm.plasma(*command))[0]
+    disk.roll_back(backup.capture, acknowledged=backup.was_restored)
     await ensure_running(storm, step.vm)
 
 
@@ -104,6 +107,23 @@ async def run_backup_job(storm: Storm, step: Step) -> None:
     await define_job(storm, keep=100)
     await run_job(storm, [step.vm])
     await insist(storm, f"DELETE {_JOB}")
+
+
+@operation(
+    "DELETE /v1/backup-destinations/{destination}", "POST /v1/backup-destinations/{destination}/rescan", slow=True
+)
+async def rebuild_backup_catalog(storm: Storm, step: Step) -> None:
+    """Forget the destination. The machine that declares it must bring it back, and a scan must find its backups."""
+
+    async def missing() -> str:
+        await insist(storm, f"POST {_DESTINATION}/rescan")
+        sources = {each["source"] for each in await storm.get("/v1/backup-catalog")}
+        return "" if f"vms/{step.vm}" in sources else f"the catalogue lacks the backups of {step.vm}"
+
+    await back_up(storm, step)
+    await insist(storm, f"DELETE {_DESTINATION}")
+    await machines_return(storm)
+    storm.journal.check("healing/backup-catalog", await storm.persisting(missing, 3 * storm.deadline_s))
 
 
 async def define_job(storm: Storm, **settings: object) -> None:

@@ -1,0 +1,100 @@
+"""`plasma backup catalog` and `plasma backup destination`: what has backups, and where the cluster keeps them."""
+
+from datetime import datetime
+from typing import Any
+
+import click
+
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.confirmation import confirm
+from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.vm.progress import safe
+
+
+@click.command(epilog=examples("plasma backup catalog"))
+@cloud_command
+def catalog(settings: CloudSettings) -> None:
+    """List the sources that have backups at the cluster's destinations, including deleted VMs.
+
+    `plasma vm backup list` shows the backups of one VM.
+    """
+    sources = _call(settings, "GET", "backup-catalog")
+    if settings.output != "table":
+        emit(sources, settings.output)
+        return
+    rows = [
+        [
+            safe(each["source"]) + (" (deleted)" if each["deleted"] else ""),
+            each["backups"],
+            f"{datetime.fromtimestamp(each['newest_ns'] / 1e9).astimezone():%Y-%m-%d %H:%M:%S %Z}",
+            safe(", ".join(each["destinations"])),
+        ]
+        for each in sources
+    ]
+    table(["SOURCE", "BACKUPS", "NEWEST", "DESTINATIONS"], rows)
+
+
+@click.group(cls=LazyGroup, epilog=examples("plasma backup destination list"))
+def destination() -> None:
+    """Manage the cluster's destinations. To add one, declare it under [backup] in any machine's server.toml."""
+
+
+@destination.command("list", epilog=examples("plasma backup destination list"))
+@cloud_command
+def list_destinations(settings: CloudSettings) -> None:
+    """List the destinations, and the machines that can use them."""
+    destinations = _call(settings, "GET", "backup-destinations")
+    if settings.output != "table":
+        emit(destinations, settings.output)
+        return
+    rows = [
+        [
+            safe(each["name"]) + (" (superseded)" if each["superseded"] else ""),
+            safe(each["id"]),
+            safe(each["place"]),
+            "yes" if each["encrypted"] else "no",
+            safe(", ".join(name for name, problem in each["machines"].items() if not problem)) or "none",
+        ]
+        for each in destinations
+    ]
+    table(["NAME", "ID", "PLACE", "ENCRYPTED", "MACHINES"], rows)
+    for each in destinations:
+        for machine, problem in each["machines"].items():
+            if problem:
+                click.echo(safe(f"{machine} cannot use {each['name']}: {problem}"))
+
+
+@destination.command(epilog=examples("plasma backup destination rescan offsite"))
+@click.argument("name")
+@cloud_command
+def rescan(settings: CloudSettings, name: str) -> None:
+    """Rebuild the catalogue of the destination with this NAME or ID from its files. The cluster does this daily."""
+    result = _call(settings, "POST", "backup-destinations", name, "rescan")
+    if settings.output == "table":
+        click.echo(f"backups found at {name}: {result['backups']}")
+    else:
+        emit(result, settings.output)
+
+
+@destination.command(epilog=examples("plasma backup destination delete offsite"))
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@cloud_command
+def delete(settings: CloudSettings, name: str, yes: bool) -> None:
+    """Forget the destination with this NAME or ID. First remove it from every server.toml, or it will return."""
+    if not yes:
+        confirm(f"The cluster will no longer take or list backups at {name}. Continue?")
+    _call(settings, "DELETE", "backup-destinations", name)
+    if settings.output == "table":
+        click.echo(f"deleted the destination {name}; its files stay")
+    else:
+        emit({"name": name}, settings.output)
+
+
+def _call(settings: CloudSettings, method: str, *path: str) -> Any:
+    from plasmacloud.cli.common.cloud.api_connection import COPY_S
+    from plasmacloud.iam.client.session import at
+
+    hint = "run `plasma login` or pass --api"
+    return settings.run_api(lambda api: api.call(method, at(*path), object, None, within_s=COPY_S), hint=hint)

@@ -1,0 +1,40 @@
+"""What the commands that restore a VM print. A plan is a `RestorePlan` as JSON."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm
+from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.vm.progress import safe
+
+
+def show_plan(plan: Mapping[str, Any], output: str, *, dry_run: bool) -> None:
+    """Print a plan. It goes to stdout only if it is the command's result."""
+    if dry_run and output != "table":
+        emit(plan, output)
+        return
+    for line in plan["summary"]:
+        click.echo(safe(line), err=not dry_run)
+
+
+def confirm_overwrite(plan: Mapping[str, Any]) -> None:
+    confirm(safe(f"Everything written to the replaced disks since {plan['backup']} will be lost. Continue?"))
+
+
+def show_result(plan: Mapping[str, Any], temporary_images: Sequence[str], *, started: bool) -> None:
+    target, backup = safe(plan["target"]), safe(plan["backup"])
+    if plan["mode"] == "new-disk":
+        click.echo(f"added the disk {safe(plan['creates'][0])} to {target} from {backup}")
+        errors.say(f"it is ready when `plasma vm disk list {target}` shows it as attached")
+        return
+    if plan["mode"] == "in-place":
+        click.echo(f"restored the disks of {target} from {backup}")
+    else:
+        click.echo(
+            f"restored {target} from {backup}" + ("" if started else f"; start it with: plasma vm start {target}")
+        )
+    if commands := "; ".join(f"plasma image delete {image}" for image in temporary_images):
+        errors.say(f"after the VM's first start, remove its temporary images with: {commands}")

@@ -1,0 +1,42 @@
+// The table of a VM's backups. Its buttons open the restore form with that backup.
+
+import { bytes, call, element, table, utc, visible } from "./widgets.js";
+
+const FORM = "vm backup restore";
+
+function restoreButtons(backup) {
+  const button = (label, values) => {
+    const made = element("button", { type: "button", className: values.in_place ? "risky" : "" }, label);
+    made.dataset.form = FORM;
+    made.dataset.values = JSON.stringify({ vm: backup.vm, backup: backup.name, destination: backup.destination, ...values });
+    return made;
+  };
+  return element("div", { className: "acts" },
+    backup.of_earlier_vm ? null : button("In place", { in_place: "true" }),
+    button("As a copy", { name: `${backup.vm.split("@")[0]}-copy` }),
+    button("One disk", { disk: "root" }));
+}
+
+function cells(backup) {
+  const notes = [backup.disks?.join(", ") ?? "not recorded"];
+  if (backup.excluded_disks.length) notes.push(`without ${backup.excluded_disks.join(", ")}`);
+  if (backup.taken_as !== backup.vm) notes.push(`taken as ${backup.taken_as}`);
+  if (backup.of_earlier_vm) notes.push("of an earlier VM with this name");
+  const state = backup.verified ? "✓ verified" : `! ${backup.problem ?? "not verified"}`;
+  return [utc(new Date(backup.taken_ns / 1e6)), visible(backup.destination), visible(notes.join("; ")), bytes(backup.size_bytes),
+    element("span", { className: backup.verified ? "pass" : "warn" }, visible(state))];
+}
+
+export async function start(panel) {
+  const show = (content) => panel.querySelector(".rows").replaceChildren(content);
+  const say = (text) => show(element("p", { className: "soft" }, text));
+  const mayRestore = panel.querySelector(`[data-form="${FORM}"]`) !== null;
+  try {
+    const backups = await call(`/v1/vms/${encodeURIComponent(panel.dataset.vm)}/backups`);
+    if (!backups.length) return say("This VM has no backups.");
+    const heads = ["taken", "destination", "disks", "size", "test restore", ...mayRestore ? ["restore"] : []];
+    show(table("Backups", heads, backups.map((each) => [...cells(each), ...mayRestore ? [each.available ? restoreButtons(each) : ""] : []])));
+  } catch (error) {
+    say(`The backups cannot be listed: ${error.message}.`);
+  }
+}

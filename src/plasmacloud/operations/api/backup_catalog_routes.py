@@ -1,0 +1,62 @@
+"""The routes of the cluster's backup destinations and of their catalogue."""
+
+from typing import Final
+
+import msgspec
+from litestar import Controller, delete, get, post
+
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.http_api.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.operations.api.backup_routes import Backups
+from plasmacloud.operations.backup.catalog import administration
+from plasmacloud.operations.backup.catalog.administration import CatalogSource, DestinationStatus
+from plasmacloud.operations.backup.catalog.index import rescan
+from plasmacloud.operations.backup.catalog.registry import Destination, NoSuchDestination
+
+_REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
+_CHANGE: Final = needs("cluster.change")
+_ONE: Final = "/backup-destinations/{destination:str}"
+
+
+class ScanResult(msgspec.Struct, frozen=True):
+    """The number of backups that a scan has found, without those of the store."""
+
+    backups: int
+
+
+class BackupCatalogRoutes(Controller):
+    """Routes for destinations, which machines declare in their settings."""
+
+    path = "/v1"
+    tags = ["backups"]  # noqa: RUF012 - Litestar's convention
+
+    @get("/backup-catalog", summary="List the sources that have backups", responses=refusals(STORE), opt=_CHANGE)
+    async def list_sources(self, client: Client) -> list[CatalogSource]:
+        """Return the sources of all projects, including deleted ones."""
+        return await administration.list_sources(client)
+
+    @get(
+        "/backup-destinations", summary="List backup destinations", responses=refusals(STORE), opt=needs("cluster.read")
+    )
+    async def list_destinations(self, client: Client) -> list[DestinationStatus]:
+        """Return the destinations, with the machines that can and cannot use them."""
+        return await administration.list_destinations(client)
+
+    @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_CHANGE)
+    async def rescan_destination(self, destination: str, client: Client, backups: Backups) -> ScanResult:
+        """Rebuild its part of the catalogue from its files."""
+        stored = await _find(client, destination)
+        return ScanResult(await rescan(client, (await backups.by_place(client)).get(stored.place, stored)))
+
+    @delete(_ONE, summary="Forget a backup destination", responses=_REFUSALS, opt=_CHANGE)
+    async def delete_destination(self, destination: str, client: Client) -> None:
+        """Remove it from the catalogue. Its files stay, and it returns if a machine still declares it."""
+        await administration.delete_destination(client, await _find(client, destination))
+
+
+async def _find(client: Client, name: str) -> Destination:
+    try:
+        return await administration.find_destination(client, name)
+    except NoSuchDestination as error:
+        raise Problem(NOT_FOUND, str(error), hint=error.hint) from None

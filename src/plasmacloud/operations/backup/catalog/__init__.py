@@ -1,0 +1,1 @@
+"""Which backups exist: the cluster's destinations, an index of their folders, and the backups of one VM."""
