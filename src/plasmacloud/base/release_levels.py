@@ -20,6 +20,8 @@ PREVIOUS_LEVEL: Final = LEVEL - 1
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "on-host-stop": 5,
     "JobSettings.time_zone": 5,
+    "ceph-grants": 5,
+    "CephPool.shared_key": 5,
     "ec2-rule-editing": 5,
     "metrics-epochs": 5,
     "auto-repair": 5,

@@ -24,8 +24,8 @@ def definition(ceph, name="default", keyring=None):
 
 
 @contextlib.contextmanager
-def administrator(ceph):
-    with contextlib.closing(Ceph(definition(ceph), int(DEADLINE_S))) as connection:
+def administrator(ceph, name="default"):
+    with contextlib.closing(Ceph(definition(ceph, name), int(DEADLINE_S))) as connection:
         create_namespace(connection)
         yield connection
 

@@ -1,5 +1,10 @@
 """The pure parts of RBD pools: Ceph's files and reports, a primary's steps, and the controller's use of the pool."""
 
+import asyncio
+import base64
+import errno
+from unittest import mock
+
 import pytest
 from msgspec.structs import replace
 from vm_cluster import Cluster
@@ -7,10 +12,12 @@ from vm_cluster import Cluster
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
-from plasmacloud.vmc.storage.rbd.health import parse_health
+from plasmacloud.vmc.storage.rbd.guest_users import grant
+from plasmacloud.vmc.storage.rbd.health import parse_health, probe
 from plasmacloud.vmc.storage.rbd.steps import Action, DiskState, ServerView, claim, next_step
 from plasmacloud.vmc.storage.shared.ceph import fence
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdImage
+from plasmacloud.vmc.storage.shared.ceph.librados import CephError
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 
 KEY = "A" * 38 + "=="
@@ -78,6 +85,7 @@ def test_the_new_host_claims_a_disk_at_once_and_others_only_when_its_primary_sta
 def test_a_generation_opens_only_after_the_fence_and_the_rollback():
     assert step(generation=1, open_generation=1) is Action.ADVANCE
     assert step(revoked=("client",)) is Action.FENCE
+    assert step(promise=7) is Action.FENCE
     assert step(replace(VM, spec=replace(VM.spec, rollback="1:snapshot"))) is None
     assert step() is Action.OPEN
 
@@ -111,8 +119,8 @@ def test_a_guest_that_another_tool_has_blocklisted_is_told_to_reconnect():
 
 
 def test_a_stalled_guest_is_restarted_only_if_another_host_reaches_its_pool():
-    def reached_by(*hosts):
-        cluster.put(POOLS + "default", PoolRecord(name="default", address="rbd:vms", hosts=hosts))
+    def reached_by(*hosts, **state):
+        cluster.put(POOLS + "default", PoolRecord(name="default", address="rbd:vms", hosts=hosts, **state))
         cluster.settle(after_s=600)
         return cluster.owner("web").host, cluster.owner("web").generation
 
@@ -123,6 +131,7 @@ def test_a_stalled_guest_is_restarted_only_if_another_host_reaches_its_pool():
     assert reached_by("h3") == ("h2", 1)
     cluster.put(REPORTS + "web", replace(cluster.vm("web").report, stall=DISK_STALL))
     assert reached_by() == ("h2", 1)
+    assert reached_by("h3", stalls=True) == reached_by("h3", full=True) == ("h2", 1)
     assert reached_by("h3") == ("h3", 2)
 
 
@@ -141,3 +150,33 @@ def test_a_takeover_and_a_closed_generation_revoke_their_clients_and_keep_pendin
     taken, closed = fence.replace_primary(record, "b"), fence.close_generation(record)
     assert (taken.revoked, taken.writers, taken.guests) == (("pending", "server"), (), ("guest",))
     assert (closed.revoked, closed.guests, closed.open_generation) == (("pending", "guest"), (), 0)
+
+
+@pytest.mark.parametrize(("metadata_free", "expected"), [(5, 200), (0, 0)])
+def test_the_space_of_a_data_pool_counts_unless_the_metadata_pool_is_full(metadata_free, expected):
+    pools = [{"name": "vms", "stats": {"max_avail": metadata_free}}, {"name": "data", "stats": {"max_avail": 200}}]
+    assert parse_health({"status": "HEALTH_OK", "checks": {}}, {"pools": pools}, "vms", "data").free_bytes == expected
+
+
+def test_a_host_is_blamed_for_an_unavailable_object_only_if_ceph_reports_no_cause():
+    def health(unavailable, check):
+        def read(name):
+            if name.endswith(unavailable):
+                raise CephError(errno.ETIMEDOUT, "read")
+
+        output = {"status": "HEALTH_WARN", "checks": {check: {"muted": True}}, "pools": []}
+        return asyncio.run(probe(mock.Mock(read=read, command=mock.Mock(return_value=output))))
+
+    assert not health("none", "OSD_DOWN").stalls
+    assert health(".3", "OSD_DOWN").stalls
+    assert health("none", "PG_AVAILABILITY").stalls
+    for unavailable, check in ((".3", "MON_CLOCK_SKEW"), ("", "OSD_DOWN")):
+        with pytest.raises(CephError, match="Ceph does not respond"):
+            health(unavailable, check)
+
+
+@pytest.mark.parametrize(("header", "key_type"), [(b"\1\0", "aes"), (b"\2\0", "aes256k")])
+def test_the_key_of_a_guest_has_the_type_of_the_pools_key(header, key_type):
+    ceph = mock.Mock(config=mock.Mock(shared_key=False, key=base64.b64encode(header).decode()))
+    grant(ceph, "guest", "")
+    assert ceph.command.call_args.kwargs["key_type"] == key_type

@@ -2,6 +2,7 @@
 
 import signal
 
+import pytest
 from ceph_cluster import CephCluster
 from host_rig import ask_monitor
 from rbd_servers import administrator
@@ -9,7 +10,9 @@ from rbd_servers import administrator
 from plasmacloud.guests import ticker
 from plasmacloud.lab.targets.vmc.failovers import printed_ticks
 from plasmacloud.sandbox.process_tree import family, relations, send
-from plasmacloud.vmc.model.records import ALIVE, REPORTS, Report
+from plasmacloud.vmc.model.records import ALIVE, EXPORTS, REPORTS, Export, Report
+from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
+from support.store import ChainFire
 from support.wait import wait_until
 
 
@@ -38,4 +41,40 @@ def test_a_guest_whose_host_hangs_is_fenced_and_restarts_with_all_its_writes(cep
         log = ticker.read_log(cluster.read(0, ticker.DISK_BYTES))
         assert log.state.boot == 2
         assert not ticker.find_flaws(log, printed_ticks(console.read_bytes()))
+        assert ".g1: blocklisted" in cluster.plasma("vm", "show", "clock")
+
+
+@pytest.mark.release("scenarios")
+def test_a_guest_with_a_plain_key_outlasts_an_outage_of_the_store_and_then_migrates(ceph, tmp_path):
+    ceph.add_user("plain", mon="profile rbd", osd=f"profile rbd pool={ceph.pool}")
+    files = "--ceph-conf", ceph.config, "--keyring", ceph.directory / "ceph.client.plain.keyring"
+    (tmp_path / "store").mkdir()
+    with (
+        ChainFire(tmp_path / "store") as store,
+        administrator(ceph, "plain") as admin,
+        CephCluster(tmp_path, store, admin, lease="8s") as cluster,
+    ):
+        assert "every QEMU will get this key" in cluster.plasma(
+            "pool", "add", "plain", *files, "--ceph-pool", ceph.pool
+        )
+        cluster.plasma("vm", "launch", "ticker", "clock", "--pool", "plain")
+        cluster.wait_for_writes()
+        before, disk = cluster.record(REPORTS, Report), cluster.record(EXPORTS, Export).rbd.disk
+        (monitor,) = tmp_path.glob(f"{before.host}/vms/clock-*.qmp")
+        revision = read_record(admin, disk).revision
+
+        def has_outlasted_its_lease():
+            assert ask_monitor(str(monitor), "query-status")["status"] == "running", cluster.logs()
+            return read_record(admin, disk).promise > revision + 25  # Grants are renewed about once a second.
+
+        store.freeze(*store.nodes)
+        try:
+            wait_until(has_outlasted_its_lease, explain=cluster.logs)
+        finally:
+            store.thaw(*store.nodes)
+        wait_until(lambda: not read_record(admin, disk).promise, "the last grant expires", explain=cluster.logs)
+        cluster.wait_for_writes()
+        assert cluster.record(REPORTS, Report).pid == before.pid
+        cluster.plasma("vm", "migrate", "clock")
+        cluster.wait_for_writes()
         assert ".g1: blocklisted" in cluster.plasma("vm", "show", "clock")

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from rbd_servers import administrator, connect_as, definition
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.storage.rbd import guest_users
+from plasmacloud.vmc.model.grants import Instance
+from plasmacloud.vmc.storage.rbd import grants, guest_users
 from plasmacloud.vmc.storage.rbd.access_check import check_access
 from plasmacloud.vmc.storage.rbd.data import disk_cleanup
 from plasmacloud.vmc.storage.rbd.data.snapshots import group_of
@@ -231,12 +232,44 @@ def test_a_blocklist_entry_is_removed_only_a_day_after_its_process_has_exited(ad
 
 @pytest.mark.parametrize(
     ("caps", "missing"),
-    [("allow r, profile rbd", "auth get-or-create"), ("allow r, allow service auth rwx", "blocklist")],
+    [("allow r, profile rbd", "cannot create Ceph users"), ("allow r, allow service auth rwx", "blocklist")],
 )
 def test_the_access_check_names_a_missing_permission_and_cleans_up(ceph, admin, caps, missing):
     user = secrets.token_hex(4)
     admin.command("auth get-or-create", entity=f"client.{user}", caps=["mon", caps, "osd", "profile rbd"])
-    with pytest.raises(CephError, match=missing):
+    with pytest.raises((CephError, ConfigError), match=missing):
         check_access(replace(definition(ceph, "check"), user=user, key=guest_users.read_key(admin, user)), 1)
     assert "plasma.check" not in str(admin.command("auth ls"))
     assert not ceph.run("rbd", "ls", f"{ceph.pool}/plasma-check")
+
+
+def test_a_fence_ends_the_grants_and_waits_for_the_last_one(admin, pool, disk, monkeypatch):
+    async def scenario():
+        server, instance = grants.Grants(admin, 0, lambda _: disk.name), Instance("vm", "uuid", 1)
+        monkeypatch.setattr(grants, "PROMISE_S", 3600)
+        assert not await grants.Grants(admin, 7, lambda _: disk.name).grant(instance), "it reads another store"
+        assert await server.grant(instance)
+        with mock.patch.object(grants.asyncio, "sleep", side_effect=InterruptedError), pytest.raises(InterruptedError):
+            await fail_over(disk, 2)
+        assert not await server.grant(instance)
+        await disk.open(2)
+        assert not disk.record.open_generation
+        monkeypatch.setattr(grants, "PROMISE_S", 0)
+        await (await take_over(pool, disk.name)).open(2)
+        assert read_record(admin, disk.name).open_generation == 2
+
+    asyncio.run(scenario())
+
+
+def test_only_the_expiry_of_the_last_grant_removes_the_promise(admin, disk, monkeypatch):
+    async def scenario():
+        server, instance = grants.Grants(admin, 0, lambda _: disk.name), Instance("vm", "uuid", 1)
+        monkeypatch.setattr(grants, "PROMISE_S", 0)
+        assert await server.grant(instance)
+        first = read_record(admin, disk.name)
+        await asyncio.to_thread(wait_until, lambda: not read_record(admin, disk.name).promise)
+        late_expiry = await grants.expiry_of(first.promise)
+        assert await server.grant(instance)
+        assert update_record(admin, disk.name, late_expiry).promise > first.promise
+
+    asyncio.run(scenario())

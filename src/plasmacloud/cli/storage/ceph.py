@@ -59,6 +59,8 @@ def add(
     The Ceph user needs these capabilities:
       mon 'allow r, allow command "osd blocklist", allow service auth rwx'
       osd 'profile rbd pool=POOL'
+
+    A new pool also accepts mon 'profile rbd'. Every QEMU then gets that key, instead of a key for its own disks.
     """
     import msgspec
 

@@ -1,5 +1,6 @@
 """`plasma vm snapshot`: take, list, roll back to and delete snapshots."""
 
+import contextlib
 import time
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -7,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -135,11 +137,25 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
 def delete(settings: CloudSettings, vm: str, name: str) -> None:
     """Permanently delete a snapshot. The VM, its other snapshots and its clones are unaffected."""
 
-    settings.run(lambda cloud: cloud.delete_snapshot(vm, name))
+    from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
+
+    async def run(cloud: "Cloud") -> bool:
+        await cloud.delete_snapshot(vm, name)
+        with contextlib.suppress(PlasmaError, KeyError):  # The caller may have no permission to see the pool.
+            inventory = await cloud.inventory()
+            spec, owner = inventory.vms[vm].spec, inventory.vms[vm].owner
+            return bool(spec and owner and owner.host and inventory.pools[spec.pool].full)
+        return False
+
+    is_pending = settings.run(run)
     if settings.output != "table":
-        emit({"vm": vm, "name": name, "state": "deleted"}, settings.output)
-        return
-    click.echo(f"{vm}: deleted the snapshot {name}")
+        emit({"vm": vm, "name": name, "state": "deleted", **({"pending": True} if is_pending else {})}, settings.output)
+    elif is_pending:
+        click.echo(
+            f"{vm}: the deletion of the snapshot {name} is pending, because the pool is full; {FULL_POOL_REMEDY}"
+        )
+    else:
+        click.echo(f"{vm}: deleted the snapshot {name}")
 
 
 def _consistency(quiesced: bool) -> str:

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from plasmacloud.vmc.host.keeper.lease_guard import GuardTimes, HeldLease, LeaseGuard, has_time
-from plasmacloud.vmc.model.grants import GRANT_S, Instance, is_covered
+from plasmacloud.vmc.model.grants import GRANT_S, PROMISE_S, Instance, is_covered
 from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase
-from plasmacloud.vmc.storage.builtin.server.grant_ledger import PROMISE_S, GrantLedger, Known
+from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
 
 _VM: Final = "web"
 _OLD: Final = Instance(_VM, "u", 1)

@@ -13,7 +13,11 @@ def cut_off_vms(inventory: Inventory) -> dict[str, frozenset[str]]:
     reaches = {name: host.record.reaches for name, host in inventory.hosts.items() if host.ready and host.record}
     lost = {address for answers in reaches.values() for address, answered in answers.items() if not answered}
     others = {address: frozenset(host for host, answers in reaches.items() if answers.get(address)) for address in lost}
-    able = {name: frozenset(pool.hosts).intersection(reaches) for name, pool in inventory.pools.items() if pool.hosts}
+    able = {
+        name: frozenset(pool.hosts).intersection(reaches)
+        for name, pool in inventory.pools.items()
+        if pool.hosts and not (pool.stalls or pool.full)
+    }
     found = {}
     for vm in inventory.vms.values() if lost or able else ():
         owner, export = vm.owner, vm.current_export

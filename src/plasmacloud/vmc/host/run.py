@@ -118,7 +118,8 @@ def _build_keeper(initial: HandoverState, data_dir: DataDir, before: str, logs: 
         agent.adopt(initial.agent_pid)
     lease = LeaseHolder(config.name, initial.incarnation, before, config.store, config.lease_ttl_s, initial.lease)
     files = config.store.tls_files
-    grants = GrantHolder(PoolTls(TlsCredentials(files, data_dir.path / "keeper-tls") if is_complete(files) else None))
+    credentials = TlsCredentials(files, data_dir.path / "keeper-tls") if is_complete(files) else None
+    grants = GrantHolder(PoolTls(credentials), data_dir.socket_path)
     return Keeper(initial=initial, data_dir=data_dir, guard=guard, lease=lease, grants=grants, agent=agent, logs=logs)
 
 

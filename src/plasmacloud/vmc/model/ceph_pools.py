@@ -12,6 +12,13 @@ CEPH_CHECKS: Final = "/plasmacloud/vmc/ceph-checks/v1/"
 """The prefix of the keys ``ID/HOST``. Each has the problem that a host found with a candidate, or is empty."""
 CEPH_CANDIDATES: Final = CEPH_POOLS + "candidates/"
 """The prefix of the definitions that hosts only check, by a random ID and on the lease of the command that asks."""
+CANNOT_CREATE_USERS: Final = "the key cannot create Ceph users"
+"""The problem that a host reports for a plain ``profile rbd`` key, unless the candidate has `CephPool.shared_key`."""
+FULL_POOL_REMEDY: Final = (
+    "a guest that waits for space blocks the deletion of its snapshots, "
+    "so give the Ceph pool more space or run `plasma vm stop --force` for that VM"
+)
+"""librbd passes a deletion to the owner of the image's lock, which first waits for its own writes."""
 
 
 class CephPool(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,6 +32,7 @@ class CephPool(msgspec.Struct, frozen=True, kw_only=True):
     overcommit: float = DEFAULT_OVERCOMMIT
     image_port: int = 0  # where each host accepts image requests; 0 for any free port
     takeover: str = ""  # ``STORE-ID:NONCE`` lets that store take the namespace from another cluster, once
+    shared_key: bool = False  # guests use this key, and so are not confined to their own images
 
     def __repr__(self) -> str:
         return f"CephPool({self.name!r})"  # The key must not reach a log.

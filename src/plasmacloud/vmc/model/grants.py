@@ -16,6 +16,8 @@ The request is an option of the NBD handshake. It therefore uses the address and
 The keeper asks once a lease renewal is overdue, because it cannot tell whether it is isolated or the store is down. A
 server grants if it cannot reach the store either and knows of no newer generation. The promise survives a restart of
 the server. Grants continue briefly after the store returns, while each host gets a new lease and confirms its VMs.
+
+For a disk in Ceph, one grant suffices, because Ceph stores it for all servers. See `vmc.storage.rbd.grants`.
 """
 
 from collections.abc import Collection, Mapping
@@ -25,7 +27,11 @@ import msgspec
 
 GRANT_S: Final = 5.0
 """The keeper counts from when it sent the request, and the server from when it answered."""
+PROMISE_S: Final = GRANT_S * 1.01
+"""How long a server keeps a promise. The excess covers clocks that run at different rates."""
 
+LOCAL_SERVER: Final = "unix:"
+"""The prefix of the address of a Ceph pool's server, which is a socket in the host's data directory."""
 GRANT_OPTION: Final = 0x504C_0001
 """The number of the NBD option, and the type of its reply. The data of both is JSON."""
 

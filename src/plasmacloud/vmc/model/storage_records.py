@@ -59,6 +59,8 @@ class PoolRecord(msgspec.Struct, frozen=True, kw_only=True):
     health: str = ""  # how the storage system behind the pool describes its own state
     warning: str = ""  # why that system needs attention
     problem: str = ""  # why no host can use that system
+    stalls: bool = False  # some of that system's data is unavailable to every host
+    full: bool = False  # that system blocks the writes of guests
     unsupported: tuple[str, ...] = ()  # the members of `OPTIONAL_FEATURES` that it lacks
 
 

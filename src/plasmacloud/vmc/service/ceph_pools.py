@@ -11,8 +11,9 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.vmc.model.ceph_pools import CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
+from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, PoolRecord, decode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.machine_loss import join_names
@@ -47,8 +48,10 @@ async def add_pool(
     answer, inventory = await client.get(key), await read_inventory(client)
     if take_over:
         pool = msgspec.structs.replace(pool, takeover=f"{answer.header.cluster_id}:{secrets.token_hex(8)}")
-    if (stored := answer.first) is not None:
-        _check_replacement(msgspec.json.decode(stored.value, type=CephPool), pool, replace=replace)
+    stored = answer.first
+    before = None if stored is None else msgspec.json.decode(stored.value, type=CephPool)
+    if before is not None:
+        _check_replacement(before, pool, replace=replace)
     elif pool.name in inventory.pools or not all(
         copies.backend for copies in (await read_replica_status(client)).of(pool.name).values()
     ):
@@ -58,7 +61,7 @@ async def add_pool(
         raise VmError("no host is alive to check the access to Ceph", hint="see `plasma host list`")
     for name in sorted(inventory.hosts.keys() - hosts):
         progress(f"{name}: not checked, because it is down")
-    await _check_from(client, hosts, pool, progress)
+    pool = await _checked(client, hosts, before, pool, progress)
     unchanged = mod_revision(key) == (stored.mod_revision if stored else 0)
     result = await client.txn(Txn().when(unchanged).then(put(key, rewrite(stored, pool))))
     if not result.succeeded:
@@ -74,7 +77,7 @@ async def add_pool(
 
 
 def _check_replacement(before: CephPool, after: CephPool, *, replace: bool) -> None:
-    if msgspec.structs.replace(before, takeover=after.takeover) != after and not replace:
+    if msgspec.structs.replace(before, takeover=after.takeover, shared_key=after.shared_key) != after and not replace:
         raise VmError(f"the pool {after.name!r} already exists", hint="pass --replace to change its key or monitors")
     clusters = {each.options["fsid"] for each in (before, after) if "fsid" in each.options}
     if before.ceph_pool != after.ceph_pool or len(clusters) > 1:
@@ -82,8 +85,31 @@ def _check_replacement(before: CephPool, after: CephPool, *, replace: bool) -> N
         raise VmError(f"the pool {after.name!r} cannot change to another Ceph pool or cluster", hint=hint)
 
 
-async def _check_from(client: Client, hosts: Collection[str], pool: CephPool, progress: Callable[[str], None]) -> None:
-    """Have the hosts check a candidate. Its lease removes the key from the store if this command is interrupted."""
+async def _checked(
+    client: Client, hosts: Collection[str], before: CephPool | None, pool: CephPool, progress: Callable[[str], None]
+) -> CephPool:
+    """Return the definition that works on all hosts. A pool whose guests are confined never loses that."""
+    problems = await _check_from(client, hosts, pool, progress)
+    if CANNOT_CREATE_USERS in problems.values() and (before is None or before.shared_key):
+        pool = msgspec.structs.replace(pool, shared_key=True)
+        await require_settings(client, before, pool)
+        progress(
+            "warning: every QEMU will get this key, so a guest that takes control of its QEMU can read and change "
+            "all disks that the key reaches, and can blocklist other clients"
+        )
+        problems = await _check_from(client, hosts, pool, progress)
+    if failed := sorted(host for host, problem in problems.items() if problem):
+        raise VmError(
+            f"{join_names(failed)} cannot use the Ceph pool {pool.ceph_pool!r}: {problems[failed[0]]}",
+            hint="nothing was changed; `plasma pool add --help` lists what the hosts and the key need",
+        )
+    return pool
+
+
+async def _check_from(
+    client: Client, hosts: Collection[str], pool: CephPool, progress: Callable[[str], None]
+) -> dict[str, str]:
+    """Return each host's problem with a candidate. A lease removes its key if this command is interrupted."""
     check, problems = secrets.token_hex(8), dict[str, str]()
     progress(f"checking the access to Ceph from {join_names(sorted(hosts))}")
     async with client.lease(_LEASE_S) as lease:
@@ -95,12 +121,7 @@ async def _check_from(client: Client, hosts: Collection[str], pool: CephPool, pr
                     progress(f"{host}: {problems[host] or 'ok'}")
             if problems.keys() >= set(hosts):
                 break
-    problems = dict.fromkeys(hosts, f"no answer within {CHECK_S:g} s") | problems
-    if failed := sorted(host for host, problem in problems.items() if problem):
-        raise VmError(
-            f"{join_names(failed)} cannot use the Ceph pool {pool.ceph_pool!r}: {problems[failed[0]]}",
-            hint="nothing was changed; `plasma pool add --help` lists what the hosts and the key need",
-        )
+    return dict.fromkeys(hosts, f"no answer within {CHECK_S:g} s") | problems
 
 
 async def remove_pool(client: Client, name: str) -> None:

@@ -11,16 +11,20 @@ from typing import Any, Final
 
 import msgspec
 
+from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.control.cluster_level import LEVEL_KEY, level_in
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperRefused, KeeperTimeout
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
+from plasmacloud.vmc.model.grants import LOCAL_SERVER
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, SERVERS, VMS, Copies, DiskServer, Owner, Phase
 from plasmacloud.vmc.model.replica_status import find_disk
+from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.storage.shared.tls import address_of
 
 _LOOK_EVERY_S: Final = 1.0
@@ -42,7 +46,7 @@ class LeaseSupport:
 
     async def run(self) -> None:
         """Run until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
-        async with self._client.mirror([COPIES, EXPORTS, FAILOVER, OWNERS, SERVERS, VMS]) as mirror:
+        async with self._client.mirror([COPIES, EXPORTS, FAILOVER, LEVEL_KEY, OWNERS, SERVERS, VMS]) as mirror:
             while not self._keeper.gone.is_set():
                 view, revision = self._keeper.view, mirror.revision
                 with contextlib.suppress(KeeperRefused, KeeperTimeout, ClientError):  # The next round tries again.
@@ -84,8 +88,11 @@ class LeaseSupport:
     def _servers(self, view: View, guest: GuestView) -> tuple[str, ...]:
         """Return the addresses of all servers whose grants the guest may need."""
         copies = _record(view, COPIES + find_disk(view, guest.vm, guest.uuid), Copies)
-        if copies is None or copies.backend:  # Only servers that hold replicas give grants.
+        if copies is None:
             return ()
+        if copies.backend:  # The previous release would fence without waiting for a grant.
+            is_safe = level_in(view) >= FEATURE_LEVELS["ceph-grants"]
+            return (LOCAL_SERVER + socket_name(copies.pool, "grants"),) if is_safe else ()
         keys = sorted(
             {f"{SERVERS}{copies.pool}/{name}" for name in (*copies.complete, copies.joining, *copies.holders)}
         )

@@ -27,7 +27,7 @@ from plasmacloud.vmc.storage.rbd.main import serve
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
-from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory, socket_name, write_config
+from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory, write_config
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
@@ -47,7 +47,7 @@ async def run(host: HostConfig, client: Client, key: str, listen: str) -> None:
     connect = functools.partial(_connect, host, client, config, registration.view.name, listen)
     data_dir = os.open(host.data_dir, os.O_PATH)  # The full path may be too long for a socket.
     try:
-        await serve(connect, registration, f"/proc/self/fd/{data_dir}/{socket_name(config.name)}")
+        await serve(connect, registration, f"/proc/self/fd/{data_dir}")
     finally:
         os.close(data_dir)
 

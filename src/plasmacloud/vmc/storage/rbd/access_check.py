@@ -10,13 +10,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.ceph_pools import CephPool
+from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CephPool
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.rbd import guest_users
 from plasmacloud.vmc.storage.rbd.health import read_health
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from plasmacloud.vmc.storage.shared.ceph import fence, librbd
-from plasmacloud.vmc.storage.shared.ceph.librados import INSTALL_HINT, Ceph, ignoring
+from plasmacloud.vmc.storage.shared.ceph.librados import INSTALL_HINT, Ceph, CephError, ignoring
 
 _PROBE_S: Final = 30.0
 _BLOCKLIST_S: Final = 60.0
@@ -37,7 +37,7 @@ def check_qemu(qemu: Qemu) -> None:
 def check_access(config: CephPool, store_id: int) -> None:
     """Use every permission that a pool's server needs. Raises `PlasmaError`."""
     name = f"check-{secrets.token_hex(8)}"
-    user = guest_users.user_name(config.ceph_pool, config.name, name, 0)
+    user = config.user if config.shared_key else guest_users.user_name(config.ceph_pool, config.name, name, 0)
     with contextlib.ExitStack() as cleanup:
         ceph = cleanup.enter_context(contextlib.closing(Ceph(config)))
         read_health(ceph)
@@ -47,13 +47,19 @@ def check_access(config: CephPool, store_id: int) -> None:
         cleanup.callback(librbd.remove_image, ceph, name)
         with librbd.open_image(ceph, name, read_only=True) as image:
             scratch = image.describe()
-        guest_users.grant(ceph, user, guest_users.osd_caps(config.ceph_pool, [scratch]))
+        try:
+            guest_users.grant(ceph, user, guest_users.osd_caps(config.ceph_pool, [scratch]))
+        except CephError as error:
+            if error.errno == errno.EACCES:
+                raise ConfigError(CANNOT_CREATE_USERS) from error
+            raise
         cleanup.callback(guest_users.delete_user, ceph, user)
         guest = Ceph(replace(config, user=user, key=guest_users.read_key(ceph, user)))
         cleanup.callback(guest.close)
         with librbd.open_image(guest, name) as image:
             image.write(0, b"check")
-        _expect(errno.EPERM, lambda: guest.read("rbd_directory"), "Ceph does not confine its users; enable cephx")
+        if not config.shared_key:
+            _expect(errno.EPERM, lambda: guest.read("rbd_directory"), "Ceph does not confine its users; enable cephx")
         fence.blocklist(ceph, guest.address, _BLOCKLIST_S)
         guest.wait_for_latest_map()
         _expect(errno.ESHUTDOWN, lambda: guest.read(scratch.header), "a blocklisted client still has access to Ceph")

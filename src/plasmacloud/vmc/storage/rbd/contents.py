@@ -15,6 +15,7 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import ClientError, Txn, mod_revision, put
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
 from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
@@ -65,10 +66,14 @@ class PoolContents:
         self._jobs: dict[str, asyncio.Task[None]] = {}  # by description
         self._errors: dict[str, ErrorThrottle] = {}
         self._store_id = 0
+        self._deleting = 0  # the number of deleted snapshots that Ceph still has
         self._refresh_at = 0.0
 
     def describe(self, record: PoolRecord) -> PoolRecord:
-        """Return the pool's record with its images."""
+        """Return the pool's record with its images, and with the deletions that a full pool holds up."""
+        if record.full and self._deleting:
+            pending = f"pending snapshot deletions: {self._deleting}; {FULL_POOL_REMEDY}"
+            record = replace(record, warning="; ".join(filter(None, (record.warning, pending))))
         return with_images(record, self._library.record)
 
     def has_work(self, spec: VmSpec, record: DiskRecord) -> bool:
@@ -151,6 +156,7 @@ class PoolContents:
                 for snapshot in decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS)):
                     if snapshot.pool == self._pool.config.name:
                         by_disk[snapshot.disk].append(snapshot)
+                self._deleting = sum(each.deleted for of_disk in by_disk.values() for each in of_disk)
             for disk in self._pool.disks.values():
                 cleanup = DiskCleanup(self._pool, self._usage, disk)
                 if not disk.needs_takeover and disk.name not in self._usage and cleanup.is_due(by_disk[disk.name]):

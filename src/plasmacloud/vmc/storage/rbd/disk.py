@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.ceph_pools import CephPool
 from plasmacloud.vmc.storage.rbd import guest_users
+from plasmacloud.vmc.storage.rbd.grants import expiry_of
 from plasmacloud.vmc.storage.shared.ceph import fence
 from plasmacloud.vmc.storage.shared.ceph.client_ledger import note_client
 from plasmacloud.vmc.storage.shared.ceph.disk_record import Change, DiskRecord, Fenced, read_record, update_record
@@ -113,11 +114,13 @@ class RbdDisk:
             await in_thread(note_client, self._pool.directory, ceph.address, os.getpid())
 
     async def fence(self) -> None:
-        """Return once no revoked client can write."""
+        """Return once no revoked client can write, and no guest of a closed generation has a grant."""
         record = self.record
         if record.revoked:
             await fence.fence_revoked(self._pool.ceph, record)
             await self.update(lambda latest: replace(latest, revoked=_without(latest.revoked, record.revoked)))
+        if record.promise and not record.open_generation:
+            await self.update(await expiry_of(record.promise))
 
     async def advance(self, generation: int, since_ns: int, *, has_host: bool) -> None:
         """Record a higher generation, fence the others, and create its user.
@@ -147,7 +150,7 @@ class RbdDisk:
         await _together(self.grant(generation), self.delete_users(keep=generation))
 
         def admit(record: DiskRecord) -> DiskRecord:
-            if record.open_generation or record.revoked or record.restoring or generation != record.generation:
+            if record.open_generation or record.is_fencing or record.restoring or generation != record.generation:
                 return record
             return replace(record, open_generation=generation, opened_ns=time.time_ns())
 

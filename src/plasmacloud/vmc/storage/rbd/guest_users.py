@@ -1,5 +1,9 @@
-"""The Ceph users of guests. Each generation has its own, which can reach only the objects of its VM's images."""
+"""The Ceph users of guests. Each generation has its own, which can reach only the objects of its VM's images.
 
+With `CephPool.shared_key`, no such user is created, and the pool's own user stands in for each.
+"""
+
+import base64
 import errno
 import zlib
 from collections.abc import Iterable, Iterator
@@ -10,6 +14,8 @@ from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignori
 
 _MONITOR_CAPS: Final = "allow service mon r, allow service osd r"
 """Ceph's ``profile rbd`` would also let a guest's QEMU blocklist other clients."""
+_KEY_TYPES: Final = {1: "aes", 2: "aes256k"}
+"""By a key's first byte. The hosts' library has the type of the pool's key, but may lack Ceph's default type."""
 
 
 def user_name(ceph_pool: str, pool: str, disk: str, generation: int) -> str:
@@ -44,19 +50,26 @@ def _grants(ceph_pool: str, image: RbdImage, access: str) -> Iterator[str]:
 
 def grant(ceph: Ceph, user: str, caps: str) -> None:
     """Create a user with these OSD capabilities, or change them for its later connections. Raises `CephError`."""
+    if ceph.config.shared_key:
+        return
+    key_type = _KEY_TYPES.get(base64.b64decode(ceph.config.key)[0], "preferred")  # Older monitors ignore it.
     arguments = {"entity": f"client.{user}", "caps": ["mon", _MONITOR_CAPS, "osd", caps]}
-    try:
-        ceph.command("auth get-or-create", **arguments)
-    except CephError as error:
-        if error.errno != errno.EINVAL:  # The user exists with other capabilities.
-            raise
+    with ignoring(errno.EINVAL):  # The user exists with other capabilities, or Ceph no longer creates such keys.
+        ceph.command("auth get-or-create", key_type=key_type, **arguments)
+        return
+    with ignoring(errno.ENOENT):
         ceph.command("auth caps", **arguments)
+        return
+    ceph.command("auth get-or-create", **arguments)
 
 
 def read_key(ceph: Ceph, user: str) -> str:
+    if ceph.config.shared_key:
+        return ceph.config.key
     return str(ceph.command("auth get-key", entity=f"client.{user}")["key"])
 
 
 def delete_user(ceph: Ceph, user: str) -> None:
-    with ignoring(errno.ENOENT):
-        ceph.command("auth rm", entity=f"client.{user}")
+    if not ceph.config.shared_key:
+        with ignoring(errno.ENOENT):
+            ceph.command("auth rm", entity=f"client.{user}")

@@ -10,13 +10,15 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
+from plasmacloud.vmc.storage.rbd.grants import Grants
 from plasmacloud.vmc.storage.rbd.guest_socket import serve_guests
-from plasmacloud.vmc.storage.rbd.health import CephHealth, read_health
+from plasmacloud.vmc.storage.rbd.health import CephHealth, probe
 from plasmacloud.vmc.storage.rbd.ownership import check_owner
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.rbd.server import RbdServer
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignoring, in_thread
+from plasmacloud.vmc.storage.shared.ceph.pool_files import socket_name
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
 _PROBE_S: Final = 5.0
@@ -24,7 +26,7 @@ _PROBE_S: Final = 5.0
 log = get_logger("pool")
 
 
-async def serve(connect: Callable[[], RbdPool], registration: Registration, socket_path: str) -> None:
+async def serve(connect: Callable[[], RbdPool], registration: Registration, data_dir: str) -> None:
     """Serve until cancelled. ``connect`` blocks, and is repeated while it raises `PlasmaError`."""
 
     async def connect_and_serve() -> None:
@@ -32,10 +34,12 @@ async def serve(connect: Callable[[], RbdPool], registration: Registration, sock
         contents = PoolContents(pool)
         registration.describe = contents.describe
         log.info("serving disks in Ceph", pool=pool.config.name, client=pool.ceph.address)
-        guests = await serve_guests(pool.ceph, pool.directory, socket_path)
-        with contextlib.closing(pool.ceph), contextlib.closing(guests):
-            server = RbdServer(pool, contents, registration)
-            await run_until_first_ends(server.run(), contents.run(), _probe(pool.ceph, registration))
+        server = RbdServer(pool, contents, registration)
+        guests = await serve_guests(pool.ceph, pool.directory, f"{data_dir}/{socket_name(pool.config.name)}")
+        grants = Grants(pool.ceph, registration.store_id, server.disk_of)
+        keeper = await asyncio.start_unix_server(grants.answer, f"{data_dir}/{socket_name(pool.config.name, 'grants')}")
+        with contextlib.closing(pool.ceph), contextlib.closing(guests), contextlib.closing(keeper):
+            await run_until_first_ends(server.run(), contents.run(), _watch_health(pool.ceph, registration))
 
     await run_until_first_ends(registration.run(), connect_and_serve())
 
@@ -56,12 +60,12 @@ async def _connect(connect: Callable[[], RbdPool], registration: Registration) -
         await asyncio.sleep(_PROBE_S)
 
 
-async def _probe(ceph: Ceph, registration: Registration) -> None:
+async def _watch_health(ceph: Ceph, registration: Registration) -> None:
     """Keep the health current. One failure is no evidence: it may be due to one OSD, or to a pause of this machine."""
     errors, has_failed = ErrorThrottle("reach Ceph"), False
     while True:
         try:
-            registration.health, has_failed = await in_thread(read_health, ceph), False
+            registration.health, has_failed = await probe(ceph), False
             errors.succeeded()
             with ignoring(errno.ETIMEDOUT):  # One unavailable object must not stop the whole pool.
                 await in_thread(check_owner, ceph, registration.store_id, claim=False)

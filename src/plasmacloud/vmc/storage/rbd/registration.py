@@ -32,16 +32,21 @@ class Registration:
     def __init__(self, client: Client, config: CephPool, revision: int, store_id: int, host: str, address: str) -> None:
         name = f"{config.name}.{host}"
         self.view = ServerView(
-            name=name, pool=config.name, ceph_pool=config.ceph_pool, address=address, store_id=store_id
+            name=name,
+            pool=config.name,
+            ceph_pool=config.ceph_pool,
+            address=address,
+            store_id=store_id,
+            shared_user=config.user if config.shared_key else "",
         )
         self.store_id = store_id
         self.health: CephHealth | None = None
         """Nothing is registered before the first result."""
         self.describe: Callable[[PoolRecord], PoolRecord] = lambda record: record
-        """Adds the images to the pool's record."""
+        """Adds the images and the pending deletions to the pool's record."""
         self.changed: Callable[[], None] = lambda: None
         """Called when `view` has changed."""
-        self._client, self._config, self._host = client, config, host
+        self._client, self._config, self.host = client, config, host
         self._is_defined = mod_revision(CEPH_POOLS + config.name) == revision
         self._prefix = f"{SERVERS}{config.name}/"
 
@@ -90,6 +95,8 @@ class Registration:
             health=f"{BACKEND} {health.status or 'unavailable'}",
             warning=health.warning,
             problem="" if view.healthy else health.problem,
+            stalls=health.stalls,
+            full=bool(health.total_bytes) and not health.free_bytes,
             unsupported=OPTIONAL_FEATURES,
         )
         pool = self.describe(pool)
@@ -97,10 +104,10 @@ class Registration:
             name=view.name,
             pool=view.pool,
             address=view.address,
-            host=self._host,
+            host=self.host,
             free_bytes=health.free_bytes,
             total_bytes=health.total_bytes,
-            full=bool(health.total_bytes) and not health.free_bytes,
+            full=pool.full,
             problem=health.problem,
             images=pool.images,
             backend=BACKEND,

@@ -10,6 +10,7 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
+from plasmacloud.vmc.model.grants import Instance
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS
 from plasmacloud.vmc.storage.rbd import steps
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
@@ -56,6 +57,14 @@ class RbdServer:
             finally:
                 await cancel_all(*self._working.values())
                 await asyncio.gather(*(primary.cancel_work() for primary in self._primaries.values()))
+
+    def disk_of(self, instance: Instance) -> str | None:
+        """Return the disk of an instance, if its last known owner is this host."""
+        owned = self._registration.host, instance.uuid, instance.generation
+        for vm in self._records.vms(instance.vm):
+            if vm.owner is not None and (vm.owner.host, vm.uuid, vm.owner.generation) == owned:
+                return vm.disk
+        return None
 
     def _records_changed(self, keys: Sequence[str]) -> None:
         for key in keys:

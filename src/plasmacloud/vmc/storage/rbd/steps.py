@@ -30,6 +30,7 @@ class ServerView(msgspec.Struct, frozen=True, kw_only=True):
     pool: str
     ceph_pool: str
     address: str
+    shared_user: str = ""  # the Ceph user of all guests, if they have none of their own
     store_id: int = 0  # the cluster ID of the store that it reads
     healthy: Mapping[str, str] = {}  # by host: the live server that reaches Ceph
     settled: bool = False  # whether the other servers have had time to register
@@ -105,7 +106,7 @@ def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
     """Return the primary's next step, or None if there is nothing to do."""
     copies, spec, owner, record = vm.copies, current_spec(vm), vm.owner, disk.record
     assert copies is not None
-    if record.revoked:
+    if record.is_fencing:
         return Action.FENCE
     if copies.deleted:
         return _remove(vm, copies, disk)
@@ -199,7 +200,7 @@ def with_contents(copies: Copies, record: DiskRecord) -> Copies:
 
 def _publish(vm: Vm, disk: DiskState, server: ServerView) -> Write | None:
     record = disk.record
-    assert not record.revoked
+    assert not record.is_fencing
     assert record.open_generation in (0, record.generation)
     export = Export(
         uuid=vm.uuid,
@@ -215,7 +216,7 @@ def _publish(vm: Vm, disk: DiskState, server: ServerView) -> Write | None:
             pool=server.pool,
             ceph_pool=server.ceph_pool,
             disk=vm.disk,
-            user=user_name(server.ceph_pool, server.pool, vm.disk, record.generation),
+            user=server.shared_user or user_name(server.ceph_pool, server.pool, vm.disk, record.generation),
             images={volume: (image.namespace, image.name) for volume, image in record.volumes.items()},
         )
         export = replace(export, name=vm.export_name(record.generation), address=server.address, rbd=access)

@@ -1,12 +1,9 @@
 """A storage server's decisions about grants, without I/O. `plasmacloud.vmc.model.grants` has the safety argument."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from plasmacloud.vmc.model.grants import GRANT_S, Instance
+from plasmacloud.vmc.model.grants import PROMISE_S, Instance
 from plasmacloud.vmc.model.records import Copies, Export, Owner
-
-PROMISE_S: Final = GRANT_S * 1.01
-"""How long a server keeps a promise. The excess covers clocks that run at different rates."""
 
 
 class Known(NamedTuple):

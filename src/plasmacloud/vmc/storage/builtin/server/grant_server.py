@@ -19,10 +19,10 @@ from plasmacloud.client.leases import boottime_s
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
-from plasmacloud.vmc.model.grants import GrantReply, GrantRequest, Instance
+from plasmacloud.vmc.model.grants import PROMISE_S, GrantReply, GrantRequest, Instance
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, decode_record
 from plasmacloud.vmc.model.replica_status import find_disk
-from plasmacloud.vmc.storage.builtin.server.grant_ledger import PROMISE_S, GrantLedger, Known
+from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
 
 _STORE_ANSWERS_S: Final = 0.6
 _REPLY_S: Final = 2.0

@@ -5,13 +5,14 @@ A lost note is harmless: the entry then stays until `librados.PERMANENT_S` has p
 """
 
 import contextlib
+import errno
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.vmc.storage.shared.ceph.fence import remove_from_blocklist
-from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, ignoring
 
 AFTER_EXIT_S: Final = 86400.0
 """Requests of a process that has exited may still wait in the network or in an OSD."""
@@ -33,7 +34,8 @@ def forget_dead_clients(ceph: Ceph, directory: Path, listed: Collection[str], no
                 note.rename(f"{note} {now_s:.0f}")
         elif now_s > float(exited_s) + AFTER_EXIT_S:
             if address in listed:
-                remove_from_blocklist(ceph, address)
+                with ignoring(errno.EACCES):  # A plain ``profile rbd`` key can only add entries.
+                    remove_from_blocklist(ceph, address)
             note.unlink()
 
 

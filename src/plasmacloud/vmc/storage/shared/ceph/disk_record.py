@@ -74,6 +74,12 @@ class DiskRecord(msgspec.Struct, frozen=True, kw_only=True):
     retired: tuple[RbdImage, ...] = ()  # unfinished and deleted volumes, which are removed once no snapshot has them
     snapshots: dict[str, RbdSnapshot] = {}  # by ID, oldest first
     store_id: int = 0  # the cluster ID of the last store whose spec was known to describe these volumes
+    promise: int = 0  # the revision that gave the last grant, until that has expired; see `rbd.grants`
+
+    @property
+    def is_fencing(self) -> bool:
+        """Whether a revoked client may still write, or the guest of a closed generation may still run."""
+        return bool(self.revoked or (self.promise and not self.open_generation))
 
     @property
     def sizes(self) -> dict[str, int]:

@@ -176,6 +176,12 @@ class Ceph:
         """Make OSDs serve this client's next requests only once they have the monitors' current OSD map."""
         self.call("read Ceph's OSD map", self._library.rados_wait_for_latest_osdmap, self._handle)
 
+    def option(self, name: str) -> str:
+        """Return a setting of this client, which may come from the monitors' configuration database."""
+        value, get = create_string_buffer(4096), self._library.rados_conf_get
+        self.call(f"read Ceph's setting {name}", get, self._handle, name.encode(), value, c_size_t(len(value)))
+        return value.value.decode()
+
     def pool_name(self, pool_id: int) -> str:
         name, lookup = create_string_buffer(4096), self._library.rados_pool_reverse_lookup
         self.call("look up a Ceph pool", lookup, self._handle, ctypes.c_int64(pool_id), name, c_size_t(len(name)))

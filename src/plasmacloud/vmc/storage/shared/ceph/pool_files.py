@@ -4,6 +4,7 @@
 
     ceph/POOL/pool.json     the `CephPool`, with its key
     ceph/POOL/server.sock   where the pool's server answers the agent; see `guest_socket`
+    ceph/POOL/grants.sock   where it answers the keeper; see `rbd.grants`
     ceph/POOL/clients/      the local Ceph clients; see `client_ledger`
 """
 
@@ -22,9 +23,9 @@ def pool_directory(data_dir: Path, pool: str) -> Path:
     return data_dir / "ceph" / pool
 
 
-def socket_name(pool: str) -> str:
-    """Return the path of the server's socket, relative to the host's data directory."""
-    return str(pool_directory(Path(), pool) / "server.sock")
+def socket_name(pool: str, name: str = "server") -> str:
+    """Return the path of one of the server's sockets, relative to the host's data directory."""
+    return str(pool_directory(Path(), pool) / f"{name}.sock")
 
 
 def read_config(directory: Path) -> CephPool:
