@@ -7,9 +7,9 @@ this client, which returns only when the storage server has acknowledged, or the
 import contextlib
 import select
 import socket
-import struct
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -19,7 +19,7 @@ from plasmacloud.base.address import parse_address
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tls import ClientTls, TlsFiles
 from plasmacloud.vmc.model.storage_records import volume_export_name
-from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.nbd import handshake, wire
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.host.firmware.rbd_state_volume import RbdStateVolume
@@ -162,17 +162,12 @@ class StateVolume:
             connection = on_failure.enter_context(socket.create_connection((server.host, server.port), _CONNECT_S))
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            no_zeroes = receive(connection, wire.GREETING.size)[-1] & wire.NO_ZEROES
-            connection.sendall(struct.pack(">I", wire.FIXED_NEWSTYLE | no_zeroes))
+            name = volume_export_name(location.export, self._name)
+            handshake.run(handshake.greet(name, tls=location.tls), partial(receive, connection), connection.sendall)
             if location.tls:
-                connection.sendall(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_STARTTLS, 0))
-                if wire.OPTION_REPLY.unpack(receive(connection, wire.OPTION_REPLY.size))[2] != wire.REP_ACK:
-                    raise ConnectionError("the NBD server does not support TLS")
                 context = ClientTls(self._tls, protocols=()).context
                 connection = on_failure.enter_context(context.wrap_socket(connection, server_hostname=server.host))
-            name = volume_export_name(location.export, self._name).encode()
-            connection.sendall(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
-            receive(connection, 10 if no_zeroes else 134)
+            handshake.run(handshake.open_export(name), partial(receive, connection), connection.sendall)
             connection.settimeout(_CHECK_EVERY_S)
             on_failure.pop_all()
         self._connection = connection

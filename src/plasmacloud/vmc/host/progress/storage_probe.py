@@ -6,7 +6,7 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.records import DiskServer, Export
 from plasmacloud.vmc.model.storage_records import ROOT, volume_export_name
-from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.nbd import handshake, wire
 from plasmacloud.vmc.storage.shared.nbd.client import greeted
 from plasmacloud.vmc.storage.shared.tls import PoolTls, address_of
 
@@ -23,16 +23,15 @@ async def storage_works(export: Export, tls: PoolTls) -> bool:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             for volume in export.volumes or (ROOT,):
-                await _read_and_flush(address, volume_export_name(export.name, volume).encode(), tls)
+                await _read_and_flush(address, volume_export_name(export.name, volume), tls)
     except (OSError, EOFError, PlasmaError):
         return False
     return True
 
 
-async def _read_and_flush(address: str, name: bytes, tls: PoolTls) -> None:
-    async with greeted(address, tls) as (reader, writer, flags):
-        writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
-        size = int.from_bytes((await reader.readexactly(10 if flags & wire.NO_ZEROES else 134))[:8])
+async def _read_and_flush(address: str, name: str, tls: PoolTls) -> None:
+    async with greeted(address, tls) as (reader, writer):
+        size = await handshake.run_async(handshake.open_export(name), reader.readexactly, writer.write)
         for command, count in ((wire.READ, min(size, _READ_BYTES)), (wire.FLUSH, 0)):
             writer.write(wire.REQUEST.pack(wire.REQUEST_MAGIC, 0, command, 0, 0, count))
             if error := wire.REPLY.unpack(await reader.readexactly(wire.REPLY.size))[1]:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.nbd import handshake, wire
 from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 
 ANSWER_S: Final = 1.0
@@ -45,11 +45,9 @@ class NbdReader:
 @asynccontextmanager
 async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdReader]:
     """Connect to an export. Raises ``OSError``, ``EOFError`` or ``TimeoutError`` if it is missing or unreachable."""
-    async with greeted(address, tls) as (reader, writer, flags):
+    async with greeted(address, tls) as (reader, writer):
         async with asyncio.timeout(ANSWER_S):
-            name = export.encode()
-            writer.write(wire.OPTION.pack(wire.OPTION_MAGIC, wire.OPT_EXPORT_NAME, len(name)) + name)
-            await reader.readexactly(10 if flags & wire.NO_ZEROES else 134)
+            await handshake.run_async(handshake.open_export(export), reader.readexactly, writer.write)
         connection = NbdReader(reader, writer)
         try:
             yield connection
@@ -62,8 +60,8 @@ async def connect(address: str, export: str, tls: PoolTls) -> AsyncIterator[NbdR
 
 
 @asynccontextmanager
-async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
-    """Yield a connection in the option phase, with the server's flags. TLS is started if the address requires it."""
+async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Yield a connection in the option phase. TLS is started if the address requires it."""
     place, secure = parse_server(address)
     context = tls.context() if secure else None
     async with asyncio.timeout(ANSWER_S):
@@ -71,25 +69,12 @@ async def greeted(address: str, tls: PoolTls) -> AsyncIterator[tuple[asyncio.Str
     tcp = writer.transport
     try:
         async with asyncio.timeout(ANSWER_S):
-            _, _, flags = wire.GREETING.unpack(await reader.readexactly(wire.GREETING.size))
-            writer.write(struct.pack(">I", wire.FIXED_NEWSTYLE | (flags & wire.NO_ZEROES)))
+            # Routing to no export keeps the session in the server's main process, which answers probes and keepers.
+            await handshake.run_async(handshake.greet("", tls=context is not None), reader.readexactly, writer.write)
             if context is not None:
-                # Routing to no export keeps the session in the server's main process, which answers probes and keepers.
-                options = (wire.OPT_ROUTE, wire.OPT_STARTTLS)
-                writer.write(b"".join(wire.OPTION.pack(wire.OPTION_MAGIC, option, 0) for option in options))
-                await option_reply(reader)
-                kind, _ = await option_reply(reader)
-                if kind != wire.REP_ACK:
-                    raise ConnectionError("the NBD server does not support TLS")
                 await writer.start_tls(context, server_hostname=place.host)
-        yield reader, writer, flags
+        yield reader, writer
     finally:
         writer.close()
         if not tcp.is_closing():  # A TLS shutdown waits for the server, and leaks the socket if the event loop ends.
             tcp.abort()
-
-
-async def option_reply(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Read the reply to an option, and return its type and data."""
-    _, _, kind, length = wire.OPTION_REPLY.unpack(await reader.readexactly(wire.OPTION_REPLY.size))
-    return kind, await reader.readexactly(length)
