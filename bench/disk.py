@@ -11,10 +11,8 @@ fio drives it through a Unix socket. Everything runs on this machine and on one 
 
 The systems take turns in each round of a load, because the speed of a shared machine drifts. Each cell has the median
 requests per second, and the median CPU time per request of the servers, with their workers, and of QEMU. Reads come
-from a cache unless the row says otherwise. The pool runs compiled modules, as the package does.
-
-A busy disk gets its checksums only every five minutes, so a short load cannot be charged its share of that work.
-Unless you pass --checksums, the work is held back after each server's first 64 MiB. Its cost is measured separately.
+from a cache unless the row says otherwise. The pool runs compiled modules, as the package does, and its figures
+include the checksums of all writes and reads.
 
 --systems and --loads select a part of the run.
 """
@@ -27,20 +25,16 @@ import shutil
 import statistics
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench._disk_systems import SYSTEMS, Disk, System, make_certificates
 from bench.harness import BenchError, busy_machine, compile_nodes, process_cpu_s
 from plasmacloud.base.compiled import will_compiled_be_used
-from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
-from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
 
 _SMALL_BYTES: Final = 256 << 20
 _NEIGHBOUR_BYTES: Final = 16 << 20
 _FILLED_AT_ONCE: Final = 8
-_CHECKSUM_MIB: Final = 64
 _WRITE: Final = "--rw=randwrite --bs=4k --iodepth=32"
 _READ: Final = "--rw=randread --bs=4k --iodepth=32"
 _COMMIT: Final = "--rw=randwrite --bs=4k --iodepth=1 --fsync=1"
@@ -129,18 +123,6 @@ def measure(system: System, load: Load, seconds: float) -> Result:
     return Result(sum(counts) / max(durations_s), sum(servers_us), sum(servers_us[:1]), qemu_us, bulk_mibps)
 
 
-def checksum_us_per_mib(directory: Path) -> float:
-    """Return the CPU time that one replica spends on the checksums of changed data that is still cached."""
-    path = directory / "checksums.raw"
-    path.write_bytes(os.urandom(1 << 20) * _CHECKSUM_MIB)
-    with contextlib.closing(VolumeGroup(print)) as group:
-        volume = group.add("", path, _CHECKSUM_MIB << 20)
-        volume.sync()
-        began_s = time.process_time()
-        hashed_mib = sum(checksum_volume(volume)) >> 20
-        return (time.process_time() - began_s) / hashed_mib * 1e6
-
-
 def run(systems: dict[str, System], arguments: argparse.Namespace) -> Results:
     results: Results = {}
     for load in (load for key, load in LOADS.items() if key in arguments.loads):
@@ -185,7 +167,7 @@ def main() -> None:
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["pool", "local", "nbdkit", "ceph"])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
     parser.add_argument("--no-ceph", action="store_true", help="leave out Ceph")
-    parser.add_argument("--checksums", action="store_true", help="let the pool compute checksums at its default rate")
+    parser.add_argument("--checksums", action="store_true", help=argparse.SUPPRESS)  # They are always included.
     parser.add_argument("--no-tls", action="store_true", help="use no encryption in any system")
     arguments = parser.parse_args()
     names = [name for name in dict.fromkeys(arguments.systems) if name != "ceph" or not arguments.no_ceph]
@@ -197,8 +179,8 @@ def main() -> None:
         raise BenchError(f"not found: {', '.join(missing)}", hint=f"on Debian: apt-get install {packages}")
     if warning := busy_machine():
         print(warning)
-    pool_flags = ["--workers", arguments.workers, *([] if arguments.checksums else ["--scrub-rate", "1B"])]
-    if has_pool := bool({"pool", "local"} & {*names}):
+    pool_flags = ["--workers", arguments.workers]
+    if {"pool", "local"} & {*names}:
         compile_nodes()
         print(f"the pool runs {'compiled modules' if will_compiled_be_used(os.environ) else 'the Python sources'}")
     print(f"{os.cpu_count()} cores, {arguments.replicas} replicas, {'without' if arguments.no_tls else 'with'} TLS")
@@ -212,8 +194,6 @@ def main() -> None:
         for name, system in systems.items():
             for number, description in enumerate(system.describe_memory(), 1):
                 print(f"{name}, server {number}: {description}")
-        if has_pool:
-            print(f"checksums: {checksum_us_per_mib(directory):,.0f} µs per replica for each MiB of changed chunks")
     print_comparison(names, results)
     if {"pool", "local"} <= {*names}:
         print_rates_per_core(results, arguments.replicas - 1)

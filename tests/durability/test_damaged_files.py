@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import os
 
 import pytest
 from replica_rig import flip
@@ -41,6 +42,7 @@ def test_a_change_log_with_a_damaged_header_knows_no_checkpoint(tmp_path):
     opened(tmp_path)[0].checkpoint()
     for _ in damaged(tmp_path / "disk.changes", 24):
         assert opened(tmp_path)[1].checkpoints() == []
+    os.removexattr(tmp_path / "disk.raw", "user.plasma.changes")  # It names the log that has replaced this one.
     assert opened(tmp_path)[1].checkpoints()
 
 

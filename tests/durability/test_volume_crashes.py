@@ -1,15 +1,15 @@
 """A volume keeps its flushed writes through a power cut, and its change log and checksums stay truthful."""
 
+import contextlib
 import errno
 import os
 from unittest.mock import Mock
 
 import pytest
 from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
-from replica_rig import OPEN, checksum, flip, write
+from replica_rig import BLOCK, OPEN, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
-from plasmacloud.vmc.storage.builtin.files.checksum_file import mismatches
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 
 
@@ -27,7 +27,7 @@ def files(crashes):
         pytest.param(lambda group, _: group.sync(), id="sync"),
         pytest.param(lambda _, volume: volume.sync_quietly(), id="background sync"),
         pytest.param(lambda group, _: group.checkpoint(), id="checkpoint"),
-        pytest.param(lambda _, volume: volume.seal(), id="seal"),
+        pytest.param(lambda _, volume: volume.tend(), id="tend"),
         pytest.param(lambda group, _: group.close(), id="close"),
         pytest.param(lambda group, _: group.reset(), id="reset"),
     ],
@@ -69,11 +69,20 @@ def test_growth_a_repair_and_a_rollback_survive(crashes, files, tmp_path):
     with crashes.recording("...."):
         group.grow(volume, SIZE + CHUNK_BYTES)
         crashes.acknowledge(".....")
-        volume.rewrite(0, b"r".ljust(CHUNK_BYTES, b"\0"))
+        volume.rewrite({0: b"r".ljust(BLOCK, b"\0")})
         crashes.acknowledge("r....")
         restore_volume(group, OPEN, volume, snapshot, 0, int)
         crashes.acknowledge("s....")
     crashes.verify(lambda: first_bytes(volume.path))
+
+
+def _detects_damage(volume):
+    """Return whether the first block, which must be readable, is refused after a bit has flipped."""
+    volume.read(0, BLOCK)
+    flip(volume.path, 9)
+    with contextlib.suppress(OSError):
+        return not volume.read(0, BLOCK)
+    return True
 
 
 def _write_with_failing_log(group, volume):
@@ -92,7 +101,7 @@ def _write_with_failing_log(group, volume):
         ),
     ],
 )
-def test_the_change_log_lists_every_changed_chunk_and_no_stale_checksum_is_valid(crashes, files, event):
+def test_the_change_log_lists_every_changed_chunk_and_no_write_looks_like_damage(crashes, files, event):
     group, volume = files.group, files.group.volumes[""]
     write(group, 0, b"a")
     group.checkpoint()
@@ -109,9 +118,8 @@ def test_the_change_log_lists_every_changed_chunk_and_no_stale_checksum_is_valid
             then, now = "a..." if checkpoint == first else "ab..", first_bytes(volume.path)
             listed = {chunk for region in volume.regions(checkpoint) for chunk in volume.chunks(checkpoint, region)}
             assert listed >= {chunk for chunk in range(4) if then[chunk] != now[chunk]}
-        checksums = volume.valid_checksums(range(4), SIZE)
-        assert not mismatches(0, volume.read(0, SIZE), checksums)
-        return bool(checksums and volume.checkpoints())
+        assert volume.read(0, SIZE) == volume.path.read_bytes()
+        return bool(volume.checkpoints()) and not volume.checksums.incomplete
 
     assert any(crashes.verify(recover, accepts=lambda *_: True))
 
@@ -126,7 +134,7 @@ def test_a_checkpoint_survives_and_lost_checksums_are_computed_again(crashes, fi
 
     def recover():
         checksum(volume := open_files(crashes.root).group.volumes[""])
-        assert volume.valid_checksums(range(1), SIZE) or first_bytes(volume.path) == "...."
+        assert _detects_damage(volume)
         return len(volume.checkpoints())
 
     crashes.verify(recover)
@@ -171,38 +179,56 @@ def test_a_server_keeps_the_name_under_which_it_registers(crashes, files):
 
 
 def test_the_first_checkpoint_and_the_checksums_of_resting_data_survive(crashes, files):
-    volume = files.group.volumes[""]
-    volume.path.with_suffix(".sums").touch()
-    with crashes.recording((0, 0)):
+    with crashes.recording((0, False)):
         write(files.group, 0, b"a")
         files.group.checkpoint()
-        crashes.acknowledge((1, 0))
-        checksum(volume)
-        crashes.acknowledge((1, 4))
+        crashes.acknowledge((1, True))
 
     def recover():
         volume = open_files(crashes.root).group.volumes[""]
-        return len(volume.checkpoints()), len(volume.valid_checksums(range(4), SIZE))
+        return len(volume.checkpoints()), _detects_damage(volume) and bool(volume.checkpoints())
+
+    crashes.verify(recover)
+
+
+def test_checksums_that_are_computed_later_never_describe_data_that_a_power_cut_takes_away(crashes, files):
+    volume = files.group.volumes[""]
+    with crashes.recording(True):
+        write(files.group, 0, b"a")
+        volume.forget_changes()
+        volume.begin_checkpoint(0, pinned=False)
+        volume.settle(0)
+        volume.sync_checksums()
+    crashes.verify(lambda: bool(open_files(crashes.root).group.volumes[""].read(0, SIZE)))
+
+
+def test_known_damage_is_not_taken_for_an_interrupted_write_after_a_power_cut(crashes, files):
+    volume = files.group.volumes[""]
+    write(files.group, 0, b"a")
+    flip(volume.path, 0)
+    with crashes.recording([]):
+        with pytest.raises(OSError, match="no available replica"):
+            volume.read(0, 1)
+        crashes.acknowledge([0])
+
+    def recover():
+        checksum(volume := open_files(crashes.root).group.volumes[""])
+        return list(volume.damage.unrepaired)
 
     crashes.verify(recover)
 
 
 def test_checksums_stay_invalid_after_another_program_has_edited_the_volume(crashes, files):
     volume = files.group.volumes[""]
-    far = 128 * REGION_BYTES  # Its stamp is not adjacent to the seal, so the harness loses each of them separately.
+    far = 128 * REGION_BYTES  # Its stamp is not adjacent to the header, so the harness loses each of them separately.
     volume.grow(far + SIZE)
     write(files.group, 0, b"a")
     checksum(volume)
     flip(volume.path, 0)
     os.utime(volume.path, ns=(0, volume.path.stat().st_mtime_ns + 10**9))
-    with crashes.recording({}):
+    with crashes.recording(b"`"):
         write(open_files(crashes.root).group, far, b"b")
-
-    def recover():
-        (volume := open_files(crashes.root).group.volumes[""]).file()
-        return volume.valid_checksums(range(1), volume.size_bytes)
-
-    crashes.verify(recover)
+    crashes.verify(lambda: open_files(crashes.root).group.volumes[""].read(0, 1))
 
 
 @pytest.mark.parametrize("in_batch", [True, False])

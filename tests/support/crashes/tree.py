@@ -67,6 +67,8 @@ class Tree:
             else:
                 if name not in present:
                     os.link(self._path(node), path)
+                for attribute in (each for each in os.listxattr(path) if each.startswith("user.")):
+                    os.removexattr(path, attribute)  # The model never makes them durable.
                 if self.content(node) != content:
                     _write(path, content)
 

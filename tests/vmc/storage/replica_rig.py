@@ -18,10 +18,12 @@ from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDi
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
 from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
 from plasmacloud.vmc.storage.builtin.scrub.walks import walk_volume
+from plasmacloud.vmc.storage.shared.nbd import wire
 
 DATA = random.Random(0).randbytes(SIZE)
 OPEN = SimpleNamespace(closed=False)
 BLOCK = 4096
+METADATA = DiskMetadata(vm="web", uuid="01234567", tracked=True)
 
 
 def write(group, offset, data):
@@ -32,9 +34,18 @@ def write(group, offset, data):
 
 
 def checksum(*volumes):
+    """Do the background work that follows a pause in the writes."""
     for volume in volumes:
         volume.file()
         list(checksum_volume(volume))
+        volume.begin_checkpoint(0, pinned=False)()
+
+
+def forget_checksums(*volumes):
+    """Leave volumes without checksums, as they are right after their creation from an image."""
+    for volume in volumes:
+        volume.checksums.path.unlink()
+        volume.renew_checksums()
 
 
 def flip(path, offset, mask=1):
@@ -85,11 +96,40 @@ class Replicas(contextlib.ExitStack):
         self.listener = self.enter_context(contextlib.closing(NbdListener(self.address)))
         for index in range(count):
             pool = self.enter_context(contextlib.closing(PoolDirectory(directory / str(index))))
-            notes = DiskMetadata(vm="web", uuid="01234567", tracked=True)
-            files = DiskFiles(pool, notes, {}, lambda fault, _: self.faults.append(fault))
+            files = DiskFiles(pool, METADATA, {}, lambda fault, _: self.faults.append(fault))
             files.create("", SIZE)
             assert not write(files.group, 0, DATA)
             self.files.append(files)
+        self._choose_primary()
+
+    def restart(self, *indexes, rebooted=()):
+        """Load replicas as after a kill. The ``rebooted`` secondaries know that they may have lost writes."""
+        for link in self.group.links(self.primary):
+            self.group.unlink(self.primary, link)
+        for index in indexes:
+            old = self.files[index]
+            self.files[index] = DiskFiles(
+                old.directory, METADATA, old.sizes, lambda fault, _: self.faults.append(fault)
+            )
+            self.files[index].write_note(boot_id="earlier" if index in rebooted else "")
+        self._choose_primary()
+
+    def compare(self, *indexes):
+        """Link in-sync secondaries as a restarted primary does, and return the function that resyncs them."""
+        links = [self.link(index) for index in indexes]
+        for link in links:
+            link.identical = False
+
+        def resync():
+            for link in links:
+                VolumeResync(self.group, self.primary, link, RateLimit(0), Progress()).run()
+                link.control(wire.Finish([""])).get()
+                link.identical = True
+
+        return resync
+
+    def _choose_primary(self):
+        for index, files in enumerate(self.files):
             self.listener.exports[str(index)] = Receiver(str(index), files, lambda: None, None)
         self.group = self.files[0].group
         self.volumes = [files.group.volumes[""] for files in self.files]

@@ -52,7 +52,7 @@ def test_a_moving_volume_keeps_concurrent_writes_its_checkpoints_and_its_checksu
         assert server.drives_with_data() == [target]
         assert server.volume.path.read_bytes() == expected
         assert server.volume.checkpoints() == checkpoints
-        assert server.volume.valid_checksums(range(1), len(expected))
+        assert (server.volume.read(0, len(expected)), server.volume.checksums.pending) == (expected, set())
     assert not server.faults
 
 

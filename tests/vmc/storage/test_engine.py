@@ -126,7 +126,7 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(tmp_path_factory, fi
         staged.apply(OPEN)
     StagedResync(opened(directory)[0], directory / "index").recover()
     assert volume.path.read_bytes() == expected
-    assert {path.name for path in directory.iterdir()} <= {"disk.raw", "disk.changes"}
+    assert {path.name for path in directory.iterdir()} <= {"disk.raw", "disk.changes", "disk.crc"}
 
 
 def test_a_failed_sync_is_remembered_although_the_next_one_would_succeed(tmp_path, monkeypatch):

@@ -1,25 +1,20 @@
 """Damaged chunks of a volume are repaired from other replicas, and good data is never overwritten."""
 
 import contextlib
-import os
 import random
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, write
-from volume_files import SIZE, opened
+from replica_rig import BLOCK, DATA, BadSectors, Replicas, checksum, flip, forget_checksums, write
+from volume_files import SIZE
 
 from plasmacloud.base.files.sparse_files import punch_hole
 from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Link, dial
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault
-from plasmacloud.vmc.storage.builtin.files.checksum_file import mismatches
-from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, chunks_of
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 
@@ -37,8 +32,8 @@ def sectors(monkeypatch):
 @pytest.mark.parametrize("has_checksums", [False, True])
 def test_bad_sectors_on_both_replicas_of_one_chunk_are_repaired_without_a_fault(replicas, sectors, has_checksums):
     replicas.link(1)
-    if has_checksums:
-        checksum(*replicas.volumes)
+    if not has_checksums:
+        forget_checksums(*replicas.volumes)
     for index, offset in ((0, BLOCK), (1, 3 * BLOCK), (0, SIZE - 1)):
         sectors.add(replicas.paths[index], offset)
     assert replicas.primary.read(100, SIZE - 100) == DATA[100:]
@@ -89,43 +84,6 @@ def test_a_resync_repairs_its_source_instead_of_spreading_the_damage(replicas, s
     assert (replicas.intact(), replicas.faults) == ([True] * 3, [])
 
 
-@pytest.mark.parametrize("third", ["agrees", "differs", "rebooted", "absent"])
-def test_after_a_crash_only_two_intact_secondaries_outvote_a_primary_without_checksums(replicas, third):
-    for files, volume in zip(replicas.files, replicas.volumes, strict=True):
-        volume.begin_checkpoint(1, pinned=False)()
-        assert not write(files.group, 0, DATA)
-    flip(replicas.paths[0], 0)
-    if third == "differs":
-        flip(replicas.paths[2], 1)
-    if third == "rebooted":
-        replicas.files[2].write_note(boot_id="earlier")
-    expected = DATA if third == "agrees" else replicas.paths[0].read_bytes()
-    links = [replicas.link(index) for index in range(1, 2 if third == "absent" else 3)]
-    for link in links:
-        link.identical = False
-    for link in links:
-        VolumeResync(replicas.group, replicas.primary, link, RateLimit(0), Progress()).run()
-    assert replicas.intact(expected) == [True, True, third != "absent"]
-
-
-@pytest.mark.parametrize("case", ["primary damaged", "secondary damaged", "secondary put back"])
-def test_after_a_crash_one_secondary_wins_only_if_it_kept_running_and_matches_the_last_checksum(replicas, case):
-    for volume in replicas.volumes:
-        volume.begin_checkpoint(1, pinned=False)()
-    checksum(replicas.primary)
-    expected = b"new" + DATA[3:] if case == "secondary put back" else DATA
-    assert not write(replicas.group, 0, expected)  # Like a crash, this invalidates all checksums of the region.
-    if case != "secondary put back":
-        flip(replicas.paths[case == "secondary damaged"], 0)
-    checksum(replicas.volumes[1])
-    link = replicas.link(1)
-    link.identical = False
-    if case != "secondary put back":
-        link.control(wire.Checkpoint(2)).get()
-    VolumeResync(replicas.group, replicas.primary, link, RateLimit(0), Progress()).run()
-    assert replicas.intact(expected)[:2] == [True, True]
-
-
 def test_a_view_has_intact_data_even_where_the_guest_overwrites_the_damage(replicas, sectors, tmp_path):
     replicas.link(1)
     checksum(replicas.primary)
@@ -145,7 +103,7 @@ def test_damage_without_an_intact_copy_fails_a_backup_until_the_operator_accepts
     with contextlib.closing(replicas.group.capture([""], "", 0)) as moment:
         with pytest.raises(OSError, match="no available replica has intact data at offset 0"):
             moment.read("", 0, SIZE)
-        replicas.paths[0].with_suffix(".sums").unlink()
+        replicas.paths[0].with_suffix(".crc").unlink()
         assert moment.read("", 0, SIZE) == replicas.paths[0].read_bytes()
     assert replicas.scrub() == {}
 
@@ -160,13 +118,19 @@ def test_checksums_tell_which_of_two_copies_is_right(replicas):
 
 
 @pytest.mark.parametrize("damaged", [0, 1])
-def test_damage_that_is_older_than_the_checksums_needs_a_third_copy(replicas, damaged):
+def test_a_conflict_that_is_older_than_the_checksums_fails_copies_until_it_is_overwritten(replicas, damaged):
+    forget_checksums(*replicas.volumes)
     replicas.link(1)
     flip(replicas.paths[damaged], 0)
-    assert replicas.scrub() == {0: Problem.CONFLICT}
+    for _ in range(2):
+        assert replicas.scrub() == {0: Problem.CONFLICT}
     assert replicas.intact() == [index != damaged for index in range(3)]
-    replicas.link(2)
-    assert (replicas.scrub(), replicas.intact()) == ({}, [True] * 3)
+    replicas.restart(0)
+    assert replicas.primary.read(0, SIZE) == replicas.paths[0].read_bytes()
+    with pytest.raises(OSError, match="the replicas differ at offset 0"):
+        replicas.primary.read_verified(0, SIZE)
+    assert not write(replicas.group, 0, DATA[:BLOCK])
+    assert replicas.primary.read_verified(0, SIZE) == DATA
 
 
 def test_two_damaged_copies_do_not_outvote_a_verified_one(replicas):
@@ -190,74 +154,6 @@ def test_concurrent_writes_are_not_mistaken_for_damage(replicas):
             expected[offset : offset + 9] = data
     assert (scrubs.result(), replicas.primary.damage.repaired_chunks) == ([{}] * 8, 0)
     assert replicas.intact(expected) == [True, True, False]
-
-
-EVENTS = ["write"] * 3 + ["checksum"] * 3 + ["seal", "checkpoint", "grow", "restart", "power cut", "edit", "lost log"]
-
-
-@settings(max_examples=80, deadline=None)
-@given(st.lists(st.sampled_from(EVENTS), min_size=6, max_size=20), st.integers(0, 1000))
-def test_a_valid_checksum_always_matches_the_data(tmp_path_factory, events, seed):
-    """In a power cut, each file either keeps its unsynced writes or loses them."""
-    directory, rng, durable = tmp_path_factory.mktemp("checksums"), random.Random(seed), {}
-
-    def remember(descriptor):
-        durable[os.readlink(f"/proc/self/fd/{descriptor}")] = os.pread(descriptor, os.fstat(descriptor).st_size, 0)
-
-    def valid():
-        volume.file()
-        checksums = volume.valid_checksums(chunks_of(0, volume.size_bytes), volume.size_bytes)
-        assert mismatches(0, volume.path.read_bytes(), checksums) == []
-        return checksums
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "fdatasync", remember)
-        patch.setattr("plasmacloud.vmc.storage.builtin.engine.change_log._PAGES_AT", 3 * BLOCK)
-        group, volume = opened(directory)
-        for event in events:
-            match event:
-                case "write":
-                    assert not write(group, rng.randrange(volume.size_bytes - 9), rng.randbytes(9))
-                case "checksum":
-                    checksum(volume)
-                case "seal":
-                    volume.seal()
-                case "checkpoint":
-                    group.checkpoint()
-                case "grow":
-                    group.grow(volume, volume.size_bytes + 512)
-                case "restart":
-                    group.close()
-                case "power cut":
-                    for name in rng.sample(sorted(durable), rng.randint(0, len(durable))):
-                        status = (directory / name).stat()
-                        (directory / name).write_bytes(durable[name])
-                        os.utime(name, ns=(status.st_atime_ns, status.st_mtime_ns))
-                    group, volume = opened(directory, volume.size_bytes)
-                case "edit" | "lost log":  # Earlier releases delete the log, and leave the checksums.
-                    volume.file()
-                    group.close()
-                    flip(volume.path, 0, rng.randint(1, 255))
-                    durable.clear()
-                    if event == "edit":
-                        os.utime(volume.path, ns=(1, rng.getrandbits(50)))
-                    else:
-                        volume.path.with_suffix(".changes").unlink()
-            valid()
-        assert not write(group, 0, b"last")
-        checksum(volume)
-        assert len(valid()) == len(chunks_of(0, volume.size_bytes))
-
-
-@pytest.mark.parametrize("is_edited", [False, True])
-def test_checksums_survive_a_crash_unless_another_program_then_writes_to_the_file(tmp_path, is_edited):
-    group, volume = opened(tmp_path)
-    assert not write(group, 0, DATA)
-    checksum(volume)
-    os.utime(volume.path, ns=(1, volume.path.stat().st_mtime_ns + is_edited * 10**9))
-    _, volume = opened(tmp_path)
-    volume.file()
-    assert bool(volume.valid_checksums(range(1), SIZE)) != is_edited
 
 
 @pytest.mark.parametrize("identical", [False, True])

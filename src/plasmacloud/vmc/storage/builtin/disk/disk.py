@@ -94,6 +94,11 @@ class Disk:
         has_volumes = self._files.sizes or self._files.linked
         return not (is_busy or has_volumes or notes.epoch or notes.generation or notes.marks or notes.suspect)
 
+    @property
+    def may_settle(self) -> bool:
+        """Whether reads may resolve doubtful blocks. An export opens only when all in-sync secondaries are linked."""
+        return any(not export.closed for export in self._exports.values()) or not self.copy.awaits_comparison
+
     def volumes(self) -> dict[str, Path]:
         """Return the files of the volumes by name."""
         return {name: volume.path for name, volume in self._files.group.volumes.items()}
@@ -223,6 +228,8 @@ class Disk:
         with contextlib.ExitStack() as unless_confirmed:
             unless_confirmed.callback(moment.close)
             if await self.pool.term_of(self.name) != term:  # A replaced primary has outdated data.
+                raise refusal
+            if not self.may_settle:
                 raise refusal
             unless_confirmed.pop_all()
         return moment

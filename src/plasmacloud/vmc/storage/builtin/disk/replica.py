@@ -64,7 +64,7 @@ class Replica:
         self._cannot_write = False
         self._hangs = False
         self.lacks_space = False
-        self._is_syncing = False
+        self._is_syncing = self._is_tending = False
         self._detector = HangDetector()
         self._term: int | None = None
         self._synced = 0  # the number of in-sync secondaries in this primary's last commit
@@ -150,6 +150,27 @@ class Replica:
         if not self._is_syncing and any(volume.is_dirty for volume in self.files.group.volumes.values()):
             self._is_syncing = True
             spawn(sync)
+
+    def tend_in_background(self) -> None:
+        """Start `Volume.tend` for the volumes that need it."""
+
+        def tend() -> None:
+            for volume in volumes:
+                with contextlib.suppress(OSError):  # `_on_fault` has been told.
+                    volume.tend()
+            self._is_tending = False
+
+        if not self._is_tending and (volumes := [it for it in self.files.group.volumes.values() if it.needs_tending]):
+            self._is_tending = True
+            spawn(tend)
+
+    @property
+    def awaits_comparison(self) -> bool:
+        """Whether a crash may have left doubtful blocks, and a replica that could resolve them is not linked yet."""
+        if not any(volume.checksums.uncertain for volume in self.files.group.volumes.values()):
+            return False
+        is_connecting = any(mirror.state is MirrorState.CONNECTING for mirror in self.mirrors.values())
+        return self.files.notes.shared and (is_connecting or len(self.mirrors) < max(1, self._synced))
 
     def _on_fault(self, fault: Fault, error: OSError) -> None:
         """Note a fault of the local disk. This runs in the thread that met it, before a client learns of it."""

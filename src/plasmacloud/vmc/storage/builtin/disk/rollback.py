@@ -52,7 +52,6 @@ def restore_volume(
     for _ in range(_WINDOW):
         take_turn()
     group.flush_and_wait(volume)
-    volume.damage.unrepaired.clear()
 
 
 def verify_source(writer: Writer, volume: Volume, source: Path, checkpoint: int, stored: StoredFiles | None) -> None:

@@ -1,11 +1,8 @@
 """Times the file operations of a disk, from which a hang is detected."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol, TypeVar
-
-from plasmacloud.vmc.storage.shared.chunks import write_at
-from plasmacloud.vmc.storage.shared.nbd.wire import Operation
 
 T = TypeVar("T")
 
@@ -30,22 +27,6 @@ class Activity:
             return function(*arguments)
         finally:
             del self._began[token]
-
-    def write(self, descriptor: int, writes: Sequence[Operation], writer: Writer | None) -> tuple[int, OSError | None]:
-        """Apply writes until one has no payload or fails, or ``writer`` is closed. Return the count and any error."""
-        token, count = object(), 0
-        try:
-            for _, _, offset, length, data in writes:
-                if data is None or (writer is not None and writer.closed):
-                    break
-                self._began[token] = time.monotonic()
-                write_at(descriptor, offset, length, data)
-                count += 1
-        except OSError as error:
-            return count, error
-        finally:
-            self._began.pop(token, None)
-        return count, None
 
     def oldest_s(self) -> float:
         """Return for how long the oldest operation has been running."""

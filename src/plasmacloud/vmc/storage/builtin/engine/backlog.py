@@ -1,10 +1,8 @@
 """Estimates the work that a volume's next sync has, so that no flush takes long enough to make a drive look hung."""
 
-from collections.abc import Iterable
 from typing import Final
 
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
-from plasmacloud.vmc.storage.shared.nbd.wire import Operation
 
 BACKLOG_BYTES: Final = 64 << 20
 """A background sync starts at this much unsynced work, and writes wait at twice as much."""
@@ -30,9 +28,6 @@ class WriteCosts:
             return length
         self._chunks.add(chunk)
         return length + self._seek_bytes
-
-    def charge_batch(self, writes: Iterable[Operation]) -> int:
-        return sum([self.charge(write[2], write[3]) for write in writes])
 
     def begin_sync(self) -> int:
         """Return the number of seeks in the sync that begins."""

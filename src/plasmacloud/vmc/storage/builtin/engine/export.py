@@ -95,8 +95,6 @@ class DiskExport:
         self.closed = True
         for connection in self.connections.copy():
             connection.cut()
-        if self.guest is not None:
-            self.group.on_fence()
 
 
 def guest_volumes(exports: Iterable[DiskExport]) -> dict[str, str]:

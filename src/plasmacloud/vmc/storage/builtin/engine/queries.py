@@ -11,11 +11,18 @@ from typing import Final, TypeVar
 import msgspec
 
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer, Link
-from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
+from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
-from plasmacloud.vmc.storage.builtin.files.checksum_file import suspects
-from plasmacloud.vmc.storage.builtin.files.drive_reads import hash_from_drive, read_blocks
-from plasmacloud.vmc.storage.shared.chunks import REGION_CHUNKS, chunk_range
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs, split
+from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN, suspects
+from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
+from plasmacloud.vmc.storage.shared.chunks import (
+    CHUNK_BYTES,
+    REGION_CHUNKS,
+    chunk_range,
+    digest,
+    read_at,
+)
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 T = TypeVar("T")
@@ -25,6 +32,7 @@ class ReadChunk(msgspec.Struct, frozen=True, tag=True):
     """Ask for a `ChunkCopy`."""
 
     chunk: int
+    cached: bool = False
 
 
 class BeginScrub(msgspec.Struct, frozen=True, tag=True):
@@ -68,16 +76,17 @@ def receive(answer: Answer, kind: type[T], within_s: float = ANSWER_S) -> T:
         raise OSError(errno.EIO, "a secondary replica cannot read its file") from error
 
 
-def respond(volume: Volume, payload: bytes, *, is_current: bool) -> object:
+def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bool) -> object:
     """Return a secondary's reply to a query."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         match _decoder.decode(payload):
-            case ReadChunk(chunk):
-                return msgspec.structs.replace(
-                    read_chunk(volume, chunk), is_current=is_current, is_continuous=volume.was_identical
-                )
+            case ReadChunk(chunk, cached):
+                copy = read_chunk(volume, chunk, cached=cached)
+                # A primary of release 0.4.0 knows no CRCs, but it repairs what it takes for unreadable.
+                blocks = [None if copy.trust[at] is Trust.DAMAGED else each for at, each in enumerate(copy.blocks)]
+                return msgspec.structs.replace(copy, blocks=blocks, is_current=is_current, has_flushed=has_flushed)
             case BeginScrub():
-                return begin_scrub(volume)
+                return volume.regions(0)
             case Inspect(start, stop):
                 return inspect(volume, range(start, stop))
             case Announce(allocated_bytes):
@@ -85,24 +94,29 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool) -> object:
     return None
 
 
-def read_chunk(volume: Volume, chunk: int) -> ChunkCopy:
-    file, size_bytes = volume.file(), volume.size_bytes
-    blocks = read_blocks(file.fileno(), *chunk_range(chunk, size_bytes))
-    return ChunkCopy(blocks, volume.valid_checksums(range(chunk, chunk + 1), size_bytes).get(chunk))
-
-
-def begin_scrub(volume: Volume) -> list[int]:
-    regions = volume.regions(0)
-    volume.damage.unrepaired.clear()
-    with contextlib.suppress(OSError):  # A full drive is scrubbed with the checksums that it has.
-        volume.seal()
-    return regions if (checksums := volume.checksums) is None else sorted({*regions, *checksums.file.regions()})
+def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy:
+    """Read a chunk from the drive or, if it is ``cached`` and shows no damage there, from the page cache."""
+    file, checksums, (offset, length) = volume.file(), volume.checksums, chunk_range(chunk, volume.size_bytes)
+    blocks: list[bytes | None] = []
+    with contextlib.suppress(OSError):
+        blocks += split(read_at(file.fileno(), offset, length), BLOCK_BYTES) if cached else ()
+    blocks, crcs, trust = blocks or read_blocks(file.fileno(), offset, length), checksums.expected(offset, length), []
+    for index, block in enumerate(blocks):
+        number = chunk * CHUNK_BLOCKS + index
+        trust.append(Trust.UNREADABLE if block is None else checksums.judge(number, block_crcs(block), crcs[index]))
+        if block is None and chunk // REGION_CHUNKS in checksums.uncertain:
+            crcs[index] = None
+    if cached and Trust.DAMAGED in trust:
+        return read_chunk(volume, chunk)
+    return ChunkCopy(blocks, checksums.old_digests(range(chunk, chunk + 1)).get(chunk), crcs=crcs, trust=trust)
 
 
 def inspect(volume: Volume, chunks: range) -> Inspection:
-    file, size_bytes = volume.file(), volume.size_bytes
-    if (checksums := volume.checksums) is not None and chunks.start % REGION_CHUNKS == 0:
-        with contextlib.suppress(OSError):
-            checksums.update(chunks.start // REGION_CHUNKS, size_bytes)
-    digests = hash_from_drive(file.fileno(), chunks, size_bytes)
-    return Inspection(digests, suspects(digests, volume.valid_checksums(chunks, size_bytes)))
+    file, digests = volume.file(), {}
+    evict(file.fileno(), chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
+    for chunk in volume.data_chunks(chunks):
+        data = volume.read_intact(*chunk_range(chunk, volume.size_bytes))
+        digests[chunk] = UNKNOWN if data is None else digest(data)
+    evict(file.fileno(), chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
+    known = {chunk for chunk in chunks if chunk in volume.damage.unrepaired}
+    return Inspection(digests, known | suspects(digests, volume.checksums.old_digests(chunks)))

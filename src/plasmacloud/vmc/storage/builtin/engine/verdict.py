@@ -1,6 +1,6 @@
 """Decides what a copy of a chunk should contain, given the other copies. This is pure.
 
-A copy is overwritten for one of three reasons only:
+A snapshot or an image is overwritten for one of three reasons only:
 
 1. It differs from *its own* checksum, and data is available that matches this checksum. Any copy may supply that data,
    even an outdated replica.
@@ -14,11 +14,23 @@ copy, because it may have been computed from data that was already damaged.
 import collections
 import itertools
 from collections.abc import Iterator, Sequence
+from enum import IntEnum
 
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.shared.chunks import digest
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, block_crcs, split
+from plasmacloud.vmc.storage.builtin.files.checksum_file import matches
+
+
+class Trust(IntEnum):
+    """What a volume's own checksums say about a block. See `volume_checksums`."""
+
+    VERIFIED = 0
+    UNKNOWN = 1
+    DOUBTFUL = 2
+    DAMAGED = 3
+    UNREADABLE = 4
 
 
 class ChunkCopy(msgspec.Struct, frozen=True):
@@ -28,8 +40,19 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     checksum: bytes | None = None
     is_current: bool = True
     """Whether the copy has received every acknowledged write."""
-    is_continuous: bool = False
-    """Whether its server has been running since it was identical, so that its files cannot have been put back."""
+    has_flushed: bool = False
+    """Whether it has at least every flushed write."""
+    crcs: list[bytes | None] = []
+    trust: list[Trust] = []
+    """For a volume, except under release 0.4.0: the stored CRC of each block, and its comparison with the block."""
+
+    def trust_in(self, index: int) -> Trust:
+        if self.blocks[index] is None:
+            return Trust.DAMAGED if self.trust[index : index + 1] == [Trust.DAMAGED] else Trust.UNREADABLE
+        trust = self.trust[index] if self.trust else Trust.UNKNOWN
+        if trust is Trust.UNKNOWN and self.checksum is not None and (data := self.data) is not None:
+            return Trust.VERIFIED if matches(data, self.checksum) else Trust.DAMAGED
+        return trust
 
     @property
     def data(self) -> bytes | None:
@@ -41,7 +64,7 @@ class ChunkCopy(msgspec.Struct, frozen=True):
         """The damage that is evident without another copy."""
         if (data := self.data) is None:
             return Problem.UNREADABLE
-        return None if self.checksum in (None, digest(data)) else Problem.CHECKSUM
+        return None if self.checksum is None or matches(data, self.checksum) else Problem.CHECKSUM
 
 
 def correct_content(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> bytes | None:
@@ -52,13 +75,45 @@ def correct_content(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> bytes | Non
         votes = collections.Counter(data for each in witnesses if (data := each.data) is not None)
         return next((data for data, count in votes.items() if 2 * count > votes.total()), None)
     for candidate in _combinations(copies):
-        if digest(candidate) == copy.checksum:
+        if matches(candidate, copy.checksum):
             return candidate
     if copy.problem is Problem.CHECKSUM:
         return None
     if copy.checksum is not None:  # Some readable block is wrong, or this checksum is. Only a verified copy can tell.
         witnesses = [each for each in witnesses if each.checksum is not None and each.problem is None]
     return _join([block or _unanimous(witnesses, index) for index, block in enumerate(copy.blocks)])
+
+
+def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> list[bytes | None]:
+    """Return what each block of a volume's chunk should contain, or None for one that is lost.
+
+    A block is replaced only if it is unreadable or contradicts its own checksum, and then by the first of:
+
+    1. A block with the expected CRC. A stale CRC may describe data that a flushed write has replaced, so for a doubtful
+       block only an in-sync replica qualifies. For proven damage, an outdated one is the last resort.
+    2. A current replica's block that matches its own CRC. It has every acknowledged write, so it is a legal result.
+    3. If there is no CRC to go by, the block on which all current replicas agree.
+
+    A doubtful block without such a replacement counts as an interrupted write, and stays.
+    """
+    others = [other for other in others if len(other.blocks) == len(copy.blocks)]
+    if copy.checksum is not None and copy.problem is not None and (whole := correct_content(copy, others)):
+        return [*split(whole, BLOCK_BYTES)]
+    return [_correct_block(copy, others, index) for index in range(len(copy.blocks))]
+
+
+def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int) -> bytes | None:
+    if (trust := copy.trust_in(index)) <= Trust.UNKNOWN:
+        return copy.blocks[index]
+    crc = copy.crcs[index] if copy.crcs else None
+    matching = [each for each in others if (block := each.blocks[index]) and block_crcs(block) == crc]
+    current = [each for each in others if each.is_current and each.trust_in(index) < Trust.DAMAGED]
+    sources = [each for each in matching if each.is_current or each.has_flushed]
+    sources += [each for each in current if each.trust_in(index) is Trust.VERIFIED]
+    sources += [copy] if trust is Trust.DOUBTFUL else matching
+    if sources:
+        return sources[0].blocks[index]
+    return _unanimous(current, index) if crc is None and trust is Trust.UNREADABLE else None
 
 
 def _combinations(copies: Sequence[ChunkCopy]) -> Iterator[bytes]:

@@ -1,18 +1,20 @@
-"""The file that holds the checksums of a volume, a snapshot or an image.
+"""The file that holds the checksums of a snapshot or an image.
 
 The file is sparse, with one slot for each region. A slot holds a CRC-32, a length, and a `Page` as MessagePack. A page
 that is torn, unreadable or meant for another file counts as absent, so damage to this file never condemns any data.
 """
 
+import contextlib
 import fcntl
 import struct
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, block_crcs, fold
 from plasmacloud.vmc.storage.shared.chunks import allocated_units, chunk_range, digest, read_at, write_at
 
 SUFFIX: Final = ".sums"
@@ -23,6 +25,24 @@ SNAPSHOT_IDENTITY: Final = b"snapshot"
 _SLOT_BYTES: Final = 40 << 10
 _PREFIX: Final = struct.Struct("<II")
 
+T = TypeVar("T")
+
+
+def read_record(descriptor: int, offset: int, slot_bytes: int, kind: type[T]) -> T | None:
+    """Return what `write_record` has written, or None if it is absent or torn. Raises ``OSError``."""
+    crc, length = _PREFIX.unpack(read_at(descriptor, offset, _PREFIX.size))
+    body = read_at(descriptor, offset + _PREFIX.size, min(length, slot_bytes))
+    try:
+        return msgspec.msgpack.decode(body, type=kind) if zlib.crc32(body) == crc else None
+    except msgspec.MsgspecError:
+        return None
+
+
+def write_record(descriptor: int, offset: int, slot_bytes: int, record: msgspec.Struct) -> None:
+    body = msgspec.msgpack.encode(record)
+    assert _PREFIX.size + len(body) <= slot_bytes
+    write_at(descriptor, offset, _PREFIX.size + len(body), _PREFIX.pack(zlib.crc32(body), len(body)) + body)
+
 
 class Page(msgspec.Struct, frozen=True, array_like=True):
     """The checksums of one region of a file that had ``size_bytes``. Chunks of zeros are left out of ``digests``."""
@@ -32,11 +52,14 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: int
     digests: dict[int, bytes]
     period: int = 0
-    """For a volume: the page describes the data at the beginning of this period of the change log."""
+    """For a volume of release 0.4.0: the page describes the beginning of this period of the change log."""
+    folded: dict[int, bytes] = {}
+    """The CRCs that a reflink has inherited from its volume. They stand in for `UNKNOWN` digests."""
 
     def known(self, chunks: Iterable[int]) -> dict[int, bytes]:
         """Return the checksums that this page has for some chunks of its region."""
-        return {chunk: checksum for chunk in chunks if (checksum := self.digests.get(chunk, b"")) != UNKNOWN}
+        checksums = ((chunk, self.folded.get(chunk) or self.digests.get(chunk, b"")) for chunk in chunks)
+        return {chunk: checksum for chunk, checksum in checksums if checksum != UNKNOWN}
 
 
 class ChecksumFile:
@@ -62,33 +85,35 @@ class ChecksumFile:
         try:
             with self.path.open("rb", buffering=0) as file:
                 fcntl.flock(file, fcntl.LOCK_SH)
-                slot = read_at(file.fileno(), region * _SLOT_BYTES, _SLOT_BYTES)
-            crc, length = _PREFIX.unpack_from(slot)
-            body = slot[_PREFIX.size : _PREFIX.size + length]
-            page = msgspec.msgpack.decode(body, type=Page) if zlib.crc32(body) == crc else None
-        except (OSError, msgspec.MsgspecError):
+                page = read_record(file.fileno(), region * _SLOT_BYTES, _SLOT_BYTES, Page)
+        except OSError:
             return None
         return page if page is not None and (page.identity, page.region) == (self._identity, region) else None
 
     def write(self, region: int, size_bytes: int, digests: dict[int, bytes], period: int = 0) -> None:
         """Replace a page, without syncing it. Raises ``OSError``, also if the file was deleted with its data."""
         nonzero = {chunk: checksum for chunk, checksum in digests.items() if checksum}
-        body = msgspec.msgpack.encode(Page(self._identity, region, size_bytes, nonzero, period))
-        slot = _PREFIX.pack(zlib.crc32(body), len(body)) + body
-        assert len(slot) <= _SLOT_BYTES
+        folded = {chunk: checksum for chunk, checksum in digests.items() if len(checksum) == CRC_BYTES}
+        page = Page(self._identity, region, size_bytes, nonzero | dict.fromkeys(folded, UNKNOWN), period, folded)
         with self.path.open("r+b", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_EX)
-            write_at(file.fileno(), region * _SLOT_BYTES, len(slot), slot)
+            write_record(file.fileno(), region * _SLOT_BYTES, _SLOT_BYTES, page)
 
 
-def hash_chunks(descriptor: int, chunks: Iterable[int], size_bytes: int) -> dict[int, bytes]:
-    """Return the digests of chunks of a file, with `UNKNOWN` for those that are unreadable."""
+def matches(data: bytes, checksum: bytes | None) -> bool:
+    """Return whether a chunk has this digest or folded CRC."""
+    return checksum is not None and checksum == (fold(block_crcs(data)) if len(checksum) == CRC_BYTES else digest(data))
+
+
+def hash_chunks(descriptor: int, chunks: Iterable[int], size_bytes: int, known: dict[int, bytes]) -> dict[int, bytes]:
+    """Return the digests of chunks. One that is unreadable or differs from a ``known`` checksum keeps what is known."""
     digests = {}
     for chunk in chunks:
-        try:
-            digests[chunk] = digest(read_at(descriptor, *chunk_range(chunk, size_bytes)))
-        except OSError:
-            digests[chunk] = UNKNOWN
+        digests[chunk] = known.get(chunk, UNKNOWN)
+        with contextlib.suppress(OSError):
+            data = read_at(descriptor, *chunk_range(chunk, size_bytes))
+            if chunk not in known or matches(data, known[chunk]):
+                digests[chunk] = digest(data)
     return digests
 
 
@@ -98,7 +123,7 @@ def mismatches(offset: int, data: bytes, checksums: dict[int, bytes]) -> list[in
     return [
         chunk
         for chunk, start, length in ranges
-        if digest(data[start - offset : start - offset + length]) != checksums[chunk]
+        if not matches(data[start - offset : start - offset + length], checksums[chunk])
     ]
 
 

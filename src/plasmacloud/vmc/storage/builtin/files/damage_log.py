@@ -5,6 +5,7 @@ from typing import Final
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubSubject
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
 _MAX_LOGGED: Final = 100
@@ -14,12 +15,26 @@ log = get_logger("pool")
 
 
 class DamageLog:
-    """The findings since this server started. Any thread may use it."""
+    """The findings in one file. Any thread may use it."""
 
     def __init__(self, path: Path) -> None:
         self.repaired_chunks = 0
         self.unrepaired: dict[int, Problem] = {}
+        self.blocks: dict[int, tuple[Problem, bytes]] = {}
+        """For a volume: the blocks behind `unrepaired`, with the CRCs of their bad contents. Changes need its lock."""
         self._path = path
+
+    def record_blocks(self, blocks: dict[int, tuple[Problem, bytes]]) -> None:
+        for block, finding in blocks.items():
+            if block in self.blocks or len(self.blocks) < _MAX_REMEMBERED:
+                self.blocks[block] = finding
+                self.record_state(block // CHUNK_BLOCKS, finding[0])
+
+    def forget_blocks(self, blocks: range) -> None:
+        for block in blocks if len(blocks) < len(self.blocks) else [each for each in self.blocks if each in blocks]:
+            first = block - block % CHUNK_BLOCKS
+            if self.blocks.pop(block, None) and self.blocks.keys().isdisjoint(range(first, first + CHUNK_BLOCKS)):
+                self.record_state(block // CHUNK_BLOCKS, None)
 
     def record_repair(self, chunk: int, problem: Problem, copy: str = "local") -> None:
         self.repaired_chunks += 1

@@ -13,8 +13,8 @@
 
 ``VM`` is the VM's full name, so outside the project ``default`` it contains an ``@`` of its own.
 
-Beside each volume are its change log (``.changes``) and, during a resync, its stage (``.stage``). A volume that is
-still being created has the suffix ``.new``, and is renamed when it is complete.
+Beside each volume are its change log (``.changes``), its checksums (``.crc``) and, during a resync, its ``.stage``.
+A volume that is still being created has the suffix ``.new``, and is renamed when it is complete.
 A volume on a further drive is a symbolic link; see `drives.links`.
 """
 
@@ -43,7 +43,7 @@ from plasmacloud.vmc.storage.shared.images.volume_io import write_draft
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
-_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|sums|staged?|(?:json|history|vm)(?:\.new)?|aside-\d+)")
+_FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|crc|sums|staged?|(?:json|history|vm)(?:\.new)?|aside-\d+)")
 _UNTRUSTED = "cannot read the metadata of a replica, so it is not trusted"
 _NOTES_BYTES = 512
 _ENDING_S = 3.0
@@ -125,6 +125,9 @@ class PoolDirectory:
             self._lock()
         for unfinished in self._disks.glob("*.new"):
             unfinished.unlink()
+        for checksums in self._disks.glob("*.crc"):  # Release 0.4.0 leaves them behind when it deletes a volume.
+            if not os.path.lexists(checksums.with_suffix(".raw")):
+                checksums.unlink()
 
     def _lock(self) -> None:
         """Take the lock. Child processes hold it until they exit, so afterwards nothing else writes to these disks."""

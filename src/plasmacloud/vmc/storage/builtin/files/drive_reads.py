@@ -3,10 +3,10 @@
 import os
 from typing import Final
 
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
 from plasmacloud.vmc.storage.builtin.files.checksum_file import hash_chunks
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, allocated_chunks, read_at
 
-BLOCK_BYTES: Final = 4096
 _FOLIO_BYTES: Final = 2 << 20
 """The page cache may read, fail and evict this much as one unit."""
 
@@ -14,7 +14,7 @@ _FOLIO_BYTES: Final = 2 << 20
 def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]:
     """Read a range block by block, with None for each unreadable block. Raises ``OSError``."""
     blocks: list[bytes | None] = []
-    _evict(descriptor, offset, length)
+    evict(descriptor, offset, length)
     # Without readahead, a bad sector fails only its own block. The advice applies to a whole open file.
     with open(f"/proc/self/fd/{descriptor}", "rb", buffering=0) as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
@@ -28,12 +28,12 @@ def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]
 
 def hash_from_drive(descriptor: int, chunks: range, size_bytes: int) -> dict[int, bytes]:
     """Return the digests of the allocated chunks, and leave nothing in the cache. Raises ``OSError``."""
-    _evict(descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-    digests = hash_chunks(descriptor, allocated_chunks(descriptor, chunks), size_bytes)
-    _evict(descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
+    evict(descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
+    digests = hash_chunks(descriptor, allocated_chunks(descriptor, chunks), size_bytes, {})
+    evict(descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
     return digests
 
 
-def _evict(descriptor: int, offset: int, length: int) -> None:
+def evict(descriptor: int, offset: int, length: int) -> None:
     start, end = offset // _FOLIO_BYTES * _FOLIO_BYTES, -(-(offset + length) // _FOLIO_BYTES) * _FOLIO_BYTES
     os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_DONTNEED)

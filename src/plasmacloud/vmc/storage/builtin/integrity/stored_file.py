@@ -9,7 +9,8 @@ from typing import Protocol
 
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, correct_content
-from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN, ChecksumFile, hash_chunks, mismatches, suspects
+from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
+from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile, hash_chunks, mismatches, suspects
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.drive_reads import hash_from_drive, read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
@@ -83,15 +84,17 @@ class StoredFile:
         """Compute the missing checksums of a region, and return the number of bytes read."""
         chunks = region_chunks(region, self.size_bytes)
         known = self.checksums(chunks)
-        if len(known) == len(chunks):
+        folded = [chunk for chunk, checksum in known.items() if len(checksum) == CRC_BYTES]
+        if len(known) == len(chunks) and not folded:
             return 0
-        missing = [chunk for chunk in allocated_chunks(self._descriptor, chunks) if chunk not in known]
-        digests = hash_chunks(self._descriptor, missing, self.size_bytes)
+        missing = folded + [chunk for chunk in allocated_chunks(self._descriptor, chunks) if chunk not in known]
+        digests = hash_chunks(self._descriptor, missing, self.size_bytes, known)
         with open(f"/proc/self/fd/{self._descriptor}", "rb", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_SH)  # This excludes `_rewrite`.
             self._check_unchanged()
             self._checksums.create()
-            self._checksums.write(region, self.size_bytes, digests | self.checksums(chunks))
+            final = {chunk: each for chunk, each in self.checksums(chunks).items() if len(each) != CRC_BYTES}
+            self._checksums.write(region, self.size_bytes, digests | final)
         return len(missing) * CHUNK_BYTES
 
     def read(self, offset: int, length: int) -> bytes:
@@ -158,8 +161,8 @@ class StoredFile:
                 os.utime(file.fileno(), ns=times_ns)
             os.fsync(file.fileno())
             page = self._checksums.read(chunk // REGION_CHUNKS)
-            if page is not None and page.digests.get(chunk, b"") not in (UNKNOWN, digest(data)):
-                self._checksums.write(page.region, page.size_bytes, page.digests | {chunk: digest(data)})
+            if page is not None and page.known([chunk]).get(chunk) not in (None, digest(data)):
+                self._checksums.write(page.region, page.size_bytes, page.digests | page.folded | {chunk: digest(data)})
         if self.read_chunk(chunk).data != data:
             raise OSError(errno.EIO, "the drive does not return repaired data")
 

@@ -83,6 +83,9 @@ class StoredFiles:
     def damage_of(self, subject: ScrubSubject) -> DamageLog:
         return self.damage.setdefault(subject, DamageLog(self.path(subject)))
 
+    def is_damaged(self, path: Path) -> bool:
+        return (damage := self.damage.get(self._subject_of(path))) is not None and bool(damage.unrepaired)
+
     @contextlib.contextmanager
     def open(self, path: Path, *, only_version: str | None = None) -> Iterator[StoredFile]:
         """Open the file of a snapshot or an image. No thread may use it after the block has ended."""

@@ -49,7 +49,7 @@ class LocalDisks:
                 disk.copy.watch_for_hangs(silent)
                 disk.copy.watch_space()
                 if tick % round(_FLUSH_S / hangs.TICK_S) == 0:
-                    disk.copy.sync_in_background()
+                    disk.copy.tend_in_background()
 
     async def _record_checkpoints(self) -> None:
         while True:

@@ -193,7 +193,7 @@ class Mirror:
         self._equal = set(volumes.values())
 
     async def _await_other_secondaries(self) -> None:
-        """Overwrite nothing before all in-sync secondaries are linked, because they can outvote the primary."""
+        """Overwrite nothing before all in-sync secondaries are linked, because any may have the intact block."""
         deadline = time.monotonic() + 3 * _OPEN_S
         while time.monotonic() < deadline:
             if all(len(self._group.links(volume)) >= self._synced() for volume in self._links):

@@ -87,8 +87,8 @@ class StagedResync:
                 if writer.closed:
                     raise ConnectionAbortedError("the resync was interrupted")
                 self._group.sync()
-                for stage in filter(None, (volume.stage for volume in staged.values())):
-                    stage.pin()
+                for volume in staged.values():
+                    volume.pin_stage()
                 index = {name: it.stage.ranges(it.size_bytes) for name, it in staged.items() if it.stage is not None}
                 write_durably(self._index, msgspec.msgpack.encode(index))
                 for volume in staged.values():

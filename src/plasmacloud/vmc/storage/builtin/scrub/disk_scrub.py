@@ -48,6 +48,9 @@ async def discard_invalid_checksums(disk: Disk, volume: str) -> None:
 async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
     group, volume = disk.copy.files.group, _find(disk, subject.volume)
     links = _identical_links(disk, volume)
+    await in_thread(volume.file)
+    if volume.checksums.uncertain and not (disk.may_settle and len(links) == len(group.links(volume))):
+        raise OSError("its replicas have not been compared since a crash")
     async for progress in follow_walk(subject, walk_volume(group, volume, links, region), volume.damage, region):
         yield progress._replace(secondaries=len(links))
     if not (disk.state().open or disk.copy.mirrors or disk.replica_state().incoming):

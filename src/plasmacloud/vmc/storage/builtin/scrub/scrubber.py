@@ -78,6 +78,9 @@ class Scrubber:
         self._saved_at = 0.0
         self._progress: ScrubRun | None = None
         self._progress_at = 0.0
+        for each in self._state.damage:  # Clones must not use these files unread.
+            if each.subject.kind != "disk" and each.problem is not Problem.TRUNCATED:
+                stored.damage_of(each.subject).record_state(each.offset // CHUNK_BYTES, each.problem)
 
     def status(self) -> ScrubStatus:
         """Return what to publish. The progress changes only now and then, because many processes watch the record."""
@@ -86,7 +89,9 @@ class Scrubber:
             self._progress, self._progress_at = copy.copy(state.running), time.monotonic()
         current = [each.summary(subject) for subject, each in self._stored.damage.copy().items()]
         current += [each for disk in self._disks.values() for each in disk.damage()]
-        damage = {each.subject: each for each in (*state.damage, *current) if each is not None}
+        damage = {
+            each.subject: each for each in sorted(filter(None, (*state.damage, *current)), key=lambda it: it.chunks)
+        }
         return ScrubStatus(
             request=state.request,
             running=self._progress,

@@ -27,7 +27,7 @@ def walk_volume(group: VolumeGroup, volume: Volume, links: Sequence[Link], first
     the write lock.
     """
     answers = [queries.send(link, queries.BeginScrub()) for link in links]
-    regions = set(queries.begin_scrub(volume)).union(*(queries.receive(answer, list[int]) for answer in answers))
+    regions = set(volume.regions(0)).union(*(queries.receive(answer, list[int]) for answer in answers))
     for region, chunks in _steps(sorted(regions), first_region, volume.size_bytes):
         answers = [queries.send(link, queries.Inspect(chunks.start, chunks.stop)) for link in links]
         inspections = [queries.inspect(volume, chunks)]
@@ -38,6 +38,8 @@ def walk_volume(group: VolumeGroup, volume: Volume, links: Sequence[Link], first
                 with group.lock:
                     reconcile_chunk(volume, links, chunk)
                 yield region, 0
+        if chunks.stop == region_chunks(region, volume.size_bytes).stop:
+            volume.settle(region)
         yield region, max(len(each.digests) for each in inspections) * CHUNK_BYTES
 
 

@@ -20,7 +20,7 @@ SYNC_BYTES: Final = 64 << 20
 """A copy syncs this often, because syncing gigabytes at once would stall the guests."""
 _BLOCK_BYTES: Final = 64 << 10
 _VERIFY_REFLINK_BYTES: Final = 4 << 30
-"""A file with more data is not read before it is reflinked, so that its clone stays fast."""
+"""A file with more data is reflinked unread unless it is known to be damaged, so that its clone stays fast."""
 _FICLONE: Final = 0x40049409
 _NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
 
@@ -44,6 +44,7 @@ class VolumeSource(Protocol):
 class Verifier(Protocol):
     """Reads the files of snapshots and images, and repairs their damage. Methods block, and raise `OSError`."""
 
+    def is_damaged(self, path: Path) -> bool: ...
     def extents(self, path: Path) -> list[Extent]: ...
     def read(self, path: Path, offset: int, length: int) -> bytes: ...
 
@@ -148,7 +149,7 @@ async def clone_file(source: Path, target: Path, progress: CopyProgress, verifie
         await copy_volume(FileSource({"": source}, verifier), "", target, progress)
         return
     status = await asyncio.to_thread(source.stat)
-    if verifier is not None and status.st_blocks * 512 <= _VERIFY_REFLINK_BYTES:
+    if verifier is not None and (status.st_blocks * 512 <= _VERIFY_REFLINK_BYTES or verifier.is_damaged(source)):
         await verify_file(source, verifier)
         await asyncio.to_thread(reflink, source, target)  # The first one lacks any repairs.
     await asyncio.to_thread(sync_path, target)

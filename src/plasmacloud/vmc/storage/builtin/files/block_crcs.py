@@ -1,0 +1,31 @@
+"""Computes the CRC32C of each block of some data."""
+
+import struct
+from typing import Final
+
+from awscrt.checksums import crc32c
+
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Buffer
+
+BLOCK_BYTES: Final = 4096
+CHUNK_BLOCKS: Final = CHUNK_BYTES // BLOCK_BYTES
+CRC_BYTES: Final = 4
+_OF_ZEROS: Final[int] = crc32c(bytes(BLOCK_BYTES))
+_pack: Final = struct.Struct("<I").pack
+
+
+def block_crcs(data: Buffer) -> bytes:
+    """Return the packed CRCs, XORed with that of zeros so that a hole describes a hole. A short block is padded."""
+    if len(data) == BLOCK_BYTES:
+        return _pack(crc32c(data) ^ _OF_ZEROS)
+    view = memoryview(bytes(data) + bytes(-len(data) % BLOCK_BYTES) if len(data) % BLOCK_BYTES else data)
+    return b"".join([_pack(crc32c(view[at : at + BLOCK_BYTES]) ^ _OF_ZEROS) for at in range(0, len(view), BLOCK_BYTES)])
+
+
+def split(data: bytes, size_bytes: int = CRC_BYTES) -> list[bytes]:
+    return [data[at : at + size_bytes] for at in range(0, len(data), size_bytes)]
+
+
+def fold(crcs: bytes) -> bytes:
+    """Reduce the CRCs of a chunk to one. They are reversed, because errors would cancel out in a plain CRC of CRCs."""
+    return _pack(crc32c(crcs.ljust(CHUNK_BLOCKS * CRC_BYTES, b"\0")[::-1]))

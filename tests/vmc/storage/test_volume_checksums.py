@@ -1,0 +1,345 @@
+"""Every read is verified, crashes neither hide damage nor invent it, and known damage is never copied."""
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import shutil
+from unittest import mock
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from replica_rig import BLOCK, DATA, OPEN, Replicas, checksum, flip, write
+from volume_files import SIZE
+
+from plasmacloud.vmc.model.scrubs import Problem
+from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_checksums
+from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
+from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
+from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
+from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, digest
+from plasmacloud.vmc.storage.shared.images import volume_io
+from plasmacloud.vmc.storage.shared.nbd import wire
+
+SECTOR = 512
+LOST = "no available replica has intact data"
+
+
+@pytest.fixture
+def replicas(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fdatasync", int)
+    with Replicas(tmp_path, 2) as rig:
+        checksum(*rig.volumes)
+        yield rig
+
+
+@pytest.fixture
+def reflinks(monkeypatch):
+    """Imitate reflinks, which copy data without verifying it."""
+
+    def clone(source, target, offset, length):
+        return bool(os.pwrite(target, os.pread(source, length, offset), offset))
+
+    monkeypatch.setattr(moment, "clone_range", clone)
+
+
+def pages_of(path):
+    with open(path, "rb") as file:
+        units = allocated_units(file.fileno(), 0, os.stat(path).st_size, BLOCK)
+        return {unit * BLOCK: os.pread(file.fileno(), BLOCK, unit * BLOCK) for unit in units}
+
+
+def put_back(path, pages, is_lost=lambda: True):
+    """Return the sectors of a file that are lost to their contents in ``pages``."""
+    status, now = os.stat(path), pages_of(path)
+    with open(path, "r+b") as file:
+        for offset in sorted(at for at in now | pages if now.get(at) != pages.get(at)):
+            old = pages.get(offset, b"").ljust(BLOCK, b"\0")[: status.st_size - offset]
+            for start in range(0, len(old), SECTOR):
+                if is_lost():
+                    os.pwrite(file.fileno(), old[start : start + SECTOR], offset + start)
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+class History:
+    """A guest on replicas that crash and whose bits flip, with the contents that each sector may have."""
+
+    BLOCKS = (0, 1, 2, 15, 16, 17, SIZE // BLOCK - 1, (SIZE - 1) // BLOCK)
+
+    def __init__(self, replicas, seed):
+        self.replicas, self.rng, self.everyone = replicas, random.Random(seed), range(len(replicas.files))
+        self.versions = {at: [DATA[at : at + SECTOR]] for at in range(0, SIZE, SECTOR)}  # since the last flush
+        self.durable, self.flipped, self.recent = {}, set(), set()
+        self.has_flips = False
+
+    def synced(self, descriptor):
+        if (path := os.readlink(f"/proc/self/fd/{descriptor}")).endswith((".raw", ".crc")):
+            self.durable[path] = pages_of(path)
+
+    def _choose_write(self):
+        offset = min(SIZE - SECTOR, self.rng.choice(self.BLOCKS) * BLOCK + self.rng.choice((0, 0, 1, 7)) * SECTOR)
+        length = min(SIZE - offset, self.rng.choice((1, 8, 8, 18)) * SECTOR)
+        data = self.rng.randbytes(length) if self.rng.random() < 0.8 else None
+        self.recent.update(range(offset // BLOCK, (offset + length - 1) // BLOCK + 1))
+        return offset, length, data
+
+    def write(self):
+        (offset, length, data), answer = self._choose_write(), Answer()
+        self.replicas.group.write(OPEN, self.replicas.primary, offset, length, data, answer.set_result)
+        assert not answer.get()
+        for at in range(0, length, SECTOR):
+            self.versions[offset + at].append((data or bytes(length))[at : at + SECTOR])
+
+    def flush(self):
+        self.replicas.group.flush_and_wait(self.replicas.primary)
+        self.versions = {at: each[-1:] for at, each in self.versions.items()}
+
+    def seconds_pass(self):
+        for volume in self.replicas.volumes:
+            volume.tend()
+        self.flush()
+        self.recent.clear()
+
+    def checkpoint(self):
+        number = self.rng.getrandbits(60)
+        for volume in self.replicas.volumes:
+            volume.begin_checkpoint(number, pinned=False)()
+        self.seconds_pass()
+
+    def settle(self):
+        self.replicas.primary.settle(0)
+
+    def flip(self):
+        if (block := self.rng.choice(self.BLOCKS)) not in self.flipped:
+            self.flipped.add(block)
+            self.has_flips = True
+            for path in self.rng.sample(self.replicas.paths, self.rng.randint(1, len(self.everyone) - 1)):
+                flip(path, min(SIZE - 1, block * BLOCK + self.rng.randrange(BLOCK)), 1 << self.rng.randrange(8))
+                if block not in self.recent:
+                    self.durable[str(path)][block * BLOCK] = pages_of(path)[block * BLOCK]
+
+    def read(self, *, may_go_back=False, interrupted=()):
+        data = self.replicas.primary.read(0, SIZE)
+        for at, versions in self.versions.items():
+            sector = data[at : at + SECTOR]
+            assert sector in (versions if may_go_back else versions[-1:]) or (at, sector) in interrupted, at
+            versions.append(sector)
+
+    def scrub(self):
+        assert self.replicas.scrub() == {}
+        assert self.has_flips or not self.replicas.primary.damage.repaired_chunks
+        self.flush()
+        self.flipped.clear()
+
+    def crash(self):
+        """All servers die during a write, some lose power, and any of them becomes the primary."""
+        replicas, rng, (offset, length, data) = self.replicas, self.rng, self._choose_write()
+        if self.flipped & self.recent:  # This is the one exception to the guarantee.
+            self.scrub()
+        for volume in rng.sample(replicas.volumes, rng.randint(0, len(self.everyone))):
+            with mock.patch.object(volume.checksums, "file", rng.choice((None, volume.checksums.file))):
+                volume.write(offset, length, data)
+        rng.shuffle(replicas.files)
+        rebooted = [index for index in self.everyone if rng.random() < 0.6]
+        replicas.restart(*self.everyone, rebooted=rebooted)
+        for index, volume in enumerate(replicas.volumes):
+            for path in (volume.path, volume.checksums.path) if index in rebooted else ():
+                put_back(path, self.durable[str(path)], lambda: rng.random() < 0.5)
+            with mock.patch.object(volume_checksums, "boot_id", str if index in rebooted else volume_checksums.boot_id):
+                volume.file()
+        resync = replicas.compare(*self.everyone[1:])
+        parts = {(offset + at, (data or bytes(length))[at : at + SECTOR]) for at in range(0, length, SECTOR)}
+        for step in rng.sample([resync, lambda: self.read(may_go_back=0 in rebooted, interrupted=parts)], 2):
+            step()
+        self.checkpoint()
+
+
+EVENTS = ["write"] * 4 + ["flip", "crash"] * 3 + ["flush", "seconds_pass", "checkpoint", "settle", "read", "scrub"]
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.integers(2, 3), st.lists(st.sampled_from(EVENTS), min_size=10, max_size=25), st.integers(0, 10**6))
+def test_a_guest_reads_no_wrong_byte_after_bit_flips_and_crashes(tmp_path_factory, count, events, seed):
+    with mock.patch.multiple(os, fsync=int, fdatasync=int), Replicas(tmp_path_factory.mktemp("flips"), count) as rig:
+        history = History(rig, seed)
+        os.fdatasync = history.synced
+        rig.compare(*range(1, count))()
+        for event in ("checkpoint", *events, "read", "scrub"):
+            getattr(history, event)()
+        assert (rig.intact(rig.primary.read(0, SIZE)), rig.faults) == ([True] * count, [])
+
+
+@pytest.mark.parametrize(("offset", "length"), [(0, BLOCK), (SECTOR, SECTOR), (0, SIZE)])
+def test_a_read_from_the_page_cache_is_verified_and_repaired(replicas, offset, length):
+    replicas.link(1)
+    flip(replicas.paths[0], SECTOR)
+    replicas.listener.exports["guest"] = DiskExport("guest", replicas.group)
+    guest = Link(dial(replicas.address, "guest", None), lambda _: None, strict=True)
+    replicas.callback(guest.release)
+    assert guest.ask(wire.READ, offset, length).get() == DATA[offset : offset + length]
+    assert replicas.intact() == [True, True]
+
+
+def test_a_damaged_checksum_is_repaired_from_a_verified_replica(replicas):
+    replicas.link(1)
+    flip(path := replicas.primary.checksums.path, path.stat().st_size - 1)
+    assert replicas.primary.read(0, SIZE) == replicas.primary.read_intact(0, SIZE) == DATA
+
+
+def test_a_partial_write_does_not_approve_damage_and_only_the_damaged_block_is_lost(replicas):
+    flip(replicas.paths[0], 0)
+    for data in (b"before the damage is known", b"afterwards"):
+        assert not write(replicas.group, SECTOR, data)
+        with pytest.raises(OSError, match=LOST):
+            replicas.primary.read(0, 1)
+    assert replicas.primary.read(BLOCK, BLOCK) == DATA[BLOCK : 2 * BLOCK]
+    assert not write(replicas.group, 0, DATA[:BLOCK])
+    assert (replicas.primary.damage.unrepaired, replicas.primary.read(0, SIZE)) == ({}, DATA)
+
+
+@pytest.mark.parametrize("in_sync", [False, True], ids=["outdated", "silent"])
+def test_a_stale_checksum_does_not_undo_a_flushed_write(replicas, in_sync):
+    stale = pages_of(replicas.primary.checksums.path)
+    assert not write(replicas.group, 0, b"new")
+    put_back(replicas.primary.checksums.path, stale)
+    replicas.restart(0)
+    link = replicas.link(1, in_sync=in_sync)
+    if in_sync:
+        link.fail("injected")
+    replicas.primary.settle(0)
+    assert (replicas.primary.read(0, 3), replicas.primary.damage.unrepaired) == (b"new", {})
+    assert bool(replicas.primary.checksums.uncertain) == in_sync
+
+
+@pytest.mark.parametrize("suffixes", [[".crc"], [".changes"], [".crc", ".changes"]], ids=" ".join)
+def test_files_that_are_older_than_their_volume_are_discarded(replicas, suffixes):
+    replicas.primary.grow(2 * REGION_BYTES)
+    replicas.group.checkpoint()
+    assert not write(replicas.group, REGION_BYTES, b"busy")
+    old = {path: pages_of(path) for path in map(replicas.paths[0].with_suffix, suffixes)}
+    assert not write(replicas.group, 0, b"new")
+    replicas.group.close()
+    for path, pages in old.items():
+        put_back(path, pages)
+    replicas.restart(0)
+    assert (replicas.primary.read(0, 3), replicas.scrub()) == (b"new", {})
+    assert bool(replicas.primary.checkpoints()) == (".changes" not in suffixes)
+
+
+@pytest.mark.parametrize("event", ["nothing", "growth", "edit"])
+def test_checksums_survive_a_crash_unless_another_program_then_writes_to_the_file(replicas, event):
+    if event == "growth":
+        replicas.primary.grow(2 * SIZE)
+    os.utime(replicas.paths[0], ns=(1, replicas.paths[0].stat().st_mtime_ns + (event != "nothing") * 10**9))
+    replicas.restart(0)
+    flip(replicas.paths[0], 0)
+    assert bool(replicas.primary.read_intact(0, 1)) == (event == "edit")
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO], ids=os.strerror)
+def test_an_error_of_the_checksum_file_fails_no_request_and_the_checksums_return(replicas, code):
+    descriptor, pwrite = replicas.primary.checksums.file.fileno(), os.pwrite
+    fail = mock.Mock(side_effect=OSError(code, "injected"))
+    with mock.patch.object(os, "pwrite", lambda file, *rest: (fail if file == descriptor else pwrite)(file, *rest)):
+        assert not write(replicas.group, 0, b"new")
+    assert (replicas.primary.read(0, 3), replicas.faults) == (b"new", [])
+    checksum(replicas.primary, replicas.primary)
+    flip(replicas.paths[0], 0)
+    assert replicas.scrub() == {0: Problem.CHECKSUM}
+
+
+def test_a_write_that_fails_halfway_is_not_damage(replicas):
+    def tear(descriptor, offset, *_):
+        os.pwrite(descriptor, b"new", offset)
+        raise OSError(errno.ENOSPC, "injected")
+
+    with mock.patch.object(volume_checksums, "write_at", tear):
+        assert write(replicas.group, 0, b"new" * BLOCK) == errno.ENOSPC
+    replicas.group.close()
+    assert (replicas.primary.read(0, 3), replicas.scrub()) == (b"new", {})
+
+
+def test_the_checksums_of_an_old_pool_are_verified_against_its_digests(replicas):
+    volume = replicas.primary
+    old = ChecksumFile(volume.path.with_suffix(".sums"), volume._log.identity)
+    digests = {at // CHUNK_BYTES: digest(DATA[at : at + CHUNK_BYTES]) for at in range(0, SIZE, CHUNK_BYTES)}
+    period = volume._log.saved_below
+    replicas.group.close()
+    old.create()
+    old.write(0, SIZE, digests, period)
+    volume.checksums.path.unlink()
+    flip(volume.path, 0)
+    assert not write(replicas.group, CHUNK_BYTES, b"new")
+    checksum(volume)
+    assert (volume.damage.unrepaired, old.path.exists()) == ({0: Problem.CHECKSUM}, True)
+    replicas.compare(1)()
+    assert replicas.scrub() == {}
+    checksum(volume)
+    assert (volume.read(0, CHUNK_BYTES + 3), old.path.exists()) == (DATA[:CHUNK_BYTES] + b"new", False)
+
+
+def test_a_secondary_of_the_previous_release_supplies_a_block_that_has_the_expected_crc(replicas, monkeypatch):
+    blocks = queries.read_chunk(replicas.volumes[1], 0).blocks
+    monkeypatch.setattr(queries, "respond", lambda *_, **__: ChunkCopy(blocks))
+    replicas.link(1)
+    flip(replicas.paths[0], 0)
+    assert replicas.primary.read(0, SIZE) == DATA
+
+
+def test_a_resync_fails_instead_of_copying_damage(replicas):
+    assert not write(replicas.group, 0, b"new")
+    flip(replicas.paths[0], 0)
+    with pytest.raises(OSError, match=LOST):
+        replicas.resync(1)
+    assert replicas.intact() == [False, True]
+
+
+def test_a_staged_resync_does_not_approve_damage_beside_a_write_of_the_guest(replicas):
+    for volume in replicas.volumes:
+        volume.begin_checkpoint(1, pinned=False)()
+    flip(replicas.paths[1], 0)
+    (staged := replicas.files[1].staged).begin()
+    replicas.resync(1)
+    assert not write(replicas.group, BLOCK, DATA[BLOCK : 2 * BLOCK])
+    with pytest.raises(OSError, match=LOST):
+        staged.apply(OPEN)
+    staged.recover()
+    replicas.restart()
+    staged.begin()
+    replicas.resync(1)
+    staged.apply(OPEN)
+    assert replicas.intact() == [True, True]
+
+
+def test_a_reflinked_snapshot_inherits_checksums_and_refuses_known_damage(replicas, reflinks, tmp_path, monkeypatch):
+    flip(replicas.paths[0], 0)
+    stored, path = StoredFiles(tmp_path), tmp_path / "root.raw"
+    with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
+        view.save("", path)
+        assert replicas.scrub() == {0: Problem.CHECKSUM}
+        with pytest.raises(OSError, match=LOST):
+            view.save("", tmp_path / "refused.raw")
+    with stored.open(path) as file:
+        for _ in range(2):
+            assert file.read(CHUNK_BYTES, SIZE - CHUNK_BYTES) == DATA[CHUNK_BYTES:]
+            with pytest.raises(OSError, match="is damaged at offset 0"):
+                file.read(0, 1)
+            file.update(0)
+    monkeypatch.setattr(volume_io, "_VERIFY_REFLINK_BYTES", 0)
+    monkeypatch.setattr(volume_io, "reflink", shutil.copy)
+    with pytest.raises(OSError, match="is damaged at offset 0"):
+        asyncio.run(volume_io.clone_file(path, tmp_path / "clone.raw", volume_io.CopyProgress(), stored))
+
+
+def test_a_backup_verifies_what_a_large_trim_has_made_it_keep_unread(replicas, reflinks):
+    replicas.primary.grow(REGION_BYTES)
+    flip(replicas.paths[0], 0)
+    with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
+        replicas.primary.write(0, REGION_BYTES, None)
+        assert view.read("", CHUNK_BYTES, SIZE - CHUNK_BYTES) == DATA[CHUNK_BYTES:]
+        with pytest.raises(OSError, match=LOST):
+            view.read("", 0, 1)
