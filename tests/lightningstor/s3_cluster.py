@@ -67,3 +67,12 @@ def read(s3, bucket, key, **more):
 
 def keys(s3, bucket):
     return [each["Key"] for each in s3.list_objects_v2(Bucket=bucket).get("Contents", [])]
+
+
+def upload_in_parts(s3, bucket, key, bodies, algorithm="SHA256"):
+    target, field, parts = {"Bucket": bucket, "Key": key}, f"Checksum{algorithm}", []
+    target["UploadId"] = s3.create_multipart_upload(**target, ChecksumAlgorithm=algorithm)["UploadId"]
+    for number, body in enumerate(bodies, 1):
+        part = s3.upload_part(**target, PartNumber=number, Body=body, ChecksumAlgorithm=algorithm)
+        parts.append({"PartNumber": number, "ETag": part["ETag"], field: part[field]})
+    return s3.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})

@@ -14,7 +14,7 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.base.memory.aligned import AlignedMemory
 from plasmacloud.client import KeyValue
 from plasmacloud.lightningstor import records
-from plasmacloud.lightningstor.data import stripe_writer
+from plasmacloud.lightningstor.data import packs, stripe_writer
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
@@ -167,4 +167,43 @@ def test_concurrent_small_blobs_share_id_prefixes_and_spread_over_all_disks(tmp_
             large = await asyncio.gather(*(write(blobs, bytes(1 << 20)) for _ in range(4)))
             assert len({blob.id[:4] for blob in large}) == 4
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("count", [3, 6], ids=["copies", "shards"])
+def test_a_short_range_reads_only_its_blocks_and_never_returns_damaged_data(tmp_path, monkeypatch, count):
+    def read_direct(path, start, length):
+        lengths.append(length)
+        stored = real_read(path, start, length)
+        return bytes(length) if damaged is not None and damaged.setdefault("pack", path) == path else stored
+
+    async def main():
+        nonlocal damaged
+        async with machines(tmp_path, count) as (blobs, disks, _):
+            blob = await write(blobs, data)
+            await wait_until_async(lambda: hold(disks, [2] * count))
+            for middle in (70_000, STRIPE_BYTES // 4, STRIPE_BYTES, STRIPE_BYTES + 250_001, len(data) - 1):
+                for half in (2048, 65_552):  # 4 KiB of an encrypted object can need two segments.
+                    lengths.clear()
+                    pieces = [piece async for piece in blobs.read([blob], middle - half, middle + half)]
+                    assert b"".join(pieces) == data[middle - half : middle + half]
+                    assert 0 < sum(lengths) <= 256 << 10
+            damaged = {}
+            assert await anext(blobs.read([blob], 5, 4101)) == data[5:4101]
+            assert sum(disk.damaged for disk in disks) == 1
+
+    data, lengths, damaged, real_read = random.randbytes(STRIPE_BYTES + 1_000_001), [], None, packs.read_direct
+    monkeypatch.setattr(packs, "read_direct", read_direct)
+    for timer in ("_HEDGE_S", "_RANGE_DEADLINE_S"):
+        monkeypatch.setattr(f"{Blobs.__module__}.{timer}", DEADLINE_S)
+    asyncio.run(main())
+
+
+def test_a_range_is_read_from_servers_that_do_not_know_ranges(tmp_path, monkeypatch):
+    async def main():
+        async with machines(tmp_path, 3) as (blobs, _, _):
+            assert await anext(blobs.read([await write(blobs, data)], 5, 9)) == data[5:9]
+
+    data = random.randbytes(1 << 20)
+    monkeypatch.setattr(LocalDisk, "get_range", lambda *_: refuse(None))
     asyncio.run(main())

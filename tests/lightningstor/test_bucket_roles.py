@@ -122,7 +122,7 @@ def test_a_follower_does_not_offer_deleted_objects_again_when_its_destination_is
         S3Client=mock.Mock(),
         Destination=lambda *_: destination,
         Backfill=lambda *_: backfill,
-        OutboxDrain=lambda *_: mock.AsyncMock(),
+        OutboxWorkers=mock.Mock(),
         requeue_outdated=mock.AsyncMock(),
     ):
         backfill.scan = mock.Mock()

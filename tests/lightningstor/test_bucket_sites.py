@@ -1,11 +1,14 @@
 """Replication, promotion and failback. Two buckets of one server are the sites; an outage is a wrong endpoint."""
 
 import asyncio
+import contextlib
+import math
 import secrets
 
 import pytest
 from msgspec.structs import replace
-from s3_cluster import MIB, S3Cluster, keys, read, refused
+from s3_cluster import MIB, S3Cluster, keys, read, refused, upload_in_parts
+from site_link import SiteLink
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client
@@ -189,3 +192,62 @@ def test_an_empty_replacement_takes_over_after_an_interrupted_failback(sites, s3
     second.run("failback", "--within", f"{DEADLINE_S}s")
     assert first.contents() == {"history": b"1", "resumed": b"2"}
     assert [site.status()["role"] for site in sites] == ["primary", "standby"]
+
+
+@pytest.fixture
+def link(objects, sites):
+    with contextlib.closing(SiteLink(objects.ports["n1"][0])) as link:
+        sites[0].replicate_to(sites[1])
+        sites[0].connect(link.url)
+        wait_until(lambda: link.sent, "replication uses the link")
+        yield link
+
+
+def test_a_renamed_object_resumes_by_part_and_keeps_its_old_name_until_it_has_arrived(sites, link, s3):
+    first, second = sites
+    first.write(old=b"1")
+    first.wait_until_sent()
+    link.limit = 6 * MIB
+    upload_in_parts(s3, first.name, "new", [bytes(5 * MIB)] * 3)
+    written_ms = records.now_ms()
+    first.write(old=None)
+    first.wait_for(blocked=True)
+    link.limit = 12 * MIB
+    wait_until(lambda: link.is_cut, "the second outage")
+    first.disconnect()  # As after a change of leader, only the store now knows of the upload.
+    assert keys(s3, second.name) == ["old"]
+    assert second.status()["received"]["complete_ms"] <= written_ms
+    link.limit = math.inf
+    first.connect(link.url)
+    first.wait_until_sent()
+    assert (second.contents(), link.sent // MIB) == ({"new": bytes(15 * MIB)}, 17)
+    assert "Uploads" not in s3.list_multipart_uploads(Bucket=second.name)
+    wait_until(lambda: second.status()["received"]["complete_ms"] > written_ms, "the second site is current")
+    assert "has its source's changes up to 20" in second.run("promote", "--yes")
+
+
+def test_the_interrupted_upload_of_a_deleted_object_is_aborted(sites, link, s3):
+    first, second = sites
+    link.limit = MIB
+    upload_in_parts(s3, first.name, "gone", [bytes(2 * MIB)])
+    first.wait_for(blocked=True)
+    assert "Uploads" in s3.list_multipart_uploads(Bucket=second.name)
+    first.write(gone=None)
+    link.limit = math.inf
+    first.wait_until_sent()
+    assert "Uploads" not in s3.list_multipart_uploads(Bucket=second.name)
+
+
+def test_replicas_keep_every_kind_of_checksum(sites, s3):
+    def checksums(site, key):
+        head = s3.head_object(Bucket=site.name, Key=key, ChecksumMode="ENABLED")
+        return {name: value for name, value in head.items() if name.startswith("Checksum")}
+
+    first, second = sites
+    for algorithm, size in (("SHA1", 0), ("SHA256", 17 * MIB), ("CRC64NVME", 17 * MIB)):
+        s3.put_object(Bucket=first.name, Key=algorithm, Body=bytes(size), ChecksumAlgorithm=algorithm)
+    upload_in_parts(s3, first.name, "composite", [bytes(17 * MIB), b"end"])
+    first.replicate_to(second)
+    first.wait_until_sent()
+    for key in keys(s3, first.name):
+        assert checksums(second, key) == checksums(first, key) != {}

@@ -49,6 +49,11 @@ class Keyring:
     def new_sealed_key(self) -> bytes:
         return seal(BY_SERVER, self._keys[0]) + self.ids[0].encode()
 
+    def id_for(self, sealed: bytes) -> str:
+        """Return the ID of the master key that wraps a data key. Release 0.3.0 recorded none, so the keys are tried."""
+        fitting = (name for name, key in zip(self.ids, self._keys, strict=True) if unseal(sealed, key))
+        return sealed[_KEY_ID_OFFSET:].decode(errors="replace") or next(fitting, "(unidentified)")
+
     def unseal(self, sealed: bytes) -> bytes:
         """Return the data key. Raises `S3Error` if no master key fits."""
         for key in self._keys:
@@ -67,6 +72,11 @@ def read_keyring(text: str, source: str) -> Keyring:
     if not keys or any(len(key) != KEY_BYTES for key in keys):
         raise ConfigError(f"{source} must hold keys of 32 bytes in base64", hint="create one: openssl rand -base64 32")
     return Keyring(keys)
+
+
+def wrapping_of(sealed: bytes) -> tuple[bytes, int, bytes]:
+    """Return a sealed key's kind, its length, which shows the data format, and its master key's ID."""
+    return sealed[:1], len(sealed), sealed[_KEY_ID_OFFSET:]
 
 
 def seal(kind: bytes, key: bytes) -> bytes:

@@ -25,15 +25,8 @@ def object_health(layout: DiskLayout) -> ObjectHealth:
         return ObjectHealth(False, False, "No machine serves objects")
     if layout.link is not None:
         return ObjectHealth(layout.link.safe, layout.link.serving, layout.link.sentence)
-    if hold := HOLDS.get(layout.catalog.hold):
-        return ObjectHealth(False, False, hold[0].upper() + hold[1:])
-    if last is not None and last.missing:
-        said = f"The metadata store lacks {last.missing} records that the disks have; run `plasma s3 rebuild`"
-        return ObjectHealth(False, False, said)
-    if shortage := max((server.shortage for server in layout.servers.values()), default=""):
-        return ObjectHealth(False, False, f"New objects are refused: {shortage}")
-    if last is not None and last.unreadable:
-        return ObjectHealth(False, False, f"{last.unreadable} of {last.stripes} stripes of objects cannot be read")
+    if outage := _describe_outage(layout) or _describe_missing_key(layout):
+        return ObjectHealth(False, False, outage)
     if machines < needed:
         return ObjectHealth(False, False, f"Objects cannot be written: {machines} of {needed} machines have space")
     if last is not None and too_many_orphans(last, layout.accepted_orphans):
@@ -51,6 +44,29 @@ def object_health(layout: DiskLayout) -> ObjectHealth:
     if not is_counted(layout):
         return ObjectHealth(False, True, "Objects are served, and their copies are being counted")
     return ObjectHealth(True, True, "Every object has all its copies: any one machine may die")
+
+
+def _describe_outage(layout: DiskLayout) -> str:
+    last = layout.healing.last
+    if hold := HOLDS.get(layout.catalog.hold):
+        return hold[0].upper() + hold[1:]
+    if last is not None and last.missing:
+        return f"The metadata store lacks {last.missing} records that the disks have; run `plasma s3 rebuild`"
+    if shortage := max((server.shortage for server in layout.servers.values()), default=""):
+        return f"New objects are refused: {shortage}"
+    if last is not None and last.unreadable:
+        return f"{last.unreadable} of {last.stripes} stripes of objects cannot be read"
+    return ""
+
+
+def _describe_missing_key(layout: DiskLayout) -> str:
+    for key_id, versions in sorted(layout.healing.last.master_keys.items()) if layout.healing.last else ():
+        if lacking := sorted(server.name for server in layout.servers.values() if key_id not in server.key_ids):
+            return (
+                f"{versions} encrypted object versions cannot be read on {', '.join(lacking)}; "
+                f"add master key {key_id} to --encryption-key-file there"
+            )
+    return ""
 
 
 def is_counted(layout: DiskLayout) -> bool:

@@ -103,7 +103,7 @@ class LeaderJobs:
             async with contextlib.aclosing(BucketReplicator(self._catalog, self._blobs, self._keys)) as replicator:
                 await unless_silent("replication", replicator.step, 1.0)
 
-        sync = CatalogSync(client, self._guard.copies, state)
+        sync = CatalogSync(client, self._guard.copies, state, self._keys)
         healer = Healer(
             client,
             leadership,
@@ -113,6 +113,7 @@ class LeaderJobs:
             bytes_per_s=config.heal_bytes_per_s,
             quarantine_s=config.quarantine_s,
             sync_catalog=sync.run if state.enabled else None,
+            master_keys=sync.master_keys,
         )
         await run_until_first_ends(
             guarded("healing", healer.step, _LOOK_S),

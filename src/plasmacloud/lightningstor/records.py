@@ -106,6 +106,16 @@ def progress_key(bucket: str) -> bytes:
     return PREFIX + f"replication/{bucket}".encode()
 
 
+def transfer_key(bucket: str, key: str = "") -> bytes:
+    """Return the store key of an object's unfinished upload to the replication destination."""
+    return PREFIX + f"transfers/{bucket}/{key}".encode()
+
+
+def receipt_key(bucket: str) -> bytes:
+    """Return the store key of the last report from the site that replicates to a bucket."""
+    return PREFIX + f"received/{bucket}".encode()
+
+
 Grants = tuple[tuple[str, str], ...]
 """An ACL as pairs of grantee and permission. An empty one is private."""
 
@@ -257,6 +267,7 @@ class HealTally(msgspec.Struct, kw_only=True):
     cataloged: bool | None = None
     missing: int = 0
     exposed: dict[str, int] | None = None  # by zone: the stripes that are unreadable without it; None before 0.4.0
+    master_keys: dict[str, int] = {}  # by key ID: the number of versions that need the key
 
 
 class Healing(msgspec.Struct, frozen=True, kw_only=True):
@@ -280,6 +291,10 @@ class RemoteBucket(msgspec.Struct, frozen=True):
     deletes: bool
     seeded: bool = False
     guarded: bool = False
+
+    @property
+    def address(self) -> tuple[str, str, str]:
+        return self.account.endpoint, self.bucket, self.prefix
 
 
 class SiteRole(StrEnum):
@@ -407,6 +422,7 @@ class Version(VersionSummary, frozen=True, array_like=True, omit_defaults=True):
 
     In the head, ``null_place`` locates the null version among the noncurrent ones. ``replaced_ms`` is when a version
     became noncurrent. ``sealed_key`` is the wrapped data key of an encrypted version; see `encryption`.
+    ``shared`` means that other versions of the same key may have the same data.
     """
 
     blob: Blob | None = None
@@ -422,6 +438,10 @@ class Version(VersionSummary, frozen=True, array_like=True, omit_defaults=True):
     legal_hold: str = ""
     sealed_key: bytes = b""
     grants: Grants = ()
+    shared: bool = False
+
+    def has_data_of(self, other: "Version | None") -> bool:
+        return other is not None and (self.blob, self.upload_id) == (other.blob, other.upload_id)
 
     @property
     def storage_class(self) -> str:

@@ -153,6 +153,7 @@ async def _serve_store(stack: contextlib.AsyncExitStack, main: Client, client: C
         proxies=config.proxies,
         project_quotas=ProjectQuotas(main, server.catalog),
         secret=secret,
+        main=main,
     )
     gateway: S3Gateway = S3Gateway(
         backend,

@@ -35,7 +35,8 @@ _LIMIT = click.option(
 def replication(settings: Settings, name: str | None, limit: int) -> None:
     """Show the role, lag and refused objects of replicated buckets.
 
-    The lag is the age of the oldest change that the destination may lack. The exit code is 1 if there is a problem.
+    The lag is the age of the oldest change that the destination may lack. At the destination, this shows up to
+    which time the source's changes have arrived. The exit code is 1 if there is a problem.
     """
     from plasmacloud.control.silence import RESUME_COMMAND, is_silent
 
@@ -106,7 +107,15 @@ def promote(settings: Settings, names: tuple[str, ...], *, yes: bool) -> None:
     as soon as it reaches this site.
     """
     from plasmacloud.lightningstor.sites import administration
+    from plasmacloud.lightningstor.sites.status import read_receipt
 
+    async def show_receipts(catalog: "Catalog") -> None:
+        for name in names:
+            receipt = await read_receipt(catalog.client, await catalog.bucket(name))
+            say(f"s3://{name}: {receipt.describe() if receipt else 'no source has reported how current it is'}")
+
+    if settings.output == "table":
+        _on_catalog(settings, show_receipts)
     if not yes:
         confirm(f"Take over {', '.join(names)}, and make the other site read-only?")
     _change_roles(settings, names, administration.promote, "is promoted; send clients to this site")
@@ -188,13 +197,23 @@ async def _read_statuses(catalog: "Catalog", name: str | None, limit: int) -> li
     from plasmacloud.lightningstor.operations import read_layout
     from plasmacloud.lightningstor.records import HOLDS, refusal_key
     from plasmacloud.lightningstor.sites.outbox import decode_refusal
-    from plasmacloud.lightningstor.sites.status import is_replicated, read_status
+    from plasmacloud.lightningstor.sites.status import is_replicated, read_receipt, read_status
 
     layout, rows = await read_layout(catalog.client), []
     stopped = HOLDS.get(layout.catalog.hold) if layout.servers else "no S3 server is running"
-    for bucket in filter(is_replicated, await catalog.buckets()) if name is None else [await catalog.bucket(name)]:
-        row = msgspec.to_builtins(await read_status(catalog.client, bucket)) | {"refusals": []}
-        row["problem"] = (stopped or row["problem"]) if is_replicated(bucket) else "it is not replicated from this site"
+    for bucket in await catalog.buckets() if name is None else [await catalog.bucket(name)]:
+        receipt = await read_receipt(catalog.client, bucket)
+        takes_part = is_replicated(bucket) or receipt is not None
+        if not takes_part and name is None:
+            continue
+        row = msgspec.to_builtins(await read_status(catalog.client, bucket)) | {"refusals": [], "received": None}
+        row["problem"] = (stopped or row["problem"]) if takes_part else "it is not replicated from this site"
+        if receipt is not None:
+            row["received"] = {
+                "complete_ms": receipt.complete_ms,
+                "refused": receipt.refused,
+                "summary": receipt.describe(),
+            }
         async for record in catalog.client.scan(prefix := refusal_key(bucket.name), prefix=True, page=100):
             refusal = decode_refusal(record.value)
             details = {field: getattr(refusal, field) for field in ("code", "message", "since_ms", "retried")}
@@ -217,6 +236,8 @@ def _print_statuses(rows: list[dict[str, Any]]) -> None:
         ),
     )
     for row in rows:
+        if row["received"]:
+            click.echo(f"\ns3://{row['bucket']}: {row['received']['summary']}")
         if row["problem"]:
             click.echo(readable(f"\ns3://{row['bucket']}: {row['problem']}".encode()))
         if row["refusals"]:

@@ -112,7 +112,7 @@ class S3Client:
         prefix, found = folder.below("").key, list[str]()
         query = {"list-type": "2", "prefix": prefix, "delimiter": "/", "encoding-type": "url"}
         while True:
-            page = _result(folder, await self.ask("GET", S3Path(folder.bucket), b"", None, **query))
+            page = parse_result(folder, await self.ask("GET", S3Path(folder.bucket), b"", None, **query))
             keys = page.iterfind("CommonPrefixes/Prefix" if folders else "Contents/Key")
             found += [unquote_plus(key.text or "").removeprefix(prefix).removesuffix("/") for key in keys]
             if not (token := page.findtext("NextContinuationToken")):
@@ -132,7 +132,7 @@ class S3Client:
         if size <= _PART_BYTES:
             await self.ask("PUT", path, b"".join([piece async for piece in data]), headers)
             return
-        upload = _result(path, await self.ask("POST", path, b"", headers, uploads="")).findtext("UploadId", "")
+        upload = parse_result(path, await self.ask("POST", path, b"", headers, uploads="")).findtext("UploadId", "")
         try:
             parts = list[str]()
             async for part in cut(data, max(_PART_BYTES, -(-size // _MOST_PARTS))):
@@ -140,7 +140,7 @@ class S3Client:
                 async with self.open("PUT", path, part, part_headers, uploadId=upload, partNumber=number) as answer:
                     parts.append(fields(PartNumber=number, ETag=answer.headers.get("etag", "")))
             listed = document("CompleteMultipartUpload", fields(Part=parts))
-            _result(path, await self.ask("POST", path, listed, part_headers, uploadId=upload))
+            parse_result(path, await self.ask("POST", path, listed, part_headers, uploadId=upload))
         except BaseException:
             with contextlib.suppress(S3Failed):
                 await self.ask("DELETE", path, uploadId=upload)
@@ -148,16 +148,17 @@ class S3Client:
 
     async def put_stream(
         self, path: S3Path, data: AsyncIterator[bytes], size: int, headers: Mapping[str, str], **query: str
-    ) -> None:
-        """Send one PUT of any size in bounded memory. A large body is neither signed nor retried."""
+    ) -> str:
+        """Send one PUT in bounded memory, and return its ETag. A large body is neither signed nor retried."""
         if size <= _PART_BYTES:
-            await self.ask("PUT", path, b"".join([piece async for piece in data]), headers, **query)
-            return
+            async with self.open("PUT", path, b"".join([piece async for piece in data]), headers, **query) as answer:
+                return answer.headers.get("etag", "")
         headers = {**headers, "content-length": str(size), "x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
         try:
             async with await self._send("PUT", _target(path, query), b"", headers, data) as answer:
                 if answer.status >= 300:
                     raise _refusal(path, await answer.content.read(_READ_BYTES), answer.status)
+                return answer.headers.get("etag", "")
         except (aiohttp.ClientError, TimeoutError) as error:
             if isinstance(error.__cause__, PlasmaError):  # aiohttp wraps the errors of ``data``.
                 raise error.__cause__ from None
@@ -273,7 +274,7 @@ def _backoff_s(attempt: int) -> float:
     return float(standard.ExponentialBackoff().delay_amount(standard.RetryContext(attempt)))
 
 
-def _result(path: S3Path, body: bytes) -> Element:
+def parse_result(path: S3Path, body: bytes) -> Element:
     """Parse a response body, raising the error that S3 may send even with status 200."""
     with contextlib.suppress(ValueError):
         if (root := parse(body)).tag != "Error":

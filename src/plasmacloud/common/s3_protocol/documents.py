@@ -4,6 +4,7 @@ import re
 from typing import Final
 from xml.etree.ElementTree import Element, ParseError, TreeBuilder, XMLParser
 
+DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
 _SPECIAL: Final = re.compile("[&<>\x00-\x1f]")
 _NAMED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;"}
@@ -34,7 +35,7 @@ def fields(**children: object) -> Xml:
 def document(root: str, *content: Xml) -> bytes:
     """Build a complete XML document. Errors and form responses have no namespace, which clients rely on."""
     namespace = "" if root in ("Error", "PostResponse") else f' xmlns="{_NAMESPACE}"'
-    text = "".join([f'<?xml version="1.0" encoding="UTF-8"?>\n<{root}{namespace}>', *content, f"</{root}>"])
+    text = "".join([f"{DECLARATION}<{root}{namespace}>", *content, f"</{root}>"])
     return text.encode(errors="replace")
 
 

@@ -33,6 +33,8 @@ _TIMESTAMP: Final = re.compile(r"[0-9]{8}T[0-9]{6}Z")
 _PRESIGNED: Final = ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
 _TOKEN: Final = "x-amz-security-token"
 _PAYLOAD: Final = "x-amz-content-sha256"
+_EMPTY_BODY_CHECKSUM: Final = "x-amz-checksum-crc32", "AAAAAA=="
+"""By default, the JavaScript SDK adds this to every presigned upload, whatever its body will be."""
 
 
 class SignatureClaim(NamedTuple):
@@ -111,8 +113,8 @@ async def verify(request: S3Request, claim: SignatureClaim, key: AccessKey, subr
         if request.early_body:
             why += f" With curl -T, add the header {_PAYLOAD}: {UNSIGNED}"
         raise S3Error("SignatureDoesNotMatch", f"the request's signature does not match: {why}")
-    if claim.presigned:  # except checksums: the JavaScript SDK presigns that of an empty body
-        request.headers |= {name: value for name, value in hoisted.items() if "checksum" not in name}
+    if claim.presigned:
+        request.headers |= dict(each for each in hoisted.items() if each != _EMPTY_BODY_CHECKSUM)
     request.caller = key
 
 

@@ -12,10 +12,12 @@ from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
-from plasmacloud.lightningstor.records import Bucket, now_ms
+from plasmacloud.lightningstor.records import Bucket, now_ms, receipt_key
 from plasmacloud.lightningstor.rules import acl, object_lock
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
-from plasmacloud.lightningstor.sites.roles import PeerState
+from plasmacloud.lightningstor.sites.precedence import FENCED
+from plasmacloud.lightningstor.sites.roles import PeerState, SourceReport, accepts
+from plasmacloud.lightningstor.sites.status import Receipt
 
 
 async def list_buckets(request: S3Request) -> Response:
@@ -91,6 +93,21 @@ async def get_site(request: S3Request) -> Response:
         authorize(request, "ListBucket", bucket, "")
     state = PeerState(bucket.site, remote is not None, remote is not None and remote.deletes)
     return request.reply(200, {"Content-Type": "application/json"}, msgspec.json.encode(state))
+
+
+async def put_source_report(request: S3Request) -> Response:
+    """Record how current this bucket is, as reported by the site that replicates to it."""
+    bucket = request.bucket
+    authorize(request, "PutObject", bucket, ".plasma-site")
+    try:
+        report = msgspec.json.decode(await read_document(request), type=SourceReport)
+    except ValueError:
+        raise S3Error("InvalidArgument", "the replication report is invalid") from None
+    if not accepts(bucket.site, report.mode, report.promotion):
+        raise S3Error(FENCED, f"{bucket.name} is {bucket.site.role} and accepts no reports from this source")
+    receipt = Receipt(bucket.created_ms, report.complete_ms, report.refused)
+    await request.catalog.client.put(receipt_key(bucket.name), msgspec.json.encode(receipt))
+    return request.reply()
 
 
 async def get_location(request: S3Request) -> Response:

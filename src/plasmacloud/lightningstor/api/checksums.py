@@ -2,7 +2,7 @@
 
 import hashlib
 from base64 import b64decode, b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final
 
 from awscrt import checksums
@@ -13,6 +13,8 @@ from plasmacloud.lightningstor.records import Part
 from plasmacloud.rpc.bulk import Bytes
 
 HEADER: Final = "x-amz-checksum-"
+WHOLE_OBJECT: Final = "x-plasma-checksum"
+"""``ALGORITHM:CHECKSUM`` of all the data, in a request that completes a replica whose original had no parts."""
 COMPOSITE: Final = "COMPOSITE"
 FULL_OBJECT: Final = "FULL_OBJECT"
 TYPES: Final = {
@@ -50,6 +52,13 @@ class RunningChecksum:
         if self._hash is not None:
             return b64encode(self._hash.digest()).decode()
         return b64encode(self._crc.to_bytes(_CRCS[self.algorithm][2])).decode() if self.algorithm else ""
+
+
+async def compute(algorithm: str, data: AsyncIterator[Bytes]) -> str:
+    checksum = RunningChecksum(algorithm)
+    async for piece in data:
+        checksum.update(piece)
+    return checksum.text()
 
 
 def algorithm_of(headers: Mapping[str, str]) -> str:

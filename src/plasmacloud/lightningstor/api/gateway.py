@@ -96,6 +96,7 @@ class S3Gateway:
         # An anonymous CreateBucket is always denied by its handler, and must not cause writes to the store.
         if (
             request.key
+            or request.action == "PutObject"  # A replication report changes no setting.
             or http.method not in ("PUT", "DELETE")
             or (request.caller is None and request.action == "CreateBucket")
         ):

@@ -1,5 +1,6 @@
 """Multipart uploads. Completing one moves no bytes: its parts become the manifest of a version, in one transaction."""
 
+import contextlib
 import hashlib
 import os
 from collections.abc import AsyncIterator
@@ -17,12 +18,13 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import checksums, conditions, sse
 from plasmacloud.lightningstor.api.acls import with_grants
 from plasmacloud.lightningstor.api.authorization import as_upload_headers, authorize
-from plasmacloud.lightningstor.api.bodies import Digests, payload, read_document
+from plasmacloud.lightningstor.api.bodies import MOST_BYTES, Digests, payload, read_document
 from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.object_headers import draft_of, with_default_retention, written_headers
 from plasmacloud.lightningstor.api.object_reads import bytes_of, copy_source
 from plasmacloud.lightningstor.api.object_writes import store_blob
 from plasmacloud.lightningstor.api.request import S3Request
+from plasmacloud.lightningstor.encryption import read_data
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.http.exchange import Response
 from plasmacloud.lightningstor.metadata.limits import weight
@@ -83,8 +85,9 @@ async def upload_part(request: S3Request) -> Response:
         change.ops.append(put(key, pack(part)))
         return part
 
-    part = await store_blob(request, digests, data, decide, data_key)
     request.answer |= sse.response_headers(request, draft)
+    async with request.kept_alive() if copied else contextlib.nullcontext():
+        part = await store_blob(request, digests, data, decide, data_key)
     if copied:
         return request.xml("CopyPartResult", fields(**_part_fields(part, wanted)))
     checksum = checksums.as_headers(digests.checksum.algorithm, digests.checksum.text())
@@ -93,7 +96,7 @@ async def upload_part(request: S3Request) -> Response:
 
 async def complete_upload(request: S3Request) -> Response:
     """Handle CompleteMultipartUpload. A retry gets the same response while that version is the newest."""
-    await _authorize(request)
+    record = await _authorize(request)
     listed = read_xml(await read_document(request, 4 << 20, own_checksum=False), "CompleteMultipartUpload").findall(
         "Part"
     )
@@ -101,6 +104,8 @@ async def complete_upload(request: S3Request) -> Response:
         raise malformed("no parts are listed")
     upload_id = request.query["uploadId"]
     manifest_key = records.MANIFESTS + upload_id.encode()
+    algorithm, _, checksum = request.headers.get(checksums.WHOLE_OBJECT, "").partition(":")
+    verified = await _verify_whole(request, _existing(record), algorithm, checksum) if algorithm and record else None
 
     async def decide(change: ObjectChange) -> Version:
         if upload_id and change.head is not None and change.head.upload_id == upload_id:
@@ -121,7 +126,12 @@ async def complete_upload(request: S3Request) -> Response:
         change.ops += [delete(_key(request)), delete(part_key(upload_id), prefix=True)]
         change.ops.append(put(manifest_key, manifest))
         change.metadata -= weight(request.key, upload.draft)
-        version = await change.add(with_default_retention(change.bucket, _assemble(request, upload, parts)))
+        version = _assemble(request, upload, parts)
+        if algorithm:
+            if parts != verified:
+                raise S3Error("InvalidPart", f"the listed parts are not those that match {checksums.WHOLE_OBJECT}")
+            version = replace(version, algorithm=algorithm, checksum=checksum)
+        version = await change.add(with_default_retention(change.bucket, version))
         request.notify(change, "ObjectCreated:CompleteMultipartUpload", version)
         return version
 
@@ -170,6 +180,20 @@ async def list_parts(request: S3Request) -> Response:
         ],
     )
     return request.xml("ListPartsResult", result)
+
+
+async def _verify_whole(request: S3Request, upload: Upload, algorithm: str, checksum: str) -> list[Part]:
+    """Read an upload's parts back and return them if they match. A SHA cannot be derived from those of the parts."""
+    stored = request.catalog.client.scan(part_key(request.query["uploadId"]), prefix=True)
+    parts = [decode_part(record.value) async for record in stored]
+    size = sum(part.blob.plain_size for part in parts)
+    if algorithm not in checksums.TYPES or upload.draft.algorithm or size > MOST_BYTES:
+        raise S3Error("InvalidRequest", f"{checksums.WHOLE_OBJECT} is invalid for this upload")
+    data = read_data(request.backend.blobs, [part.blob for part in parts], 0, size, sse.data_key(request, upload.draft))
+    async with request.kept_alive():
+        if await checksums.compute(algorithm, data) != checksum:
+            raise S3Error("BadDigest", f"the object does not match its {algorithm}")
+    return parts
 
 
 def _choose(listed: list[Element], stored: dict[int, Part], algorithm: str) -> list[Part]:

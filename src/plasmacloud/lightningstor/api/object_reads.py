@@ -13,8 +13,9 @@ from plasmacloud.lightningstor.data.stripes import STRIPE_BYTES
 from plasmacloud.lightningstor.encryption import read_data
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.http.exchange import Response
+from plasmacloud.lightningstor.metadata.manifests import Manifest
 from plasmacloud.lightningstor.metadata.object_change import find_version
-from plasmacloud.lightningstor.records import Bucket, Part, Version
+from plasmacloud.lightningstor.records import Bucket, Version
 from plasmacloud.lightningstor.rules.values import integer
 from plasmacloud.rpc.bulk import Bytes
 
@@ -64,8 +65,8 @@ async def bytes_of(
     request: S3Request, version: Version, start: int, end: int, data_key: bytes
 ) -> AsyncGenerator[Bytes, None]:
     """Return a generator of the version's bytes from ``start`` to ``end``, one stripe at a time."""
-    blobs = [part.blob for part in await request.catalog.parts_of(version)]
-    return read_data(request.backend.blobs, blobs, start, end, data_key)
+    manifest = await request.catalog.manifest_of(version)
+    return read_data(request.backend.blobs, *manifest.locate(start, end), data_key)
 
 
 async def get_object(request: S3Request) -> Response:
@@ -78,9 +79,9 @@ async def get_object(request: S3Request) -> Response:
     if "partNumber" in request.query:
         if span is not None:
             raise S3Error("InvalidRequest", "Range and partNumber cannot be combined")
-        parts = await request.catalog.parts_of(version)
-        span, checksum = _part(parts, integer(request.query["partNumber"], "partNumber", 1, 10_000))
-        headers |= {"x-amz-mp-parts-count": str(len(parts))} if version.upload_id else {}
+        manifest = await request.catalog.manifest_of(version)
+        span, checksum = _part(manifest, integer(request.query["partNumber"], "partNumber", 1, 10_000))
+        headers |= {"x-amz-mp-parts-count": str(len(manifest.parts))} if version.upload_id else {}
     if checksum and request.headers.get("x-amz-checksum-mode") == "ENABLED":
         headers |= checksums.as_headers(version.algorithm, checksum)
         headers["x-amz-checksum-type"] = checksums.type_of(version.checksum)
@@ -90,18 +91,17 @@ async def get_object(request: S3Request) -> Response:
         status, headers["Content-Range"] = 206, f"bytes {start}-{end - 1}/{version.size}"
     if request.http.method == "HEAD" or start == end:
         return request.reply(status, headers)
-    if version.blob is not None and end <= STRIPE_BYTES and not data_key:
+    if version.blob is not None and not span and end <= STRIPE_BYTES and not data_key:
         stripe = await request.backend.blobs.read_stripe(version.blob, 0)
-        return Response(status, request.answer | headers, memoryview(stripe)[start:end])
+        return Response(status, request.answer | headers, stripe)
     stripes = await bytes_of(request, version, start, end, data_key)
     return Response(status, request.answer | headers, await anext(stripes), stripes)
 
 
-def _part(parts: list[Part], number: int) -> tuple[tuple[int, int], str]:
-    if number > len(parts):
-        raise S3Error("InvalidPartNumber", f"the object has {len(parts)} parts")
-    start, part = sum(part.blob.plain_size for part in parts[: number - 1]), parts[number - 1]
-    return (start, start + part.blob.plain_size), part.checksum
+def _part(manifest: Manifest, number: int) -> tuple[tuple[int, int], str]:
+    if number > len(manifest.parts):
+        raise S3Error("InvalidPartNumber", f"the object has {len(manifest.parts)} parts")
+    return (manifest.offsets[number - 1], manifest.offsets[number]), manifest.parts[number - 1].checksum
 
 
 async def get_attributes(request: S3Request) -> Response:

@@ -8,8 +8,10 @@ from xml.etree.ElementTree import Element
 
 from msgspec.structs import replace
 
+from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.client import ClientError, Txn
 from plasmacloud.common.s3_protocol.documents import Xml, fields
+from plasmacloud.control.cluster_level import read_level
 from plasmacloud.lightningstor.api import checksums, conditions, sse
 from plasmacloud.lightningstor.api.acls import with_grants
 from plasmacloud.lightningstor.api.authorization import authorize, may
@@ -171,12 +173,46 @@ async def _copy_object(request: S3Request) -> Response:
         tags=(source if tagging == "COPY" else draft).tags,
     )
     conditions.check_write(request.headers, request.head)
-    digests = Digests(algorithm or source.algorithm, {})
-    data = await bytes_of(request, source, 0, source.size, sse.data_key(request, source, sse.COPY_SOURCE))
-    version = await store_object(request, draft, digests, data, "Copy")
+    source_key, version = sse.data_key(request, source, sse.COPY_SOURCE), None
+    request.answer |= sse.response_headers(request, draft)
+    if (
+        source.has_data_of(request.head)
+        and _has_checksum(source, algorithm)
+        and sse.is_unchanged(request, source, draft)
+    ):
+        version = await _replace_metadata(request, source, draft)
+    if version is None:
+        data = await bytes_of(request, source, 0, source.size, source_key)
+        async with request.kept_alive(new_version=True):
+            version = await store_object(request, draft, Digests(algorithm or source.algorithm, {}), data, "Copy")
     checksum = checksums.as_fields(version.algorithm, version.checksum)
     result = fields(LastModified=iso_time(version.modified_ms), ETag=f'"{version.etag}"', **checksum)
     return request.xml("CopyObjectResult", result, headers=written_headers(request, version))
+
+
+def _has_checksum(source: Version, algorithm: str) -> bool:
+    """Return whether a version already has the checksum that a copy asks for, if it asks for one."""
+    is_full = checksums.type_of(source.checksum) == checksums.FULL_OBJECT
+    return not algorithm or (algorithm == source.algorithm and is_full)
+
+
+async def _replace_metadata(request: S3Request, source: Version, draft: Version) -> Version | None:
+    """Copy the current version onto itself without moving its data. Return None if the data must be copied."""
+    draft, may_share = await with_grants(request, draft), False
+    if request.bucket.versioning:  # Release 0.4.0 would delete shared data together with either version.
+        may_share = await read_level(request.backend.main) >= FEATURE_LEVELS["shared-object-data"]
+    if may_share:
+        await request.backend.project_quotas.charge(request.bucket.project, source.size)
+
+    async def decide(change: ObjectChange) -> Version | None:
+        conditions.check_write(request.headers, change.head)
+        if not source.has_data_of(change.head) or (change.keeps_head and not may_share):
+            return None
+        version = await change.add_with_current_data(with_default_retention(change.bucket, draft))
+        request.notify(change, "ObjectCreated:Copy", version)
+        return version
+
+    return await request.change(request.key, decide)
 
 
 def bypasses_governance(request: S3Request, key: str) -> bool:

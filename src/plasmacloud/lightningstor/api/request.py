@@ -1,12 +1,16 @@
 """An S3 request with the state that its handler needs."""
 
+import asyncio
+import contextlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.client import Client
 from plasmacloud.common.authorization.verifier import Verifier
-from plasmacloud.common.s3_protocol.documents import Xml, document
+from plasmacloud.common.s3_protocol.documents import DECLARATION, Xml, document
 from plasmacloud.common.s3_protocol.signing import Signer, split_query
 from plasmacloud.lightningstor.api.proxies import RemoteClient, TrustedProxies
 from plasmacloud.lightningstor.api.replicas import admit_replica, check_writable, replicated_write
@@ -27,6 +31,9 @@ from plasmacloud.lightningstor.sites.precedence import ReplicatedWrite
 
 T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
+_HEARTBEAT_S: Final = 10.0
+_VERSION_ID_WAIT_S: Final = 45.0
+"""An early response cannot name the new version, so it is put off until shortly before boto3's timeout of 60 s."""
 _RECENT_S: Final = 1.0
 _ABANDONED_S: Final = 1.0
 """The grace period after a client's EOF: a half-closed client still awaits its response, and looks the same as one that
@@ -37,7 +44,7 @@ has gone.
 class S3Backend(NamedTuple):
     """The services that handlers use. ``root`` is the key from the environment; ``domains`` are for virtual hosts.
 
-    ``secret`` is the installation's.
+    ``secret`` is the installation's, and ``main`` is a client of the cluster's main store.
     """
 
     catalog: Catalog
@@ -52,6 +59,7 @@ class S3Backend(NamedTuple):
     proxies: TrustedProxies
     secret: bytes
     project_quotas: ProjectQuotas
+    main: Client
 
 
 class OptimisticAdmission(NamedTuple):
@@ -157,6 +165,17 @@ class S3Request:
             return decide(change)
 
         return self.catalog.change(self.bucket, key, unless_abandoned, seen)
+
+    @contextlib.asynccontextmanager
+    async def kept_alive(self, *, new_version: bool = False) -> AsyncIterator[None]:
+        """Keep the client waiting during a long block as S3 does: with status 200, and the result or error later."""
+        after_s = _VERSION_ID_WAIT_S if new_version and self.bucket.versioning == "Enabled" else _HEARTBEAT_S
+        headers = self.answer | {"Content-Type": "application/xml"}
+        task = asyncio.create_task(self.http.send_heartbeats(headers, DECLARATION.encode(), after_s, _HEARTBEAT_S))
+        try:
+            yield
+        finally:
+            await cancel_all(task)
 
     def reply(self, status: int = 200, headers: dict[str, str] | None = None, body: bytes = b"") -> Response:
         return Response(status, self.answer | (headers or {}), body)

@@ -72,7 +72,7 @@ def _saved_version(request: S3Request) -> Version:
     if saved.sealed_key:
         sse.require_master_key(request.backend)
         saved = replace(saved, sealed_key=request.backend.keys.new_sealed_key())
-    return replace(saved, blob=None, upload_id="")
+    return replace(saved, blob=None, upload_id="", shared=False)
 
 
 async def _complete(change: ObjectChange, saved: Version, upload_id: str) -> None:

@@ -76,6 +76,12 @@ def data_key(request: S3Request, version: Version, prefix: str = HEADER) -> byte
     return found
 
 
+def is_unchanged(request: S3Request, source: Version, draft: Version) -> bool:
+    """Return whether a copy would be encrypted in its source's format, and under the same master or customer key."""
+    same_customer_key = _customer_key(request, HEADER) == _customer_key(request, COPY_SOURCE)
+    return same_customer_key and encryption.wrapping_of(source.sealed_key) == encryption.wrapping_of(draft.sealed_key)
+
+
 def etag(version: Version, key: bytes, md5: str) -> str:
     """Return the ETag of data with this MD5. Under a customer key it must not reveal the plain data's hash."""
     return hmac.new(key, md5.encode(), "sha256").hexdigest()[:32] if version.sealed_key.startswith(BY_CUSTOMER) else md5

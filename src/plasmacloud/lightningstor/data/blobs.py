@@ -9,6 +9,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lightningstor.data import stripes
 from plasmacloud.lightningstor.data.blob_ids import IdRuns
 from plasmacloud.lightningstor.data.blob_writer import BlobWriter
+from plasmacloud.lightningstor.data.block_checksums import WHOLE_READ_BYTES
 from plasmacloud.lightningstor.data.local_disk import LocalDisk
 from plasmacloud.lightningstor.data.peers import DiskCall, DiskPeers
 from plasmacloud.lightningstor.data.stripe_writer import StripeWriter
@@ -21,6 +22,8 @@ from plasmacloud.rpc.bulk import Bytes
 _HEDGE_S: Final = 0.25
 """The hedging delay, after which a read also asks one more disk."""
 _DEADLINE_S: Final = 40.0
+_RANGE_DEADLINE_S: Final = 1.0
+"""After this long, a range is taken from its whole stripe, which depends on no single disk."""
 
 
 class Blobs:
@@ -45,9 +48,8 @@ class Blobs:
         for blob in blobs:
             for number in range(max(0, start) // STRIPE_BYTES, -(-min(end, blob.size) // STRIPE_BYTES)):
                 if start < blob.size:
-                    stripe = await self.read_stripe(blob, number)
                     at = number * STRIPE_BYTES
-                    yield memoryview(stripe)[max(0, start - at) : end - at]
+                    yield await self._read_range(blob, number, max(0, start - at), end - at)
             start, end = start - blob.size, end - blob.size
 
     async def read_stripe(self, blob: Blob, number: int) -> Bytes:
@@ -57,6 +59,29 @@ class Blobs:
         if own is not None and (copy := await own.get_quickly(name + b"\0", _HEDGE_S)) is not None:
             return copy
         return await self._search(name, blob.coded, own_first=True)
+
+    async def _read_range(self, blob: Blob, number: int, start: int, end: int) -> Bytes:
+        """Read a range of one stripe. For a short one, the disks read only the blocks that hold it."""
+        name, length = stripe_name(blob.id, number), min(STRIPE_BYTES, blob.size - number * STRIPE_BYTES)
+        end = min(end, length)
+        if length > WHOLE_READ_BYTES and 0 < end - start <= length // 2:
+            shares = stripes.locate(length, start, end, coded=blob.coded)
+            data = b"".join(await asyncio.gather(*(self._read_share(name, blob.coded, *share) for share in shares)))
+            if len(data) == end - start:
+                return data
+        return memoryview(await self.read_stripe(blob, number))[start:end]
+
+    async def _read_share(self, stripe: bytes, coded: bool, shard: int, start: int, end: int) -> Bytes:
+        """Return a range of one piece, or nothing if its usual disks are away, lack it or run release 0.4.0."""
+        name, found = stripe + bytes([shard]), dict[bytes, Bytes]()
+        disks = self._likely_holders(stripe, coded, own_first=True)[: SHARDS if coded else self.copies]
+        if coded:
+            expected = one_of_each_server(self._peers.layout.ranking(stripe))[shard : shard + 1]
+            disks.sort(key=lambda disk: disk not in expected)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_RANGE_DEADLINE_S):
+                await self._collect(name, disks, 1, found, start, end)
+        return found.get(name, b"")
 
     def _own_holder(self, name: bytes) -> LocalDisk | None:
         """Return the local disk that should hold a copy of the stripe, if any."""
@@ -83,21 +108,23 @@ class Blobs:
         likely = {disk.id for disk in one_of_each_server(there)[: SHARDS if coded else self.copies]}
         return sorted(there, key=lambda disk: (disk.id not in likely, (disk.id in self._peers.local) != own_first))
 
-    async def _collect(self, name: bytes, untried: list[ObjectDisk], needed: int, found: dict[bytes, Bytes]) -> None:
+    async def _collect(
+        self, name: bytes, untried: list[ObjectDisk], needed: int, found: dict[bytes, Bytes], *span: int
+    ) -> None:
         asked, slow = set[asyncio.Task[None]](), 0
         try:
             while len(found) < needed and (asked or untried):
                 while untried and len(asked) - slow < needed - len(found):
-                    asked.add(asyncio.create_task(self._get(untried.pop(0), name, found)))
+                    asked.add(asyncio.create_task(self._get(untried.pop(0), name, found, *span)))
                 done, asked = await asyncio.wait(asked, timeout=_HEDGE_S, return_when=asyncio.FIRST_COMPLETED)
                 slow += not done
         finally:
             for task in asked:
                 task.cancel()
 
-    async def _get(self, disk: ObjectDisk, stripe: bytes, found: dict[bytes, Bytes]) -> None:
+    async def _get(self, disk: ObjectDisk, prefix: bytes, found: dict[bytes, Bytes], *span: int) -> None:
         with contextlib.suppress(PlasmaError):
-            heads, body = await self._peers.ask(disk, DiskCall.GET, stripe)
+            heads, body = await self._peers.ask(disk, DiskCall.GET_RANGE if span else DiskCall.GET, prefix, *span)
             for name, checksum, length in heads:
                 data, body = body[:length], body[length:]
                 if disk.id in self._peers.local or piece_checksum(name, data) == checksum:

@@ -11,8 +11,10 @@ from typing import Any, Final, TypeVar
 from plasmacloud.base.batcher import Batcher
 from plasmacloud.base.errors import StorageError
 from plasmacloud.base.logging import get_logger
+from plasmacloud.lightningstor.data import block_checksums
 from plasmacloud.lightningstor.data.entry_table import Entry
 from plasmacloud.lightningstor.data.piece_files import SMALL_BYTES, NewPiece, Piece, PieceFiles
+from plasmacloud.lightningstor.data.stripes import piece_checksum
 from plasmacloud.lightningstor.records import now_ms
 from plasmacloud.rpc.bulk import Bytes
 
@@ -66,6 +68,12 @@ class LocalDisk:
             async with self._healing:
                 await self._remove_damaged(prefix)
         return [(name, checksum, data) for name, checksum, data in found if data is not None]
+
+    async def get_range(self, name: bytes, start: int, end: int) -> list[tuple[bytes, int, Bytes]]:
+        """Like `get`, but return only a range of one piece, with the checksum of that range."""
+        data = await self._on(self._reader, self._files.read_range, name, start, end)
+        ranges = [whole[start:end] for _, _, whole in await self.get(name)] if data is None else [data]
+        return [(name, piece_checksum(name, each), each) for each in ranges]
 
     async def get_quickly(self, name: bytes, within_s: float) -> Bytes | None:
         """Return one piece's data, or None if it is missing, damaged, late or unreadable; `get` handles those cases."""
@@ -149,7 +157,13 @@ class LocalDisk:
                 self.damaged += 1
 
     async def _write(self, groups: list[list[NewPiece]]) -> list[None]:
-        await self._on(self._writer, self._files.write, [piece for pieces in groups for piece in pieces])
+        pieces = [piece for group in groups for piece in group]
+        blocks = [  # On the writing thread, each block would have to wait for the interpreter lock.
+            (name, block_checksums.compute(name, data))
+            for name, _, data in pieces
+            if len(data) > block_checksums.WHOLE_READ_BYTES
+        ]
+        await self._on(self._writer, self._files.write, pieces, blocks)
         return [None] * len(groups)
 
     async def _write_entries(self, groups: list[list[Entry]]) -> list[None]:

@@ -37,6 +37,7 @@ class DiskCall(IntEnum):
     STAMPS = 10  # keys -> stamps
     DROP_ENTRIES = 11  # pairs of key and stamp
     QUARANTINE = 12  # start, end, orphaned stripes, before_ms, keep_ms
+    GET_RANGE = 13  # name, start, end -> as GET, for that range of one piece
 
 
 class DiskPeers:
@@ -108,8 +109,8 @@ class DiskPeers:
                 await disk.put(_arrived([(*arguments, len(body))], body))
             case DiskCall.PUT_MANY:
                 await disk.put(_arrived(arguments, body))
-            case DiskCall.GET:
-                found = await disk.get(*arguments)
+            case DiskCall.GET | DiskCall.GET_RANGE:
+                found = await (disk.get if method == DiskCall.GET else disk.get_range)(*arguments)
                 heads = [(name, checksum, len(data)) for name, checksum, data in found]
                 return heads, b"".join([data for _, _, data in found])
             case DiskCall.NAMES:

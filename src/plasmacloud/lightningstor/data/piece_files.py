@@ -3,7 +3,7 @@
 ::
 
     disk.json      format, the disk's ID, and the installation that it belongs to
-    pieces.db      SQLite: name and checksum of every piece, and the bytes of small ones, which thus share syncs
+    pieces.db      SQLite: name and checksums of every piece, and the bytes of small ones, which thus share syncs
     catalog.db     SQLite: a copy of the metadata, and the quarantined orphans; see `entry_table`
     packs/NUMBER   the bytes of the others, durable before the row that locates them
     large/XX/NAME  large pieces written by format 1, one file each; still read, and their rows have no location
@@ -26,6 +26,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.directories import contents
 from plasmacloud.base.files.durable_file import create_directory_durably, sync_directory, write_durably
 from plasmacloud.base.files.free_space import usable_space
+from plasmacloud.lightningstor.data import block_checksums
+from plasmacloud.lightningstor.data.block_checksums import BLOCK_BYTES
 from plasmacloud.lightningstor.data.direct_io import read_direct
 from plasmacloud.lightningstor.data.entry_table import EntryTable
 from plasmacloud.lightningstor.data.packs import PackLocation, Packs
@@ -42,6 +44,13 @@ _ADD_PLACES: Final = """
     BEGIN;
     ALTER TABLE pieces ADD pack INTEGER; ALTER TABLE pieces ADD start INTEGER; ALTER TABLE pieces ADD length INTEGER;
     CREATE INDEX places ON pieces (pack, start, length) WHERE pack IS NOT NULL;
+    COMMIT;
+"""
+# Release 0.4.0 can use a disk with this table, because the trigger also cleans up after its deletions.
+_ADD_BLOCKS: Final = """
+    BEGIN;
+    CREATE TABLE IF NOT EXISTS blocks (name BLOB PRIMARY KEY, checksums BLOB NOT NULL) WITHOUT ROWID;
+    CREATE TRIGGER IF NOT EXISTS drop_blocks AFTER DELETE ON pieces BEGIN DELETE FROM blocks WHERE name = old.name; END;
     COMMIT;
 """
 
@@ -93,18 +102,20 @@ class PieceFiles:
             """)
             if not self._writing.execute("SELECT 1 FROM sqlite_master WHERE name = 'places'").fetchall():
                 self._writing.executescript(_ADD_PLACES)
+            self._writing.executescript(_ADD_BLOCKS)
             self.entries = opened.enter_context(contextlib.closing(EntryTable(path)))
             sync_directory(path)
             self.close = opened.pop_all().close
 
-    def write(self, pieces: list[NewPiece]) -> None:
-        """Durably write pieces with one sync, or two if some are large."""
+    def write(self, pieces: list[NewPiece], blocks: Iterable[tuple[bytes, bytes]] = ()) -> None:
+        """Durably write pieces with one sync, or two if some are large. ``blocks`` has `block_checksums` by name."""
         large = [data for _, _, data in pieces if len(data) > SMALL_BYTES]
         places, values = iter(self._packs.append(large) if large else ()), list[object]()
         for name, checksum, data in pieces:
             values += name, checksum, *((None, *next(places)) if len(data) > SMALL_BYTES else (data, None, None, None))
         with self._writing:
             self._writing.execute(f"REPLACE INTO pieces VALUES {','.join(['(?,?,?,?,?,?)'] * len(pieces))}", values)
+            self._writing.executemany("REPLACE INTO blocks VALUES (?,?)", blocks)
 
     def remove(self, prefixes: Iterable[bytes]) -> None:
         """Remove all pieces with these name prefixes. Data is freed before rows, so that this works on a full disk."""
@@ -132,6 +143,18 @@ class PieceFiles:
         """Return the data of each named piece, or None where it is missing or damaged."""
         rows = self._reading.execute(f"{_SELECT} name IN ({','.join('?' * len(names))})", names).fetchall()
         return list(map({row[0]: self._checked(*row).data for row in rows}.get, names))
+
+    def read_range(self, name: bytes, start: int, end: int) -> Bytes | None:
+        """Return a verified range of a piece, or None if the piece is missing, damaged or has no block checksums."""
+        query = "SELECT checksum, checksums, pack, start, length FROM pieces JOIN blocks USING (name) WHERE name = ?"
+        first, stop = start // BLOCK_BYTES, -(-end // BLOCK_BYTES)
+        skipped = first * BLOCK_BYTES
+        for checksum, checksums, pack, offset, length in self._reading.execute(query, (name,)).fetchall():
+            with contextlib.suppress(OSError):  # A read of the whole piece classifies the error.
+                data = self._packs.read(PackLocation(pack, offset + skipped, min(length, stop * BLOCK_BYTES) - skipped))
+                if block_checksums.verify(checksums, checksum, first, stop, data):
+                    return data[start - skipped : end - skipped]
+        return None
 
     def names(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
         """Return up to ``limit`` piece names in [start, end), in order."""

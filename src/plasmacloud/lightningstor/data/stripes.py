@@ -19,6 +19,8 @@ CODED_FROM_BYTES: Final = 1 << 20
 DATA_SHARDS: Final = 4
 SHARDS: Final = 6
 BLOB_ID_BYTES: Final = 16
+_SHARD_HEADER_BYTES: Final = 80
+"""The size of liberasurecode's fragment header."""
 
 
 def stripe_name(blob_id: bytes, number: int) -> bytes:
@@ -39,6 +41,20 @@ def epoch_of(name: bytes) -> int:
 def piece_checksum(name: bytes, data: Bytes) -> int:
     """Return a piece's CRC. It covers the name, so that valid data in the wrong place counts as damage."""
     return crc32(data, crc32(name))
+
+
+def locate(length: int, start: int, end: int, *, coded: bool) -> list[tuple[int, int, int]]:
+    """Return the shard, start and end of each piece's share of a range in a stripe of ``length`` bytes.
+
+    The code is systematic: after its header, each data shard holds a quarter of the stripe unchanged.
+    """
+    if not coded:
+        return [(0, start, end)]
+    size, header = -(-length // DATA_SHARDS), _SHARD_HEADER_BYTES
+    return [
+        (shard, header + max(0, start - shard * size), header + min(size, end - shard * size))
+        for shard in range(start // size, -(-end // size))
+    ]
 
 
 def encode(stripe: Bytes) -> list[bytes]:

@@ -13,6 +13,7 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.errors import S3Error, no_such_bucket
 from plasmacloud.lightningstor.metadata.committer import MOST_CHANGES, Committer, Intent
 from plasmacloud.lightningstor.metadata.limits import RECORD_BYTES, Safeguards, weight
+from plasmacloud.lightningstor.metadata.manifests import Manifest, ManifestCache
 from plasmacloud.lightningstor.metadata.object_change import HeadState, ObjectChange
 from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.records import BUCKETS, Bucket, BucketUsage, Part, Version, decode_bucket
@@ -38,6 +39,7 @@ class Catalog:
         self._safeguards = safeguards
         self.client = client
         self._server = server
+        self._manifests = ManifestCache(client)
         self._reads = Batcher[tuple[bytes, ...], Records](self._read_all, 40)
         self._committers: dict[str, Batcher[Intent, Any]] = {}
 
@@ -56,12 +58,12 @@ class Catalog:
 
     async def parts_of(self, version: Version) -> list[Part]:
         """Return a version's parts; an object uploaded whole has one."""
+        return (await self.manifest_of(version)).parts
+
+    async def manifest_of(self, version: Version) -> Manifest:
         if version.blob is not None:
-            return [Part(1, version.blob, version.checksum)]
-        found = (await self.client.get(records.MANIFESTS + version.upload_id.encode())).first
-        if found is None:
-            raise S3Error("ServiceUnavailable", "the object was replaced concurrently; retry the request")
-        return records.decode_manifest(found.value)
+            return Manifest([Part(1, version.blob, version.checksum)])
+        return await self._manifests.get(version.upload_id)
 
     async def bucket(self, name: str) -> Bucket:
         return (await self._bucket(name))[0]
@@ -116,7 +118,7 @@ class Catalog:
         empty = [mod_revision(prefix, prefix=True) == 0 for prefix in (heads, uploads)]
         rest = [delete(prefix, prefix=True) for prefix in (records.usage_key(name), records.outbox_key(name))]
         unchanged = [mod_revision(key) == stored.mod_revision, *empty]
-        ops = [delete(key), *rest, *forget_destination(name)]
+        ops = [delete(key), delete(records.receipt_key(name)), *rest, *forget_destination(name)]
         if not await write_settings(self.client, unchanged, ops, self._safeguards):
             raise not_empty
         self._committers.pop(name, None)

@@ -5,6 +5,7 @@ that is absent from the store is never taken for a deletion: it is counted as mi
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterable
 from typing import Final
 
@@ -17,7 +18,8 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.catalog_copies import CatalogCopies, MergedPage
 from plasmacloud.lightningstor.data.entry_table import Entry
 from plasmacloud.lightningstor.data.peers import DiskCall
-from plasmacloud.lightningstor.metadata.entries import COPIED, ROSTER, SETTINGS, entry_key, record_keys
+from plasmacloud.lightningstor.encryption import BY_SERVER, Keyring
+from plasmacloud.lightningstor.metadata.entries import COPIED, HEADS, OLDER, ROSTER, SETTINGS, entry_key, record_keys
 from plasmacloud.lightningstor.records import CatalogState, ObjectDisk, now_ms
 
 TOMBSTONE_MS: Final = 180 * 86_400_000
@@ -41,10 +43,15 @@ async def pages(client: Client, start: bytes, end: bytes | None = None) -> Async
 
 
 class CatalogSync:
-    """Copies records to the disks while ``state`` holds. Its methods raise `PlasmaError`."""
+    """Copies records to the disks while ``state`` holds. Its methods raise `PlasmaError`.
 
-    def __init__(self, client: Client, copies: CatalogCopies, state: CatalogState) -> None:
+    A pass reads every version, so it also counts the versions that need each of the ``master_keys``.
+    """
+
+    def __init__(self, client: Client, copies: CatalogCopies, state: CatalogState, keys: Keyring | None = None) -> None:
         self._client, self._copies, self._state = client, copies, state
+        self._keys = keys or Keyring()
+        self.master_keys = Counter[str]()
         self._operator_revision = 0
 
     async def follow(self) -> None:
@@ -60,6 +67,7 @@ class CatalogSync:
     async def push_all(self, homes: list[ObjectDisk]) -> int:
         """Copy all records and deletions to these disks, and return how many records were older than their entries."""
         await self._write_tombstones()
+        self.master_keys.clear()
         return await self._push(COPIED, homes)
 
     async def run(self, disks: Iterable[ObjectDisk], awaited: Collection[str]) -> int:
@@ -105,6 +113,8 @@ class CatalogSync:
         for prefix in prefixes:
             async for revision, kvs in pages(self._client, prefix):
                 await self._check_base()
+                if prefix in (HEADS, OLDER):
+                    self._count_master_keys(kvs)
                 entries = [(entry_key(kv.key, kv.value), self._stamp(kv), kv.value) for kv in kvs]
                 keys = [key for key, _, _ in entries]
                 for disk in homes:
@@ -116,6 +126,10 @@ class CatalogSync:
                             entry[0] for entry, stamp in held if entry[1] < stamp <= self._state.base + revision
                         }
         return len(outdated)
+
+    def _count_master_keys(self, versions: list[KeyValue]) -> None:
+        sealed_keys = (records.decode_version(record.value).sealed_key for record in versions)
+        self.master_keys.update(self._keys.id_for(sealed) for sealed in sealed_keys if sealed.startswith(BY_SERVER))
 
     async def _spread(self, page: MergedPage, homes: list[ObjectDisk], *, complete: bool) -> None:
         """Copy the newest entries to their homes, then drop expired tombstones and the entries on other disks."""

@@ -39,7 +39,7 @@ async def start_replication(catalog: Catalog, name: str, remote: RemoteBucket) -
     if is_itself:
         target = str(S3Path(remote.bucket, remote.prefix)).removesuffix("/")
         raise ConfigError(f"{target} at {remote.account.endpoint} is the source bucket itself")
-    if before.remote is None or _address(before.remote) != _address(remote):
+    if before.remote is None or before.remote.address != remote.address:
         await catalog.client.txn(Txn().then(*forget_destination(name)))
     await catalog.update_bucket(name, lambda old: replace(old, remote=remote, site=roles.attached(old.site, peer)))
     return peer
@@ -78,7 +78,3 @@ async def _probe(catalog: Catalog, name: str, destination: Destination) -> bool:
     is_itself = bool((await catalog.client.get(records.head_key(name, probe.key))).kvs)
     await destination.s3.ask("DELETE", probe)
     return is_itself
-
-
-def _address(remote: RemoteBucket) -> tuple[str, str, str]:
-    return remote.account.endpoint, remote.bucket, remote.prefix

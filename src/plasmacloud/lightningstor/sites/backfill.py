@@ -27,11 +27,11 @@ _FOREIGN_INTERVAL_S: Final = 60.0
 class Backfill:
     """Checks one range of keys after another. As soon as an object is missing, it scans the whole bucket.
 
-    ``on_queued`` gets the time of the oldest object that was queued. ``problem`` says why listings are unavailable.
+    ``is_active`` says whether a key is being replicated anyway. ``problem`` says why listings are unavailable.
     """
 
-    def __init__(self, client: Client, bucket: str, destination: Destination, on_queued: Callable[[int], None]) -> None:
-        self._client, self._bucket, self._destination, self._on_queued = client, bucket, destination, on_queued
+    def __init__(self, client: Client, bucket: str, destination: Destination, is_active: Callable[[str], bool]) -> None:
+        self._client, self._bucket, self._destination, self._is_active = client, bucket, destination, is_active
         self.scanning = False
         self.problem = ""
         self._after = ""
@@ -87,10 +87,12 @@ class Backfill:
             self.scan()
 
     async def _queue(self, batch: list[Pair], *, again: bool) -> int:
-        entries = {key: Pending(Cause.BACKFILL, mark_of(version).written_ms) for key, version, _ in batch if version}
-        if queued := await enqueue(self._client, self._bucket, list(entries.items()), again=again):
-            self._on_queued(min(entries[key].changed_ms for key in queued))
-        return len(queued)
+        entries = [
+            (key, Pending(Cause.BACKFILL, mark_of(version).written_ms))
+            for key, version, _ in batch
+            if version and not self._is_active(key)
+        ]
+        return len(await enqueue(self._client, self._bucket, entries, again=again))
 
 
 def _has_customer_key(pair: Pair) -> bool:

@@ -13,7 +13,7 @@ from plasmacloud.common.s3_protocol.documents import parse
 from plasmacloud.lightningstor.records import RemoteBucket, Version
 from plasmacloud.lightningstor.rules.values import read_time
 from plasmacloud.lightningstor.sites.precedence import FOREIGN_MARK, MARK, ReplicaMark, mark_of, portable_headers
-from plasmacloud.lightningstor.sites.roles import SUBRESOURCE, PeerState
+from plasmacloud.lightningstor.sites.roles import SUBRESOURCE, PeerState, SourceReport
 
 DENIED: Final = ("403", "AccessDenied")
 _OUTAGES: Final = frozenset(
@@ -71,6 +71,10 @@ class Destination:
             if is_outage(error) or error.code == "InternalError":
                 raise
             return None
+
+    async def report(self, report: SourceReport) -> None:
+        """Tell LightningStor how current its bucket is."""
+        await self.s3.ask("PUT", self._bucket, msgspec.json.encode(report), None, **{SUBRESOURCE: ""})
 
     async def head(self, key: str) -> RemoteObject | None:
         """Return an object's metadata, or None if it does not exist."""

@@ -1,6 +1,7 @@
 """One bucket's connection to its destination: it follows the other site's role, backfills and sends."""
 
 import asyncio
+import contextlib
 import secrets
 import time
 from typing import Final
@@ -10,7 +11,9 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.common.s3_protocol.client import S3Client
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.control.duties import repeat
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.encryption import Keyring
@@ -19,14 +22,17 @@ from plasmacloud.lightningstor.records import Bucket, RemoteBucket, Site, SiteRo
 from plasmacloud.lightningstor.sites import roles
 from plasmacloud.lightningstor.sites.backfill import Backfill
 from plasmacloud.lightningstor.sites.destination import Destination
-from plasmacloud.lightningstor.sites.drain import OutboxDrain
 from plasmacloud.lightningstor.sites.outbox import count_pending, requeue_outdated
-from plasmacloud.lightningstor.sites.roles import Mode, PeerState
+from plasmacloud.lightningstor.sites.roles import Mode, PeerState, SourceReport
 from plasmacloud.lightningstor.sites.sender import ObjectSender, Route
-from plasmacloud.lightningstor.sites.status import Progress, read_backlog
+from plasmacloud.lightningstor.sites.status import Backlog, Progress, read_backlog
+from plasmacloud.lightningstor.sites.uploader import Uploader
+from plasmacloud.lightningstor.sites.workers import OutboxWorkers
 
 _FOREIGN_INTERVAL_S: Final = 60.0
 _STATE_TIMEOUT_S: Final = 15.0
+_REPORT_INTERVAL_S: Final = 5.0
+_ABORT_TIMEOUT_S: Final = 2.0
 
 log = get_logger("s3")
 
@@ -40,14 +46,15 @@ class BucketLink:
         assert bucket.remote is not None
         self._catalog, self._client, self._bucket, self._remote = catalog, catalog.client, bucket, bucket.remote
         self._destination = Destination(S3Client(bucket.remote.account, attempts=1), bucket.remote)
-        sender = ObjectSender(catalog, blobs, keys, self._destination)
-        self._drain = OutboxDrain(catalog, bucket.name, sender, transfers)
-        self._backfill = Backfill(self._client, bucket.name, self._destination, self._drain.note_unsent)
+        self._uploader = Uploader(self._client, bucket.name, self._destination, transfers)
+        sender = ObjectSender(catalog, blobs, keys, self._destination, self._uploader)
+        self._workers = OutboxWorkers(catalog, bucket.name, sender)
+        self._backfill = Backfill(self._client, bucket.name, self._destination, self._workers.is_active)
         self._peer: PeerState | None = None
-        self._ask_at_s = 0.0
+        self._ask_at_s = self._report_at_s = 0.0
         self._problem: str | None = None
-        self._turn: asyncio.Task[None] | None = None
-        self._resumed = False
+        self._checking: asyncio.Task[None] | None = None
+        self._sending: asyncio.Task[None] | None = None
         if bucket.site.role is SiteRole.RETURNING:
             self._backfill.scan()  # The promoted site may never have received all existing objects.
 
@@ -55,20 +62,19 @@ class BucketLink:
         return bucket is not None and _configuration(bucket) == _configuration(self._bucket)
 
     async def step(self) -> None:
-        """Publish the progress, and start a turn unless one is running. A slow destination delays no other bucket."""
-        began_ms, backlog = now_ms(), await read_backlog(self._client, self._bucket.name)
-        if not self._resumed:
-            self._resumed, self._drain.behind_ms = True, backlog.behind_ms
+        """Publish the progress, and check the destination in the background, so that it delays no other bucket."""
+        backlog = await read_backlog(self._client, self._bucket.name)
+        if self._sending is None:
+            self._sending = asyncio.create_task(repeat("following the replication outbox", self._workers.run, 1.0))
             # A follower has finished its scan, whatever was last published. Another one would race with the
             # deletions that the promoted site is now sending, and could undo them.
             if backlog.progress.scanning and self._bucket.site.role is not SiteRole.FOLLOWING:
                 self._backfill.scan()
-        if self._turn is None or self._turn.done():
-            if not backlog.pending:
-                self._drain.behind_ms = began_ms
-            self._turn = asyncio.create_task(self._take_turn())
+        if self._checking is None or self._checking.done():
+            self._checking = asyncio.create_task(self._check())
         progress = Progress(
-            behind_ms=self._drain.behind_ms if backlog.pending else 0,
+            behind_ms=self._behind_ms(backlog),
+            deletions=0 if self._workers.queue is None else self._workers.queue.deletions,
             scanning=self._backfill.scanning,
             problem=backlog.progress.problem if self._problem is None else self._problem,
             unchecked=self._backfill.problem,
@@ -76,17 +82,26 @@ class BucketLink:
         if progress != backlog.progress:
             await self._client.put(records.progress_key(self._bucket.name), msgspec.json.encode(progress))
 
-    async def close(self) -> None:
-        if self._turn is not None:
-            self._turn.cancel()
-            await asyncio.wait([self._turn], timeout=2.0)  # It aborts its multipart uploads.
-            self._turn.cancel()
+    async def close(self, *, abort_uploads: bool = False) -> None:
+        """Stop sending. The next link resumes the unfinished uploads, unless they are aborted."""
+        await cancel_all(*filter(None, (self._checking, self._sending)))
+        if abort_uploads:
+            with contextlib.suppress(PlasmaError, TimeoutError):  # The destination then has to expire them.
+                await asyncio.wait_for(self._uploader.abort_all(), _ABORT_TIMEOUT_S)
         await self._destination.s3.close()
 
-    async def _take_turn(self) -> None:
+    def has_destination_of(self, bucket: Bucket | None) -> bool:
+        return bucket is not None and bucket.remote is not None and bucket.remote.address == self._remote.address
+
+    def _behind_ms(self, backlog: Backlog) -> int:
+        queue = self._workers.queue
+        return queue.oldest_ms if backlog.pending and queue is not None and queue.oldest_ms else backlog.behind_ms
+
+    async def _check(self) -> None:
         try:
             await self._replicate()
         except Exception as error:
+            self._workers.pause()
             problem = str(error) or f"{self._remote.account.endpoint} does not answer"
             if problem != self._problem:
                 is_bug = not isinstance(error, PlasmaError | OSError)
@@ -102,9 +117,11 @@ class BucketLink:
             self._ask_at_s = time.monotonic() + _FOREIGN_INTERVAL_S
         peer = self._peer or PeerState(Site())
         if not remote.prefix and (next_site := roles.after_seeing(site, peer.site, secrets.token_hex(8))) != site:
+            self._workers.pause()
             await self._update(remote, next_site)
             return
         if (mode := roles.sending_mode(site, peer)) is None:
+            self._workers.pause()
             self._problem = roles.describe_blockage(site, peer.site)
             return
         if not remote.seeded:
@@ -114,12 +131,26 @@ class BucketLink:
             self._bucket, self._remote = replace(bucket, remote=seeded), seeded
         if site.role is SiteRole.RETURNING:
             await requeue_outdated(self._client, bucket.name)
+        self._workers.recent.clear()
         if mode is not Mode.MERGE or self._backfill.scanning:
             await self._backfill.step(native=self._peer is not None, only_if_empty=not remote.guarded)
-        await self._drain.run(Route(remote, site.id or str(bucket.created_ms), mode, self._peer))
+        self._workers.resume(Route(remote, site.id or str(bucket.created_ms), mode, self._peer))
         self._problem = ""
         if site.role is SiteRole.RETURNING and not self._backfill.scanning:
             await self._finish_return()
+        if self._peer is not None and mode is not Mode.MERGE and not remote.prefix:
+            await self._report(mode, peer.site.promotion)
+
+    async def _report(self, mode: Mode, promotion: str) -> None:
+        """Tell the destination how current it is, if that is due."""
+        if time.monotonic() < self._report_at_s or self._workers.queue is None:
+            return
+        began_ms, backlog = now_ms(), await read_backlog(self._client, self._bucket.name)
+        complete_ms = min(filter(None, (began_ms, backlog.behind_ms, self._behind_ms(backlog))))
+        report = SourceReport(mode, promotion, 0 if self._backfill.scanning else complete_ms, backlog.refused)
+        with contextlib.suppress(S3Failed):  # Release 0.4.0 takes no reports, and the next check notices an outage.
+            await self._destination.report(report)
+        self._report_at_s = time.monotonic() + _REPORT_INTERVAL_S
 
     async def _finish_return(self) -> None:
         """Start to accept the promoted site's data once it has every change that exists only here."""
@@ -129,6 +160,8 @@ class BucketLink:
 
     async def _update(self, remote: RemoteBucket, site: Site) -> None:
         """Change the bucket's record, unless the operator has changed its replication meanwhile."""
+        if site.role is not self._bucket.site.role:  # The last report describes the previous role.
+            await self._client.delete(records.receipt_key(self._bucket.name))
         await self._catalog.update_bucket(
             self._bucket.name, lambda old: replace(old, remote=remote, site=site) if self.serves(old) else old
         )

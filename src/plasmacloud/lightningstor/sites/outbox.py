@@ -88,4 +88,5 @@ async def count_pending(client: Client, bucket: str) -> int:
 
 def forget_destination(bucket: str) -> list[Op]:
     """Return the operations that remove what is known about a bucket's destination."""
-    return [delete(refusal_key(bucket), prefix=True), delete(records.progress_key(bucket))]
+    prefixes = refusal_key(bucket), records.transfer_key(bucket)
+    return [*(delete(prefix, prefix=True) for prefix in prefixes), delete(records.progress_key(bucket))]

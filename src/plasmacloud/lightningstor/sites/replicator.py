@@ -15,7 +15,7 @@ from plasmacloud.lightningstor.sites.link import BucketLink
 from plasmacloud.lightningstor.sites.status import is_replicated, read_status, summarize, summary_in
 
 _TRANSFERS: Final = 16
-"""The limit for all buckets together. Each transfer holds one part in memory."""
+"""The number of large request bodies that all buckets together may hold in memory."""
 _SUMMARY_INTERVAL_S: Final = 3.0
 
 
@@ -29,10 +29,11 @@ class BucketReplicator:
         self._summary_at_s = 0.0
 
     async def step(self) -> None:
-        """Give each bucket a turn, then raise the first error, if any."""
+        """Step each bucket's link, then raise the first error, if any."""
         buckets = {bucket.name: bucket for bucket in await self._catalog.buckets() if is_replicated(bucket)}
         for name in [name for name, link in self._links.items() if not link.serves(buckets.get(name))]:
-            await self._links.pop(name).close()
+            link = self._links.pop(name)
+            await link.close(abort_uploads=not link.has_destination_of(buckets.get(name)))
         errors = await asyncio.gather(*map(self._step_bucket, buckets.values()), return_exceptions=True)
         if time.monotonic() >= self._summary_at_s:
             await self._publish_summary(list(buckets.values()))

@@ -16,7 +16,7 @@ because a site that was replaced or restored would repeat a number.
 """
 
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -44,6 +44,18 @@ class PeerState(msgspec.Struct, frozen=True):
     site: Site
     replicates: bool = False
     deletes: bool = False
+
+
+class SourceReport(msgspec.Struct, frozen=True):
+    """What a source tells its destination: every change before ``complete_ms`` has arrived, except ``refused`` keys.
+
+    ``complete_ms`` is 0 while the source is still looking for missing objects.
+    """
+
+    mode: Mode
+    promotion: str
+    complete_ms: Annotated[int, msgspec.Meta(ge=0, le=10**14)]
+    refused: Annotated[int, msgspec.Meta(ge=0, le=10**14)]
 
 
 def promoted(own: Site, new_id: str, at_ms: int) -> Site:

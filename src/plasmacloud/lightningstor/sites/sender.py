@@ -1,5 +1,6 @@
 """Sends the current state of one key to the destination."""
 
+import functools
 import hashlib
 import time
 from collections.abc import AsyncIterator
@@ -7,21 +8,33 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.common.s3_protocol.client import S3Failed
 from plasmacloud.lightningstor.data.blobs import Blobs
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, Keyring, read_data
 from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.metadata.manifests import Manifest
 from plasmacloud.lightningstor.records import RemoteBucket, Version, now_ms
 from plasmacloud.lightningstor.sites import precedence
 from plasmacloud.lightningstor.sites.destination import DENIED, Destination, RemoteObject
 from plasmacloud.lightningstor.sites.outbox import CONFLICT, CUSTOMER_KEY, Cause, Pending
 from plasmacloud.lightningstor.sites.precedence import NEWER, ReplicatedWrite, is_outdated, mark_of
 from plasmacloud.lightningstor.sites.roles import Mode, PeerState
+from plasmacloud.lightningstor.sites.uploader import Outgoing, Uploader
 from plasmacloud.rpc.bulk import Bytes
 
 _AMAZON_METADATA_BYTES: Final = 2048
 _MOST_KEY_BYTES: Final = 1024
+_UNSUPPORTED: Final = (
+    "400",
+    "501",
+    "NotImplemented",
+    "InvalidRequest",
+    "InvalidArgument",
+    "InvalidPart",
+    "MalformedXML",
+)
 
 
 class Withheld(NamedTuple):
@@ -44,13 +57,17 @@ class Route(NamedTuple):
 class ObjectSender:
     """Sends objects to one destination. Raises `PlasmaError` for a failure that is worth retrying."""
 
-    def __init__(self, catalog: Catalog, blobs: Blobs, keys: Keyring, destination: Destination) -> None:
+    def __init__(
+        self, catalog: Catalog, blobs: Blobs, keys: Keyring, destination: Destination, uploader: Uploader
+    ) -> None:
         self._catalog, self._blobs, self._keys, self.destination = catalog, blobs, keys, destination
+        self.uploader = uploader
+        self._unsupported: set[str] = set()  # checksum algorithms that the destination has refused
 
     async def send(self, route: Route, key: str, head: Version | None, pending: Pending) -> Withheld | None:
         """Make the replica equal to ``head``, or return the reason not to."""
         version = head or Version(marker=True)
-        if version.marker and not _sends_deletion(route, head, pending):
+        if version.marker and not sends_deletion(route, head, pending):
             return None
         if version.sealed_key.startswith(BY_CUSTOMER):
             return Withheld(key, CUSTOMER_KEY, "only the client has the encryption key (SSE-C)")
@@ -103,7 +120,7 @@ class ObjectSender:
     async def _has_same_bytes(self, key: str, version: Version) -> bool:
         """Read both objects. Replicas from earlier releases and other tools do not record the original ETag."""
         local, remote = hashlib.sha256(), hashlib.sha256()
-        async for piece in await self._read(version):
+        async for piece in self._read(version, await self._catalog.manifest_of(version), 0, version.size):
             local.update(piece)
         async with self.destination.s3.open("GET", self.destination.path(key)) as response:
             async for chunk in response.content.iter_any():
@@ -129,10 +146,9 @@ class ObjectSender:
         return Withheld(copy_key, CONFLICT, "both sites changed the object; this key holds the version that lost")
 
     async def _write(self, route: Route, key: str, version: Version, write: ReplicatedWrite) -> None:
-        s3, path = self.destination.s3, self.destination.path(key)
         origin = {precedence.REQUEST_HEADER: msgspec.json.encode(write).decode()}
         if version.marker:
-            await s3.ask("DELETE", path, b"", origin)
+            await self.destination.s3.ask("DELETE", self.destination.path(key), b"", origin)
             return
         # Without a content type, the HTTP client would add one that differs from the default of S3.
         headers = {"content-type": "binary/octet-stream"} | precedence.portable_headers(version)
@@ -144,12 +160,25 @@ class ObjectSender:
             headers["x-amz-tagging"] = urlencode(version.tags, quote_via=quote)
         if version.sealed_key:
             headers["x-amz-server-side-encryption"] = "AES256"
-        await s3.upload(path, await self._read(version), version.size, headers | origin, part_headers=origin)
+        manifest = await self._catalog.manifest_of(version)
+        read = functools.partial(self._read, version, manifest)
+        await self._upload(route, Outgoing(key, version, manifest, read, headers, origin))
 
-    async def _read(self, version: Version) -> AsyncIterator[Bytes]:
-        blobs = [part.blob for part in await self._catalog.parts_of(version)]
+    async def _upload(self, route: Route, item: Outgoing) -> None:
+        """Upload an object with its checksum, or without it to another S3 service that refuses the algorithm."""
+        if (algorithm := item.version.algorithm) not in self._unsupported:
+            try:
+                await self.uploader.upload(item)
+                return
+            except S3Failed as error:
+                if route.peer is not None or not algorithm or error.code not in _UNSUPPORTED:
+                    raise
+        await self.uploader.upload(item._replace(version=replace(item.version, algorithm="", checksum="")))
+        self._unsupported.add(algorithm)
+
+    def _read(self, version: Version, manifest: Manifest, start: int, end: int) -> AsyncIterator[Bytes]:
         data_key = version.sealed_key and self._keys.unseal(version.sealed_key)
-        return read_data(self._blobs, blobs, 0, version.size, data_key)
+        return read_data(self._blobs, *manifest.locate(start, end), data_key)
 
 
 def conflict_key(key: str, version: Version) -> str:
@@ -159,7 +188,9 @@ def conflict_key(key: str, version: Version) -> str:
     return key.encode()[: _MOST_KEY_BYTES - len(suffix)].decode(errors="ignore") + suffix
 
 
-def _sends_deletion(route: Route, marker: Version | None, pending: Pending) -> bool:
-    """Return whether a deletion is replicated. The mere absence of an object never deletes its replica."""
-    was_deleted = pending.cause is Cause.CHANGE or (marker is not None and pending.cause is Cause.BACKFILL)
+def sends_deletion(route: Route, head: Version | None, pending: Pending) -> bool:
+    """Return whether a key's replica is to be deleted. The mere absence of an object never deletes its replica."""
+    if head is not None and not head.marker:
+        return False
+    was_deleted = pending.cause is Cause.CHANGE or (head is not None and pending.cause is Cause.BACKFILL)
     return was_deleted and (route.remote.deletes or route.mode is Mode.FAILBACK)

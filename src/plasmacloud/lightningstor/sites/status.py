@@ -1,5 +1,6 @@
 """The replication status of each bucket, and its summary for the whole cluster."""
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
@@ -30,6 +31,22 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     scanning: bool = False
     problem: str = ""
     unchecked: str = ""
+    deletions: int = 0
+
+
+class Receipt(msgspec.Struct, frozen=True):
+    """The last `SourceReport` to the bucket that was created at ``created_ms``."""
+
+    created_ms: int
+    complete_ms: int
+    refused: int
+
+    def describe(self) -> str:
+        if not self.complete_ms:
+            return "its source has not finished sending the existing objects"
+        moment = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.complete_ms // 1000))
+        refused = f", except for refused objects: {self.refused}" if self.refused else ""
+        return f"it has its source's changes up to {moment} ({format_duration(_age_s(self.complete_ms))} ago){refused}"
 
 
 class Backlog(NamedTuple):
@@ -98,6 +115,15 @@ async def read_backlog(client: Client, bucket: str) -> Backlog:
     return Backlog(entries.count, refusals.count, min(filter(None, times)) if entries.count else 0, progress)
 
 
+async def read_receipt(client: Client, bucket: Bucket) -> Receipt | None:
+    """Return how current a bucket is as a replica, or None if no source has reported that."""
+    record = (await client.get(records.receipt_key(bucket.name))).first
+    if record is None:
+        return None
+    receipt = msgspec.json.decode(record.value, type=Receipt)
+    return receipt if receipt.created_ms == bucket.created_ms else None
+
+
 async def read_status(client: Client, bucket: Bucket) -> BucketStatus:
     pending, refused, behind_ms, progress = await read_backlog(client, bucket.name)
     remote, role = bucket.remote, bucket.site.role
@@ -107,6 +133,7 @@ async def read_status(client: Client, bucket: Bucket) -> BucketStatus:
         behind_ms = behind_ms and bucket.site.promoted_ms
     if not problem and refused:
         problem = f"{refused} {'object is' if refused == 1 else 'objects are'} refused or in conflict"
+        problem += f"; deletions that wait for earlier changes: {progress.deletions}" if progress.deletions else ""
     if not problem and _age_s(behind_ms) > _LATE_S:
         problem = f"the destination is more than {format_duration(_LATE_S)} behind"
     return BucketStatus(

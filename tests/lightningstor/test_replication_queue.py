@@ -1,0 +1,90 @@
+"""The order in which a bucket's changes are sent."""
+
+import random
+
+import pytest
+
+from plasmacloud.lightningstor.sites.queue import Lane, QueuedKey, ReplicationQueue, upload_lane
+
+LARGE = 1 << 30
+
+
+class Sites:
+    """Two buckets and the queue between them. An object's content is its size."""
+
+    def __init__(self, **objects):
+        self.source, self.replica, self.queue = dict(objects), dict(objects), ReplicationQueue()
+        self.revision, self.in_flight = 0, {}
+
+    def write(self, **objects):
+        for key, size in objects.items():
+            self.source[key], self.revision = size, self.revision + 1
+            self.queue.add(QueuedKey(key, self.revision, self.revision, self.revision))
+
+    def start(self, now_s=0):
+        while entries := self.queue.take(now_s):
+            for entry in entries:
+                assert entry.key not in self.in_flight
+                size = self.source[entry.key]
+                if (lane := Lane.DELETION if size is None else upload_lane(size)) is entry.lane:
+                    self.in_flight[entry.key] = entry, size
+                else:
+                    self.queue.move(entry, lane)
+        return set(self.in_flight)
+
+    def deliver(self, key):
+        entry, self.replica[key] = self.in_flight.pop(key)
+        self.queue.finish(entry)
+
+    def refuse(self, key, until_s):
+        self.queue.retry(self.in_flight.pop(key)[0], until_s)
+
+
+def test_small_objects_and_wal_segments_pass_any_number_of_large_ones():
+    sites = Sites()
+    sites.write(**{f"base{number}": LARGE for number in range(50)}, wal=16 << 20, note=1)
+    assert sites.start() > {"wal", "note", "base0"}
+
+
+def test_deletions_wait_for_a_refused_upload_and_for_each_other_but_not_for_later_uploads():
+    sites = Sites(index=1, pack=1)
+    sites.write(new=LARGE, index=None, pack=None, later=LARGE)
+    assert sites.start() == {"new", "later"}
+    sites.refuse("new", until_s=5)
+    assert (sites.start(4), sites.queue.oldest_ms) == ({"later"}, 1)
+    for key in ("new", "index", "pack"):
+        assert sites.start(5) == {key, "later"}
+        sites.deliver(key)
+    assert sites.queue.oldest_ms == 4
+
+
+def test_a_key_that_always_changes_holds_back_neither_deletions_nor_the_lag():
+    sites = Sites(old=1)
+    sites.write(hot=1, old=None)
+    sites.start()
+    sites.write(hot=2)
+    sites.deliver("hot")
+    assert (sites.start(), sites.queue.oldest_ms) == ({"hot", "old"}, 2)
+
+
+def test_deletions_of_one_transaction_are_sent_together():
+    sites = Sites(a=None, b=None)
+    for key in "ab":
+        sites.queue.add(QueuedKey(key, 1, 1, 1))
+    assert sites.start() == {"a", "b"}
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_objects_that_are_renamed_repeatedly_always_exist_at_the_replica(seed):
+    rng, sites = random.Random(seed), Sites(a=1, b=2, c=LARGE)
+    for step in range(1, 400):
+        if step < 200 and rng.random() < 0.3:
+            old = rng.choice([key for key, size in sites.source.items() if size])
+            sites.write(**{f"key{step}": sites.source[old], old: None})
+        elif keys := sorted(sites.start(step)):
+            if step < 200 and rng.random() < 0.2:
+                sites.refuse(rng.choice(keys), step + 9)
+            else:
+                sites.deliver(rng.choice(keys))
+        assert {1, 2, LARGE} <= set(sites.replica.values())
+    assert (sites.replica, sites.queue.oldest_ms) == (sites.source, 0)
