@@ -28,6 +28,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.hosts": 5,
     "VmSpec.prefer_hosts": 5,
     "shared-object-data": 5,
+    "VmSpec.notes": 5,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

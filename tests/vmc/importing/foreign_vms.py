@@ -1,8 +1,10 @@
 """One VM with two disks, as Proxmox and VMware describe it."""
 
 import hashlib
+import re
 import subprocess
 import tarfile
+from pathlib import Path
 
 UUID = "6d172c42-310b-164e-8297-f0b4990b8609"
 PROXMOX = f"""# The shop's database
@@ -27,7 +29,7 @@ uuid.bios = "42 2c 17 6d 0b 31 4e 16-82 97 f0 b4 99 0b 86 09"
 scsi0.present = "TRUE"
 scsi0.virtualDev = "pvscsi"
 scsi0:10.present = "TRUE"
-scsi0:10.fileName = "/vmfs/volumes/second/erp/data.vmdk"
+scsi0:10.fileName = "data.vmdk"
 scsi0:2.present = "true"
 scsi0:2.fileName = "root.vmdk"
 scsi0:3.present = "FALSE"
@@ -93,3 +95,18 @@ def write_proxmox(directory, root, data, further_settings=""):
     qemu_img("convert", "-f", "raw", "-O", "qcow2", data, directory / "vm-100-disk-0.qcow2")
     (directory / "100.conf").write_text(PROXMOX + further_settings)
     return directory / "100.conf"
+
+
+def export_by_the_manual(directory, root, data, edit=lambda script: script):
+    """Run the manual's export commands on a raw and a qcow2 volume, with stand-ins for Proxmox's programs."""
+    manual = (Path(__file__).parents[3] / "docs/vms/import.md").read_text()
+    (script,) = re.findall(r"(?s)```sh\n(qm config .*?)```", manual)
+    configuration = write_proxmox(directory, root, data)
+    sized = PROXMOX.replace("iothread=1", f"size={root.stat().st_size}").replace(
+        "backup=0", f"size={data.stat().st_size}"
+    )
+    configuration.write_text(sized)
+    (export := directory / "export").mkdir()
+    stand_ins = 'qm() { cat "../$2.conf"; }; pvesm() { echo "../${2##*[:/]}"; }\n'
+    subprocess.run(["sh", "-ec", stand_ins + edit(script)], cwd=export, check=True, timeout=900)
+    return export

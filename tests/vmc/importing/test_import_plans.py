@@ -4,6 +4,7 @@ import pytest
 from foreign_vms import OVF, PROXMOX, UUID, VMX, item, setting
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.controller.placement import Demand, HostCapacity, place
 from plasmacloud.vmc.model.devices import Devices, Nic, hot_plugged
 from plasmacloud.vmc.model.nic_names import check_nic_names
 from plasmacloud.vmc.service.importing.ovf import parse_ovf
@@ -103,3 +104,37 @@ def test_a_named_nic_changes_only_at_the_next_start():
     first, second = Nic(slot=1, network="a"), Nic(slot=2, network="b")
     running = Devices(nics=(first,), nic_names=("ens18", "ens19"))
     assert hot_plugged(running, Devices(nics=(second,)), ()).nics == (first, second)
+
+
+def test_notes_are_decoded_from_every_source_and_listed_if_they_are_too_long():
+    annotation = "<AnnotationSection><Annotation>Zoë\n5 %</Annotation></AnnotationSection></VirtualSystem>"
+    for source in (
+        parse_vmx(VMX + 'annotation = "Zo|C3|AB|0A5 %"'),
+        parse_ovf(OVF.replace("</VirtualSystem>", annotation).encode()),
+        parse_proxmox("description: Zo%C3%AB%0A5 %25\nide0: a:b\n#qmdump#map:ide0\n[old]\n#of the snapshot\n"),
+    ):
+        assert plan(source, networks={"": NicTarget("none")}).vm.notes == "Zoë\n5 %"
+    assert "at most 8192 characters" in str(plan(parse_proxmox(PROXMOX + "#" * 9000)).losses)
+
+
+def test_one_of_several_vms_is_imported_by_name_with_only_its_own_disks():
+    hardware = item(3, VirtualQuantity=4) + item(17, HostResource="ovf:/disk/d2")
+    web = f'<VirtualSystem ovf:id="2"><Name>web</Name><VirtualHardwareSection>{hardware}</VirtualHardwareSection>'
+    text = OVF.replace("<VirtualSystem ", "<VirtualSystemCollection><VirtualSystem ")
+    text = text.replace("</Envelope>", f"{web}</VirtualSystem></VirtualSystemCollection></Envelope>").encode()
+    vm = parse_ovf(text, "web")
+    assert (vm.cpus, [disk.reference for disk in vm.disks], vm.losses) == (4, ["data.vmdk"], [])
+    assert parse_ovf(text, "erp") == parse_ovf(OVF.encode())
+    for name, message in (("", "several VMs"), ("db", "no VMs named 'db'")):
+        with pytest.raises(PlasmaError, match=message):
+            parse_ovf(text, name)
+
+
+@pytest.mark.parametrize(
+    ("devices", "host"),
+    [(Devices(), "h1"), (Devices(vlan=20), "h2"), (Devices(nics=(Nic(slot=1, network="bridge:b", vlan=20),)), "h2")],
+)
+def test_a_nic_with_a_vlan_is_placed_only_on_a_bridge_that_filters_vlans(devices, host):
+    common = {"cpus": 1, "memory_mib": 64, "bridges": ("b",)}
+    hosts = [HostCapacity(host="h1", plain_bridges=("b",), **common), HostCapacity(host="h2", **common)]
+    assert place([Demand(vm="a", cpus=1, memory_mib=64, segment="bridge:b", devices=devices)], hosts)["a"].host == host

@@ -9,7 +9,7 @@ import shutil
 
 import bcrypt
 import pytest
-from foreign_vms import OVF, PROXMOX, VMX, qemu_img, write_ova, write_proxmox
+from foreign_vms import OVF, PROXMOX, VMX, export_by_the_manual, qemu_img, write_ova, write_proxmox
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
@@ -79,7 +79,7 @@ def import_into(pool, cli, source, name):
     return sorted(set(pool.glob("snapshots/*/*.raw")) - before, key=lambda path: -path.stat().st_size)
 
 
-@pytest.mark.parametrize("write", [write_ova, write_compressed_ovf, write_vmx, write_proxmox])
+@pytest.mark.parametrize("write", [write_ova, write_compressed_ovf, write_vmx, write_proxmox, export_by_the_manual])
 def test_every_byte_arrives_and_zeros_take_no_space(cli, pool, disks, tmp_path, write):
     source, name = write(tmp_path / "my vm, old", *disks), write.__name__.replace("_", "-")
     root, data = import_into(pool, cli, source, name)
@@ -129,6 +129,44 @@ def test_a_copy_of_a_raw_volume_must_be_complete_and_is_never_probed(cli, disks,
     source = write_proxmox(tmp_path / "vm", *disks, "scsi0: local-lvm:vm-100-disk-1,size=7M\n")
     assert f"but the disk scsi0 has {7 * MIB}" in cli.fails("vm", "import", source)
     assert "begins like a qcow2" in cli.fails("vm", "import", source, "--disk", f"scsi0={source.parent}/vm-100-disk-1")
+
+
+def test_a_qcow2_volume_that_was_exported_as_raw_is_refused_unless_allowed(cli, disks, tmp_path):
+    source = export_by_the_manual(tmp_path / "vm", *disks, lambda script: script.replace("-f qcow2", "-f raw"))
+    error = cli.fails("vm", "import", source)
+    assert all(text in error for text in ("contains a qcow2 file", "but the disk scsi1 has", "--allow-mismatch scsi1"))
+    output = cli.ok("vm", "import", source, "--allow-mismatch", "scsi1", "--dry-run")
+    assert f"scsi1: {source}/vm-100-disk-0.qcow2" in output
+
+
+def test_a_disk_on_another_datastore_is_not_guessed_and_every_file_is_listed(cli, disks, tmp_path):
+    source = write_vmx(tmp_path / "erp", *disks)
+    (source / "erp.vmx").write_text(VMX.replace("data.vmdk", "/vmfs/volumes/second/erp/base.vmdk"))
+    assert "--disk scsi0:10=PATH" in cli.fails("vm", "import", source)
+    command = "vm", "import", source, "--disk", f"scsi0:10={source}/data.vmdk", "--network", "none", "--dry-run"
+    assert {file for files in cli.json(*command)["files"].values() for file in files} == set(map(str, source.iterdir()))
+    os.truncate(extent := source / "data-s001.vmdk", extent.stat().st_size - 1)
+    assert "data-s001.vmdk ends too early" in cli.fails(*command)
+
+
+def test_a_file_must_have_the_size_and_format_that_its_ovf_states(cli, disks, tmp_path):
+    write_ova(tmp_path / "erp", *disks)
+    wrong = OVF.replace('id="f1"', 'id="f1" ovf:size="7"').replace('Id="d1"', 'Id="d1" ovf:format="urn:qcow"')
+    (tmp_path / "erp/erp.ovf").write_text(wrong)
+    assert "descriptor states 7; root.vmdk has the format vmdk" in cli.fails("vm", "import", tmp_path / "erp")
+
+
+def test_notes_and_efi_variables_are_carried_over(cli, pool, disks, tmp_path):
+    source = write_proxmox(tmp_path / "vm", *disks, "#Owner%3A Zo%C3%AB\nbios: ovmf\nefidisk0: a:vm-100-disk-2\n")
+    assert "efidisk0, which was not found" in cli.ok("vm", "import", source, "--dry-run")
+    (volume := source.with_name("vm-100-disk-2")).write_bytes(bytes(MIB))
+    assert "not a variable store" in cli.ok("vm", "import", source, "--dry-run")
+    variables = (bytes(32) + (528 << 10).to_bytes(8, "little") + b"_FVH").ljust(528 << 10, b"\xff")
+    volume.write_bytes(variables.ljust(4 * MIB, b"\0"))
+    assert import_into(pool, cli, source, "efi")[2].read_bytes() == variables
+    assert "notes       The shop's database\n            Owner: Zoë\n" in cli.ok("vm", "show", "efi")
+    cli.ok("vm", "set", "efi", "--notes", "")
+    assert "Owner" not in cli.ok("vm", "show", "efi")
 
 
 def test_a_damaged_ova_is_refused(cli, disks, tmp_path):

@@ -11,6 +11,7 @@ import pytest
 import zstandard
 from ova_files import DESCRIPTOR, ova
 
+from plasmacloud.vmc.service.importing.ovf import describe_appliance
 from plasmacloud.vmc.storage.shared.images.ova import Appliance, OvaReader
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
@@ -44,7 +45,8 @@ def unpack(data):
 def read_ova(data):
     async def main():
         reader = OvaReader(stream_of(data))
-        appliance = await reader.open()
+        files = await reader.open()
+        appliance, _ = describe_appliance(reader.descriptor, files)
         return appliance, {name: b"".join([part async for part in disk]) async for name, disk in reader.disks()}
 
     return asyncio.run(main())

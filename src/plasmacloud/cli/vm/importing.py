@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -72,6 +72,9 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
 @click.argument("path", metavar="SOURCE", type=_SourcePath(exists=True, path_type=Path))
 @click.option("--as", "name", metavar="NAME", help="Name of the VM. Default: derived from its name in the source.")
 @click.option(
+    "--vm", "selected", default="", metavar="NAME", help="The VM to take from an OVA or OVF that has several."
+)
+@click.option(
     "--network",
     "networks",
     multiple=True,
@@ -89,6 +92,13 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     help="Read a disk, such as scsi0, from this file or block device; none leaves it out, and rbd:NAME adopts "
     "an RBD image. Repeatable.",
 )
+@click.option(
+    "--allow-mismatch",
+    "tolerated",
+    multiple=True,
+    metavar="DISK",
+    help="Import a disk although it is truncated, or its size or format contradicts the source. Repeatable.",
+)
 @click.option("--disk-bus", type=BUS, help="Bus of all disks. Default: the source's if it exists here, or else sata.")
 @click.option("--nic-names", metavar="NAMES", help="The names of the NICs in a Linux guest, such as ens192,ens224.")
 @click.option("--new-identity", is_flag=True, help="Use a new UUID and new MAC addresses, as for a template.")
@@ -100,9 +110,10 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
 )
 @click.option("--cpus", type=click.IntRange(1), help="Number of vCPUs. Default: as in the source.")
 @click.option("--memory", type=Size(), metavar="SIZE", help="Memory. Default: as in the source.")
+@click.option("--notes", metavar="TEXT", help="Notes. An empty value leaves them out. Default: as in the source.")
 @click.option("--pool", default="default", show_default=True, help="Storage pool for the disks.")
 @click.option("--replicas", type=click.IntRange(0), help="Replicas of its disks. Default: the pool's setting.")
-@click.option("--dry-run", is_flag=True, help="Show the plan and check it with the cluster, but create nothing.")
+@click.option("--dry-run", is_flag=True, help="Show the plan and check that a host can start it, but create nothing.")
 @click.option("--start", is_flag=True, help="Start the VM after the import.")
 @click.option(
     "--within", type=Duration(), default="30m", show_default=True, metavar="TIME", help="How long to wait for --start."
@@ -112,6 +123,9 @@ def import_vm(
     settings: CloudSettings,
     path: Path,
     name: str | None,
+    selected: str,
+    tolerated: tuple[str, ...],
+    notes: str | None,
     networks: "dict[str, NicTarget]",
     disks: dict[str, Path | None],
     disk_bus: "Bus | None",
@@ -145,26 +159,30 @@ def import_vm(
     choices = Choices(networks=networks, disk_bus=disk_bus, nic_names=names, new_identity=new_identity)
     with contextlib.ExitStack() as stack:
         with _reading(path):
-            source = stack.enter_context(open_source(path, lambda text: errors.say(safe(text))))
-            sizes, contents = open_disks(source, disks)
+            source = stack.enter_context(open_source(path, lambda text: errors.say(safe(text)), selected))
+            sizes, contents = open_disks(source, disks, tolerated)
+        for warning in source.warnings:
+            errors.say(f"warning: {safe(warning)}", color="yellow")
         if not (name := name or default_name(source.vm, source.path.stem)):
             raise ConfigError("the source has no usable name", hint="choose one with --as NAME")
         source.vm.family = family or source.vm.family
+        source.vm.notes = source.vm.notes if notes is None else notes
         source.vm.cpus = cpus or source.vm.cpus
         source.vm.memory_mib = -(-memory >> 20) if memory else source.vm.memory_mib
         plan = plan_import(source.vm, settings.qualify(name), sizes, choices)
         plan = plan._replace(vm=replace(plan.vm, pool=pool, replicas=replicas))
         if settings.output == "table":
-            _print_plan(plan)
-        settings.run(lambda cloud: _check(cloud, plan))
+            _print_plan(plan, source.files_read)
+        settings.run(lambda cloud: _check(cloud, plan, must_start=dry_run))
         if not dry_run:
             with _reading(path):
                 source.verify(TransferProgress().tell)
-            settings.run(lambda cloud: _copy(cloud, plan, contents))
+            settings.run(lambda cloud: _copy(cloud, plan, contents, source.vm.uefi_variables))
     host = settings.run(lambda cloud: _start(cloud, plan.vm.name, within)) if start and not dry_run else None
     state, took_s = "planned" if dry_run else "running" if start else "stopped", time.monotonic() - began_s
     if settings.output != "table":
-        emit(_document(plan) | {"state": state, "host": host, "seconds": round(took_s, 3)}, settings.output)
+        outcome = {"files": source.files_read, "state": state, "host": host, "seconds": round(took_s, 3)}
+        emit(_document(plan) | outcome, settings.output)
     elif dry_run:
         click.echo(f"{plan.vm.name} can be imported; nothing was changed")
     else:
@@ -181,22 +199,28 @@ def _reading(path: Path) -> Iterator[None]:
         raise SourceError(f"cannot read {error.filename or path}: {error.strerror or error}") from error
 
 
-async def _check(cloud: "Cloud", plan: "Plan") -> None:
+async def _check(cloud: "Cloud", plan: "Plan", *, must_start: bool) -> None:
     """Let the cluster refuse the settings before any data is read."""
     from plasmacloud.vmc.service.importing.preparation import import_stream
 
     async with contextlib.aclosing(import_stream(plan, {}, lambda *_: None)) as stream:
-        for warning in (await cloud.import_vm(plan.vm.name, stream, dry_run=True)).warnings:
-            errors.say(safe(warning))
+        result = await cloud.import_vm(plan.vm.name, stream, dry_run=True)
+    for warning in result.warnings:
+        errors.say(safe(warning))
+    if result.cannot_start:
+        problem = safe(f"no host can start {plan.vm.name} now: {result.cannot_start}")
+        if must_start:
+            raise PlasmaError(problem, hint="correct that before you start it; the import itself is possible")
+        errors.say(f"warning: {problem}", color="yellow")
 
 
-async def _copy(cloud: "Cloud", plan: "Plan", contents: "Mapping[str, DiskData]") -> None:
+async def _copy(cloud: "Cloud", plan: "Plan", contents: "Mapping[str, DiskData]", variables: bytes) -> None:
     from plasmacloud.vmc.service.importing.preparation import import_stream
 
     name = plan.vm.name
     if not plan.adopted:
         errors.say(f"copying {format_size(sum(it.data_bytes for it in contents.values()))} to the pool {plan.vm.pool}")
-    async with contextlib.aclosing(import_stream(plan, contents, TransferProgress().tell)) as stream:
+    async with contextlib.aclosing(import_stream(plan, contents, TransferProgress().tell, variables)) as stream:
         await cloud.import_vm(name, stream, dry_run=False)
     if plan.adopted:
         errors.say(f"{name} has adopted and renamed {', '.join(plan.adopted.values())}")
@@ -212,7 +236,7 @@ async def _start(cloud: "Cloud", name: str, within_s: float) -> str | None:
     return None if owner is None else owner.host
 
 
-def _print_plan(plan: "Plan") -> None:
+def _print_plan(plan: "Plan", files: Mapping[str, list[str]]) -> None:
     vm = plan.vm
     details = [f"{vm.cpus} vCPU{'s' * (vm.cpus != 1)}", format_size((vm.memory_mib or 0) << 20), str(vm.firmware)]
     details += ["TPM"] * bool(vm.tpm) + [f"{vm.guest_type} guest"] + [f"UUID {vm.smbios_uuid}"] * bool(vm.smbios_uuid)
@@ -227,6 +251,8 @@ def _print_plan(plan: "Plan") -> None:
         details = [nic.network, f"VLAN {nic.vlan}" if nic.vlan else "", nic.model, nic.mac, linux_name]
         rows.append([f"nic{slot}", f"{source.key} ({source.network})", ", ".join(filter(None, details))])
     table(["DEVICE", "SOURCE", "SETTINGS"], [list(map(safe, row)) for row in rows])
+    if files:
+        click.echo("\n  ".join(["Files read:", *(safe(f"{key}: {file}") for key in files for file in files[key])]))
     if plan.losses:
         click.echo("\n  ".join(["Not carried over:", *map(safe, plan.losses)]))
 

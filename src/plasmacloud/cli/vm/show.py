@@ -208,7 +208,8 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("on restart", ", ".join(needs_restart(vm))),
         ("tags", ", ".join(spec.tags)),
     ]
-    return [(label, safe(value)) for label, value in rows if value]
+    notes = [("" if number else "notes", line.expandtabs()) for number, line in enumerate(spec.notes.splitlines())]
+    return [(label, safe(value)) for label, value in [*(row for row in rows if row[1]), *notes]]
 
 
 def _network(spec: "VmSpec", inventory: "Inventory") -> str:

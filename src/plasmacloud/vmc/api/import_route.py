@@ -11,7 +11,7 @@ from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UN
 from plasmacloud.vmc.api.image_routes import StreamedOperation, streamed_body
 from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.service.importing import transfer
-from plasmacloud.vmc.service.requests.vm_requests import VmChange
+from plasmacloud.vmc.service.requests.vm_requests import ImportResult
 
 _DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only check the settings.")]
 
@@ -28,7 +28,7 @@ _DryRun = Annotated[bool, QueryParameter(name="dry_run", description="Only check
 )
 async def import_vm(
     request: Request[Any, Any, Any], name: str, client: Client, pools: PoolAccess, dry_run: _DryRun = False
-) -> VmChange:
+) -> ImportResult:
     """Create a stopped VM from the stream that `plasma vm import` sends. A broken upload leaves nothing behind.
 
     The caller also needs the permission ``image.put``, because the request brings a disk image into the cluster.

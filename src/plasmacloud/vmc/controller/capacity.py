@@ -39,6 +39,7 @@ def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> t
                 closed=host.closed,
                 tunnels=host.record.tunnels,
                 bridges=host.record.bridges,
+                plain_bridges=host.record.plain_bridges,
                 ovn=host.record.ovn,
                 certificate=host.record.certificate,
                 hardware=host.record.hardware,

@@ -28,7 +28,7 @@ from plasmacloud.vmc.model.cpu_models import lacking_cpu
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.host_health import PROBATION, affecting, bridges_used
 from plasmacloud.vmc.model.host_selectors import selects
-from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, network_of
+from plasmacloud.vmc.model.network_names import bridge_of, lacking_for, lacking_vlan, network_of
 
 CPUS_SHARED: Final = 4
 _DISK_ADVANTAGE: Final = 0.1  # by how much the host with a VM's disk may be fuller than another
@@ -50,6 +50,7 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the host is drained and accepts no VMs."""
     tunnels: bool = False
     bridges: tuple[str, ...] = ()
+    plain_bridges: tuple[str, ...] = ()
     ovn: bool = False
     certificate: bool = False
     hardware: int = 1
@@ -208,6 +209,8 @@ def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
     if demand.among is not None and room.host not in demand.among:
         return "cannot reach its disk"
     if lack := lacking_for(demand.devices, room.features, room.bridges, tunnels=room.tunnels):
+        return lack
+    if lack := lacking_vlan(demand.segment, demand.devices, room.plain_bridges):
         return lack
     if is_on_ovn(demand.segment):
         return "" if room.ovn else "does not run OVN"

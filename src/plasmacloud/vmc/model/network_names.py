@@ -131,6 +131,14 @@ def lacking_for(devices: Devices, features: Collection[str], bridges: Collection
     return ""
 
 
+def lacking_vlan(segment: str, devices: Devices, plain_bridges: Collection[str]) -> str:
+    """Describe a VLAN of a VM that a host cannot provide because of these bridges, or return "" if there is none."""
+    for nic in (devices.first_nic(segment), *devices.nics) if plain_bridges else ():
+        if nic.vlan and (bridge := bridge_of(nic.network)) in plain_bridges:
+            return f"needs vlan_filtering on the bridge {bridge} for VLAN {nic.vlan}"
+    return ""
+
+
 def tap_name(vm_uuid: str, segment: str = "", slot: int = 0) -> str:
     """Return the name of the TAP interface that attaches a VM's NIC to a bridge or to OVN."""
     if slot:

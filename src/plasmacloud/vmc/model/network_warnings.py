@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.common.network_model.nics import parse_nic
-from plasmacloud.vmc.model.network_names import bridge_of, is_switched, nics_of, uses_switch
+from plasmacloud.vmc.model.network_names import bridge_of, is_switched, lacking_vlan, nics_of, uses_switch
 from plasmacloud.vmc.model.records import HostRecord, VmSpec
 
 
@@ -21,8 +21,10 @@ def network_warnings(before: VmSpec | None, spec: VmSpec, hosts: Iterable[HostRe
 
 
 def missing_bridge_warnings(spec: VmSpec, hosts: Iterable[HostRecord]) -> Iterator[str]:
-    """Yield a warning for each of the VM's bridges that not all hosts have."""
+    """Yield a warning for each of the VM's bridges that not all hosts have, or have with its VLANs."""
     hosts = list(hosts)
     for bridge in sorted({bridge_of(nic.network) for nic in nics_of(spec)} - {""}):
         if lacking := sum(bridge not in host.bridges for host in hosts):
             yield f"{lacking} of {len(hosts)} hosts have no bridge {bridge}, and cannot run {spec.name}"
+    if lacks := [lack for host in hosts if (lack := lacking_vlan(spec.segment, spec.devices, host.plain_bridges))]:
+        yield f"{len(lacks)} of {len(hosts)} hosts cannot run {spec.name}, which {lacks[0]}"

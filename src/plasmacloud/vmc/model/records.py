@@ -145,6 +145,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     console: str = ""  # advertised host:port of the agent's console server
     tunnels: bool = False  # whether its VMs can join networks that span hosts
     bridges: tuple[str, ...] = ()  # bridges that VMs can attach to
+    plain_bridges: tuple[str, ...] = ()  # the bridges that do not filter VLANs
     reaches: dict[str, bool] = {}  # by storage server address: whether this host can reach it
     ovn: bool = False  # whether its VMs can attach to OVN networks
     tls: bool = False  # whether its console server and incoming migrations use TLS
@@ -308,6 +309,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     health_check: str = ""
     """``agent``, ``tcp:PORT`` or ``tcp:ADDRESS:PORT``. A guest that stops passing it is reset."""
     tags: tuple[str, ...] = ()
+    notes: str = ""
     rollback: str = ""
     """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
     last_rollback: str = ""

@@ -32,6 +32,7 @@ Replicas = Annotated[int, Meta(ge=0, le=MAX_REPLICAS, description="0: the pool's
 DiskLimit = Annotated[int, Meta(ge=0, le=10_000_000, description="0: no limit.")]
 Vlan = Annotated[int, Meta(ge=0, le=MAX_VLAN, description="0: untagged.")]
 
+_MAX_NOTES_CHARS: Final = 8192
 _MAX_TAGS: Final = 32
 _TAG: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:=/+-]{0,62}")
 
@@ -53,6 +54,15 @@ def check_tags(tags: Iterable[str], owner: str = "VM") -> tuple[str, ...]:
     if len(unique) > _MAX_TAGS:
         raise ConfigError(f"a {owner} can have at most {_MAX_TAGS} tags")
     return unique
+
+
+def _check_notes(text: str) -> str:
+    text = text.replace("\r\n", "\n").strip()
+    if len(text) > _MAX_NOTES_CHARS:
+        raise ConfigError(f"notes can have at most {_MAX_NOTES_CHARS} characters")
+    if re.search(r"[\x00-\x08\x0b-\x1f\x7f\ud800-\udfff]", text):
+        raise ConfigError("notes must be UTF-8 text without control characters")
+    return text
 
 
 class WantedDisk(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -325,6 +335,10 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             flag="--tag",
             metavar="TAG",
         ),
+    ] = None
+    notes: Annotated[
+        str | None,
+        Setting("Notes", "Free text for everyone who can see the VM.", check=_check_notes, metavar="TEXT"),
     ] = None
 
     @property

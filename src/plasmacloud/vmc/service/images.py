@@ -14,6 +14,8 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
+from plasmacloud.vmc.service.importing.description import SourceVm
+from plasmacloud.vmc.service.importing.ovf import describe_appliance
 from plasmacloud.vmc.storage.shared.images.archives import identify_non_disk
 from plasmacloud.vmc.storage.shared.images.connection import Connection, commit, failure_of_change, open_volumes
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint as ImageEndpoint
@@ -166,7 +168,8 @@ async def import_file(
 
 async def _import_ova(places: list[ImageEndpoint], request: ImportImage, ova: OvaReader, max_bytes: int) -> Imported:
     """Import the root disk under the requested name, and the others as ``NAME-disk2`` and so on, or none of them."""
-    appliance = await ova.open()
+    files = await ova.open()
+    appliance, vm = describe_appliance(ova.descriptor, files)
     if request.replace and len(appliance.disks) > 1:
         raise ImageRefused("an OVA with several disks cannot replace images", hint="delete the old images first")
     images: dict[int, ImageInfo] = {}
@@ -182,21 +185,19 @@ async def _import_ova(places: list[ImageEndpoint], request: ImportImage, ova: Ov
                 await delete_everywhere(places, image.name)
         raise
     ordered = tuple(images[number] for number in sorted(images))
-    options = _launch_options(ova.descriptor, dict(zip(appliance.disks, ordered, strict=True)))
+    options = () if vm is None else _launch_options(vm, dict(zip(appliance.disks, ordered, strict=True)))
     return Imported(ordered, msgspec.structs.replace(appliance, launch_options=options))
 
 
-def _launch_options(descriptor: bytes, images: Mapping[str, ImageInfo]) -> tuple[str, ...]:
+def _launch_options(vm: SourceVm, images: Mapping[str, ImageInfo]) -> tuple[str, ...]:
     """Return the options for the devices of an OVA, or none if a launch from its first image cannot have them."""
-    from plasmacloud.vmc.service.importing.ovf import parse_ovf
     from plasmacloud.vmc.service.importing.plan import launch_options
 
     first_file, first_image = next(iter(images.items()))
     with contextlib.suppress(PlasmaError):  # The images are usable even if the rest of the descriptor is invalid.
-        vm = parse_ovf(descriptor)
         if first_image.needs_uefi and vm.firmware == "bios":
             vm.firmware = "uefi"
-        if vm.disks[0].reference == first_file:
+        if vm.disks and vm.disks[0].reference == first_file:
             return launch_options(vm, {file: image.name for file, image in images.items()})
     return ()
 

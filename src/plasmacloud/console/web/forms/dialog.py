@@ -67,7 +67,7 @@ def _field(each: Field, entry: Entry, values: Values) -> Child:
         box = el("input", type="checkbox", value=YES, checked=bool(value), **common)
         return el("div", box, label, hint, class_="field check")
     control: Child
-    wide = each.kind in (Kind.LIST, Kind.DOCUMENT, Kind.FILE)
+    wide = each.kind in (Kind.LIST, Kind.PARAGRAPHS, Kind.DOCUMENT, Kind.FILE)
     if each.kind is Kind.CHOICE:
         listed = dict.fromkeys([*([""] if each.empty else []), *choices, *filter(None, [value])])
         options = (el("option", it or each.empty, value=it, selected=it == value) for it in listed)

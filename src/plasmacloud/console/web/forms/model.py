@@ -39,6 +39,7 @@ class Kind(Enum):
     CHOICE = auto()
     CHECKBOX = auto()
     LIST = auto()
+    PARAGRAPHS = auto()  # text with line breaks
     DOCUMENT = auto()  # the command names a file with this content
     PASSWORD = auto()
     FILE = auto()
@@ -275,6 +276,8 @@ def _clean(each: Field, value: str) -> str:
         return ""
     if each.kind is Kind.LIST:
         return "\n".join(filter(None, map(str.strip, value.splitlines())))
+    if each.kind is Kind.PARAGRAPHS:
+        return value.replace("\r\n", "\n").strip()
     return value if each.kind in (Kind.PASSWORD, Kind.DOCUMENT) else value.strip()
 
 

@@ -34,6 +34,7 @@ _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
     "pool": {"kind": Kind.CHOICE, "choices": choices.pools},
     "network": {"choices": choices.networks, "suggest": choices.suggested_network},
     "tags": {"undo": "--untag"},
+    "notes": {"kind": Kind.PARAGRAPHS},
     "cloud_init": {"name": "user_data", "help": ""},
 }
 

@@ -15,6 +15,7 @@ from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
 from plasmacloud.vmc.host.checks.heartbeat import Heartbeat
+from plasmacloud.vmc.host.checks.uplinks import plain_bridges
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.host.qemu.accelerator import VARIABLE, cpu_model
@@ -114,6 +115,7 @@ class Registration:
             guest_ca=self._guest_ca,
             tunnels=self._tunnels,
             bridges=usable_bridges(),
+            plain_bridges=plain_bridges(),
             reaches=self._reach.answers(),
             ovn=has_ovn(),
             hardware=hardware,

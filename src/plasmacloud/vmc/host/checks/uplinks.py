@@ -15,6 +15,7 @@ from plasmacloud.vmc.network import netlink
 _LINK: Final = struct.Struct("BxHiII")  # struct ifinfomsg
 _RTM_GETLINK: Final = 18
 _IFLA_IFNAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 3, 10, 18, 1
+_IFLA_INFO_DATA, _IFLA_BR_VLAN_FILTERING = 2, 7
 _IFF_UP, _IFF_LOWER_UP = 0x1, 0x10000
 
 
@@ -27,6 +28,7 @@ class Link(NamedTuple):
     master: int = 0
     up: bool = True
     carrier: bool = True
+    filters_vlans: bool = False
 
 
 def read_links() -> list[Link]:
@@ -34,10 +36,20 @@ def read_links() -> list[Link]:
     return list(map(_parse_link, netlink.request(socket.NETLINK_ROUTE, _RTM_GETLINK, bytes(_LINK.size), dump=True)))
 
 
+def plain_bridges() -> tuple[str, ...]:
+    """Return the bridges that are known not to filter VLANs."""
+    try:
+        return tuple(sorted(link.name for link in read_links() if link.kind == "bridge" and not link.filters_vlans))
+    except OSError:
+        return ()
+
+
 def _parse_link(message: bytes) -> Link:
     _, _, number, flags, _ = _LINK.unpack_from(message)
     attributes = netlink.attributes(message[_LINK.size :])
-    kind = netlink.attributes(attributes.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b"")
+    info = netlink.attributes(attributes.get(_IFLA_LINKINFO, b""))
+    kind = info.get(_IFLA_INFO_KIND, b"")
+    bridge_settings = netlink.attributes(info.get(_IFLA_INFO_DATA, b"")) if kind == b"bridge\0" else {}
     return Link(
         number=number,
         name=attributes[_IFLA_IFNAME].rstrip(b"\0").decode(errors="replace"),
@@ -45,6 +57,7 @@ def _parse_link(message: bytes) -> Link:
         master=struct.unpack("I", attributes.get(_IFLA_MASTER, bytes(4)))[0],
         up=bool(flags & _IFF_UP),
         carrier=bool(flags & _IFF_LOWER_UP),
+        filters_vlans=any(bridge_settings.get(_IFLA_BR_VLAN_FILTERING, b"")),
     )
 
 

@@ -17,6 +17,10 @@ class SourceError(PlasmaError):
     exit_code = ExitCode.NOT_EXECUTED
 
 
+class DiskNotFound(SourceError):
+    """A disk is not where its VM's configuration says."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class SourceDisk:
     """A disk. One without a ``reference`` is blank."""
@@ -28,6 +32,7 @@ class SourceDisk:
     compressed: bool = False
     rbd_image: str = ""  # the image to adopt, if the user has chosen that instead of a copy
     format: str = ""  # QEMU's name for it, if the source states it
+    file_bytes: int = 0  # the size of its file; 0: not stated
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,9 +63,16 @@ class SourceVm:
     watchdog: bool = False
     stop_timeout_s: int = 0
     tags: tuple[str, ...] = ()
+    notes: str = ""
+    variables_disk: SourceDisk | None = None  # the volume with its UEFI variables
+    uefi_variables: bytes = b""  # the content of that volume, once it has been read
     disks: list[SourceDisk] = field(default_factory=list)
     nics: list[SourceNic] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
+
+    @property
+    def volumes(self) -> list[SourceDisk]:
+        return [*self.disks, *filter(None, [self.variables_disk])]
 
     def boot_from(self, keys: list[str]) -> None:
         """Make the first disk that a boot order names the root disk."""

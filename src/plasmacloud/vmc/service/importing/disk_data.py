@@ -46,13 +46,20 @@ class _Mapping(msgspec.Struct):
 
 
 class DiskData:
-    """The content of one disk. Creating it blocks. All methods raise `SourceError`."""
+    """The content of one disk. Creating it blocks. All methods raise `SourceError`.
 
-    def __init__(self, files: DiskFiles) -> None:
+    ``on_truncated`` replaces the error about a file that ends too early.
+    """
+
+    def __init__(self, files: DiskFiles, on_truncated: Callable[[str], None] | None = None) -> None:
         self._files = files
         self._qemu = _find_tools()
         self._modified = self._modification_times()
         mappings = self._map()
+        if problem := self._find_truncation(mappings):
+            if on_truncated is None:
+                raise SourceError(problem, hint="copy it again")
+            on_truncated(problem)
         self.size_bytes = sum(mapping.length for mapping in mappings)
         self.extents: list[Extent] = []
         for mapping in (mapping for mapping in mappings if not mapping.zero):
@@ -73,6 +80,15 @@ class DiskData:
                     yield offset + start, data[start:end]
                     yielded_s = time.monotonic()
                 advance(length)
+
+    def head(self, most_bytes: int) -> bytes:
+        """Return the first bytes as the guest sees them. This blocks, and must not be called in an event loop."""
+
+        async def read_head() -> bytes:
+            async with self._export() as read:
+                return await read(0, min(most_bytes, self.size_bytes))
+
+        return asyncio.run(read_head())
 
     def check_unchanged(self) -> None:
         if self._modification_times() != self._modified:
@@ -103,14 +119,17 @@ class DiskData:
             raise self._unreadable(error.stderr.decode(errors="replace")) from error
         except subprocess.TimeoutExpired as error:
             raise self._unreadable(f"qemu-img did not finish within {_MAP_S:.0f} s") from error
-        mappings = msgspec.json.decode(output, type=list[_Mapping])
-        # QEMU reads zeros beyond the end of a file. The last cluster, of at most 2 MiB, may rightly be partial.
-        ends = {path: path.stat().st_size + (2 << 20) for path in self._files.paths if path.is_file()}
-        for mapping in mappings:
-            name, path = self._files.file_at(mapping.depth, mapping.start)
-            if mapping.offset is not None and path in ends and mapping.offset + mapping.length > ends[path]:
-                raise SourceError(f"the disk {name} ends too early", hint="copy it again")
-        return mappings
+        return msgspec.json.decode(output, type=list[_Mapping])
+
+    def _find_truncation(self, mappings: list[_Mapping]) -> str:
+        """Describe a file that lacks data which its image refers to. QEMU would read that data as zeros."""
+        sizes = {path: path.stat().st_size for path in self._files.paths if path.is_file()}
+        for mapping in mappings if self._files.options["driver"] != "raw" else ():
+            name, path, member_bytes = self._files.file_at(mapping.depth, mapping.start)
+            end = member_bytes or sizes.get(path)
+            if mapping.offset is not None and end is not None and mapping.offset + mapping.length > end:
+                return f"the disk {name} ends too early"
+        return ""
 
     @contextlib.asynccontextmanager
     async def _export(self) -> AsyncIterator[Callable[[int, int], Awaitable[bytes]]]:

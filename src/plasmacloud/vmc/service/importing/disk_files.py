@@ -38,6 +38,9 @@ class FileRange:
     offset: int = 0
     length: int | None = None
 
+    def __str__(self) -> str:
+        return str(self.path) if self.length is None else f"{self.name} in {self.path}"
+
     @property
     def size_bytes(self) -> int:
         with self.path.open("rb") as file:  # A block device has no size in its status.
@@ -59,13 +62,20 @@ class DiskFiles:
     backing: "DiskFiles | None" = None
     extent_starts: tuple[int, ...] = ()
     """The disk offset at which each extent file begins. In ``paths``, these files follow their descriptor."""
+    member_bytes: int | None = None  # the size of a disk that is a member of an archive
+    origin: FileRange | None = None  # the file that an OVF descriptor names, which may be archived or compressed
 
-    def file_at(self, depth: int, position: int) -> tuple[str, Path]:
-        """Return the name and the path of the file that holds a disk offset in the layer ``depth``."""
+    @property
+    def locations(self) -> list[str]:
+        """The files as the user knows them."""
+        return [str(self.origin or self.paths[0]), *map(str, self.paths[1:])]
+
+    def file_at(self, depth: int, position: int) -> tuple[str, Path, int | None]:
+        """Return the name, path and member size of the file that holds a disk offset in the layer ``depth``."""
         if depth and self.backing is not None:
             return self.backing.file_at(depth - 1, position)
         index = bisect.bisect_right(self.extent_starts, position)
-        return self.paths[index].name if index else self.name, self.paths[index]
+        return self.paths[index].name if index else self.name, self.paths[index], self.member_bytes
 
 
 def file_within(directory: Path, path: Path) -> Path:
@@ -97,7 +107,8 @@ def inspect_disk(file: FileRange, directory: Path | None, stated_format: str = "
         for name, least_bytes, _ in extents:
             paths.append(file_within(directory, file.path.parent / name))
             if paths[-1].stat().st_size < least_bytes:  # QEMU would read the missing part as zeros.
-                raise SourceError(f"{name} is shorter than {file.name} says", hint="copy it again")
+                hint = f"copy it again, or pad it with zeros: truncate -s {least_bytes} FILE"
+                raise SourceError(f"{name} is shorter than {file.name} says", hint=hint)
         if parent:
             below = FileRange(parent, file_within(directory, file.path.parent / parent))
             backing = inspect_disk(below, directory, depth=depth + 1)
@@ -106,7 +117,13 @@ def inspect_disk(file: FileRange, directory: Path | None, stated_format: str = "
             options["backing"] = backing.options
             paths += backing.paths
     starts = tuple(itertools.accumulate((length for _, _, length in extents), initial=0))[:-1]
-    return DiskFiles(file.name, options, tuple(paths), backing, starts)
+    return DiskFiles(file.name, options, tuple(paths), backing, starts, file.length)
+
+
+def probe_format(head: bytes) -> str:
+    """Return the image format whose header these bytes are, or "" if there is none."""
+    kind = next((kind for magic, kind in _MAGICS.items() if head.startswith(magic)), "")
+    return kind or ("vdi" if head[64:68] == b"\x7f\x10\xda\xbe" else "")
 
 
 def _format_of(file: FileRange, head: bytes, stated_format: str) -> str:
@@ -122,8 +139,7 @@ def _format_of(file: FileRange, head: bytes, stated_format: str) -> str:
         raise SourceError(f"{file.name} is {non_disk.name}, not a disk", hint=non_disk.hint)
     if suffix == ".raw" or file.name.endswith("-flat.vmdk"):
         return "raw"
-    probed = next((kind for magic, kind in _MAGICS.items() if head.startswith(magic)), "")
-    probed = probed or ("vdi" if head[64:68] == b"\x7f\x10\xda\xbe" else "")
+    probed = probe_format(head)
     if stated_format == BY_SUFFIX:
         if probed and suffix not in _FORMAT_OF_SUFFIX:
             hint = "give it the suffix of its format, such as .qcow2, or .raw if it is the copy of a raw volume"

@@ -1,8 +1,9 @@
 """Parses the virtual hardware in an OVF descriptor (DMTF DSP0243), with the extensions of VMware and VirtualBox."""
 
+import contextlib
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -18,7 +19,7 @@ from plasmacloud.vmc.service.importing.description import (
     parse_uuid,
 )
 from plasmacloud.vmc.service.importing.vmx import guest_uuid, linux_nic_name
-from plasmacloud.vmc.storage.shared.images.ova import attributes_of, parse_envelope, plain_name
+from plasmacloud.vmc.storage.shared.images.ova import Appliance, attributes_of, parse_envelope, plain_name
 
 _Item = Mapping[str, str]
 """The fields of a device by their local names, and its VMware settings by their lower-case keys."""
@@ -29,9 +30,46 @@ _UNITS: Final = {"byte": 1, "kilobyte": 1 << 10, "megabyte": 1 << 20, "gigabyte"
 _VIRTUALBOX_NAMES: Final = {"0": "enp0s3", "1": "enp0s8", "2": "enp0s9", "3": "enp0s10"}
 
 
-def parse_ovf(text: bytes) -> SourceVm:
-    """Describe the VM in its default configuration. Raises `SourceError` or `ImageRefused`."""
-    root = parse_envelope(text)
+def parse_ovf(text: bytes, name: str = "") -> SourceVm:
+    """Describe the only VM, or the named one, in its default configuration. Raises `SourceError` or `ImageRefused`."""
+    root, vm = parse_envelope(text), SourceVm()
+    _select_system(root, name)
+    _read_system(root, vm)
+    return vm
+
+
+def describe_appliance(text: bytes, files: Sequence[str]) -> tuple[Appliance, SourceVm | None]:
+    """Describe an OVA whose disks are these files. They are usable even if the VM is invalid, which is then None."""
+    vm, is_valid = SourceVm(cpus=0), False
+    with contextlib.suppress(SourceError):
+        _read_system(parse_envelope(text), vm)
+        is_valid = True
+    attached = [disk.reference for disk in vm.disks if disk.reference in files]
+    disks = tuple(dict.fromkeys([*attached, *files]))
+    appliance = Appliance(disks=disks, cpus=vm.cpus, memory_mib=vm.memory_mib, uefi=vm.firmware != "bios")
+    return appliance, vm if is_valid else None
+
+
+def _select_system(root: Element, name: str) -> None:
+    """Remove all other VMs and their disks from the descriptor. A VM is named by its ID, or else by its name."""
+    systems = {system: attributes_of(system).get("id", "") for system in root.iterfind(".//{*}VirtualSystem")}
+    if not name and len(systems) < 2:
+        return
+    matches = [system for system, system_id in systems.items() if system_id == name]
+    matches = matches or [system for system in systems if system.findtext("{*}Name", "").strip() == name]
+    if not name or len(matches) != 1:
+        problem = f"{len(matches) or 'no'} VMs named {name!r}" if name else "several VMs"
+        hint = f"choose one with --vm: {', '.join(map(repr, systems.values()))}"
+        raise SourceError(f"the OVF descriptor has {problem}", hint=hint)
+    del systems[matches[0]]
+    used = {(it.text or "").strip().rpartition("/")[2] for it in matches[0].iterfind(".//{*}HostResource")}
+    disks = root.findall("{*}DiskSection/{*}Disk") if systems else []
+    others = {*systems, *(disk for disk in disks if attributes_of(disk).get("diskId") not in used)}
+    for parent in list(root.iter()):
+        parent[:] = [child for child in parent if child not in others]
+
+
+def _read_system(root: Element, vm: SourceVm) -> None:
     system, hardware = root.find(".//{*}VirtualSystem"), root.find(".//{*}VirtualHardwareSection")
     if system is None or hardware is None:
         raise SourceError(
@@ -41,8 +79,17 @@ def parse_ovf(text: bytes) -> SourceVm:
     words = [_attribute(system, "OperatingSystemSection", "osType")]
     words += [element.text or "" for element in system.iterfind("{*}OperatingSystemSection/*")]
     name = system.findtext("{*}Name") or attributes_of(system).get("id", "")
-    vm = SourceVm(name=name.strip(), family=guest_family(" ".join(words)))
+    vm.name, vm.family = name.strip(), guest_family(" ".join(words))
+    vm.notes = system.findtext("{*}AnnotationSection/{*}Annotation", "")
     items = _default_items(root, hardware, vm)
+    _read_disks(root, items, vm)
+    _read_firmware(system, hardware, vm)
+    _read_devices(system, items, vm)
+    if properties := [attributes_of(it).get("key", "") for it in system.iterfind("{*}ProductSection/{*}Property")]:
+        vm.losses.append(f"the OVF properties {', '.join(properties)}")
+
+
+def _read_devices(system: Element, items: list[_Item], vm: SourceVm) -> None:
     adapters = [it for it in map(attributes_of, system.iterfind(".//{*}Adapter")) if it.get("enabled") == "true"]
     for item in items:
         kind, subtype = item["ResourceType"], item.get("ResourceSubType", "").lower()
@@ -58,11 +105,6 @@ def parse_ovf(text: bytes) -> SourceVm:
             vm.losses.append(f"the CD in {_label(item)}")
         elif kind not in (*_DISKS, *_CD_DRIVES, *_CONTROLLERS, _DISPLAY) and subtype != "vmware.vmci":
             vm.losses.append(f"the device {_label(item)}")
-    _read_disks(root, items, vm)
-    _read_firmware(system, hardware, vm)
-    if properties := [attributes_of(it).get("key", "") for it in system.iterfind("{*}ProductSection/{*}Property")]:
-        vm.losses.append(f"the OVF properties {', '.join(properties)}")
-    return vm
 
 
 def _attribute(parent: Element, tag: str, name: str) -> str:
@@ -147,11 +189,17 @@ def _read_disks(root: Element, items: list[_Item], vm: SourceVm) -> None:
                 reference=plain_name(file.get("href", "")) if file else "",
                 size_bytes=_size_bytes(defaults.get(capacity, capacity), disk.get("capacityAllocationUnits", "byte")),
                 compressed=file.get("compression") == "gzip",
+                format=_format_of(disk.get("format", "")),
+                file_bytes=int(size) if re.fullmatch("[0-9]{1,19}", size := file.get("size", "")) else 0,
             )
         )
     vm.losses += [f"the disk {key}, which is not attached" for key in declared if key not in uses]
     boot_order = map(attributes_of, root.iterfind(".//{*}BootOrderSection"))
     vm.boot_from([keys.get(entry.get("instanceId", ""), "") for entry in boot_order])
+
+
+def _format_of(specification_url: str) -> str:
+    return next((kind for word, kind in (("vmdk", "vmdk"), ("qcow", "qcow2")) if word in specification_url), "")
 
 
 def _in_order(drives: list[_Item], controllers: Mapping[str | None, _Item]) -> list[_Item]:

@@ -85,7 +85,7 @@ def plan_import(source: SourceVm, name: str, sizes: Mapping[str, int], choices: 
         losses.append("the memory size, which the source does not state")
     if not source.uuid and not choices.new_identity:
         losses.append("the UUID, which the source does not state")
-    if source.firmware != "bios":
+    if source.firmware != "bios" and not source.uefi_variables:
         losses.append("the UEFI variables: the guest needs the fallback boot loader EFI/BOOT/BOOTX64.EFI")
     if source.tpm:
         losses.append("the contents of the TPM: suspend BitLocker first, or have its recovery key ready")
@@ -104,6 +104,7 @@ def plan_import(source: SourceVm, name: str, sizes: Mapping[str, int], choices: 
         watchdog=source.watchdog,
         stop_timeout_s=_if_valid("stop_timeout_s", source.stop_timeout_s, losses),
         tags=_if_valid("tags", source.tags, losses),
+        notes=_if_valid("notes", source.notes.strip() or None, losses),
         disk_bytes=root.size_bytes,
         disk_bus=root.bus,
         disks={disk.name: WantedDisk(size_bytes=disk.size_bytes, bus=disk.bus) for disk in further_disks},

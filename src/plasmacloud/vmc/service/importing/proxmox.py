@@ -2,6 +2,7 @@
 
 import re
 from typing import Final
+from urllib.parse import unquote
 
 from plasmacloud.vmc.service.importing.description import (
     SourceDisk,
@@ -55,7 +56,7 @@ def parse_proxmox(text: str) -> SourceVm:
         elif re.fullmatch(r"net\d+", key):
             _read_nic(key, value, vm, is_q35=is_q35)
         elif key not in _WITHOUT_EFFECT and (key, value) not in _SAME_HERE and not _CLOUD_INIT.fullmatch(key):
-            vm.losses.append(key if key in ("args", "description") else f"{key}: {value}")  # Both may hold secrets.
+            vm.losses.append(key if key == "args" else f"{key}: {value}")  # Arguments may hold secrets.
     if cloud_init := [key for key in settings if _CLOUD_INIT.fullmatch(key)]:
         vm.losses.append(f"{', '.join(cloud_init)}: the guest keeps what cloud-init has already configured")
     vm.boot_from(order)
@@ -71,7 +72,10 @@ def _current_settings(text: str, vm: SourceVm) -> dict[str, str]:
             section = header[1]
             if not section.startswith("special:"):
                 vm.losses.append("the pending changes" if section.upper() == "PENDING" else f"the snapshot {section}")
-        elif line and not section and not line.startswith("#"):
+        elif line.startswith("#") and not section:
+            if not re.match(r"#(qmdump|vzdump)#", line):  # A backup adds these lines.
+                vm.notes += f"{unquote(line[1:])}\n"
+        elif line and not section:
             if (setting := _LINE.fullmatch(line)) is None:
                 raise SourceError(f"line {number} of the Proxmox configuration is not of the form `key: value`")
             settings[setting[1]] = setting[2]
@@ -96,6 +100,7 @@ def _note_unused(key: str, options: dict[str, str], vm: SourceVm) -> None:
 def _read_machine(settings: dict[str, str], vm: SourceVm) -> None:
     """Move the settings of the machine as a whole from ``settings`` to ``vm``."""
     vm.name = settings.pop("name", "")
+    vm.notes += unquote(settings.pop("description", ""))
     system = settings.pop("ostype", "other")
     vm.family = "windows" if system.startswith("w") else "linux" if system == "l26" else "other"
     cores, sockets = (parse_number(settings.pop(key, "1"), key) for key in ("cores", "sockets"))
@@ -109,6 +114,9 @@ def _read_machine(settings: dict[str, str], vm: SourceVm) -> None:
     variables = _options(settings.pop("efidisk0", ""), "file")
     if settings.pop("bios", "") == "ovmf":
         vm.firmware = "uefi-secure" if _is_on(variables.get("pre-enrolled-keys", "")) else "uefi"
+        if volume := variables.get("file") or variables.get("volume"):
+            kind = variables.get("format") or _format_of(volume)
+            vm.variables_disk = SourceDisk(key="efidisk0", controller="", reference=volume, format=kind)
     smbios = _options(settings.pop("smbios1", ""), "uuid")
     vm.uuid = str(parse_uuid(smbios.pop("uuid"))) if "uuid" in smbios else ""
     _note_unused("smbios1", smbios, vm)
@@ -136,10 +144,14 @@ def _read_disk(key: str, value: str, controller: str, vm: SourceVm) -> None:
                 controller=controller,
                 reference=volume,
                 size_bytes=size_bytes,
-                format=options.pop("format", ""),
+                format=options.pop("format", "") or _format_of(volume),
             )
         )
         _note_unused(key, {name: text for name, text in options.items() if name not in _DISK_TUNING}, vm)
+
+
+def _format_of(volume: str) -> str:
+    return next((kind for kind in ("qcow2", "vmdk") if volume.endswith(f".{kind}")), "raw")
 
 
 def _read_nic(key: str, value: str, vm: SourceVm, *, is_q35: bool) -> None:

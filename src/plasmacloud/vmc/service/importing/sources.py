@@ -1,6 +1,7 @@
 """Opens the source of an import: recognises its kind, and locates the files of its disks."""
 
 import contextlib
+import dataclasses
 import gzip
 import hashlib
 import re
@@ -15,7 +16,7 @@ from typing import Final
 
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.vmc.model.adopted_images import ADOPTED
-from plasmacloud.vmc.service.importing.description import SourceDisk, SourceError, SourceNic, SourceVm
+from plasmacloud.vmc.service.importing.description import DiskNotFound, SourceDisk, SourceError, SourceNic, SourceVm
 from plasmacloud.vmc.service.importing.disk_files import BY_SUFFIX, DiskFiles, FileRange, file_within, inspect_disk
 from plasmacloud.vmc.service.importing.ovf import parse_ovf
 from plasmacloud.vmc.service.importing.proxmox import is_proxmox, parse_proxmox
@@ -37,15 +38,14 @@ class Source:
     def __init__(self, vm: SourceVm, path: Path) -> None:
         self.vm = vm
         self.path = path
+        self.files_read: dict[str, list[str]] = {"configuration": [str(path)]} if path.is_file() else {}
+        self.warnings: list[str] = []
 
     def locate(self, disk: SourceDisk) -> DiskFiles:
         """Find the files of a disk that is not blank."""
         directory, reference = self.path.parent, PureWindowsPath(disk.reference)
         path = directory / reference.as_posix()
-        # Disks on different datastores often have the same file name.
-        if reference.root and [PureWindowsPath(it.reference).name for it in self.vm.disks].count(reference.name) == 1:
-            path = directory / reference.name
-        if not path.is_file():
+        if not path.is_file():  # A file of the same name beside the configuration may be another disk.
             raise _not_found(disk)
         return inspect_disk(FileRange(path.name, file_within(directory, path)), directory, disk.format)
 
@@ -58,21 +58,20 @@ class _ProxmoxSource(Source):
         if (volume := re.fullmatch(r"[A-Za-z][\w.-]*:(?:.*/)?([^/]+)", disk.reference)) is None:
             raise _not_found(disk)  # A device of the Proxmox host is read only if the user names it.
         name, directory = volume[1], self.path.parent
-        kind = disk.format or next((kind for kind in ("qcow2", "vmdk") if name.endswith(f".{kind}")), "raw")
-        if (extracted := directory / f"disk-drive-{disk.key}.raw").is_file():  # as `vma extract` names it
-            return inspect_disk(FileRange(extracted.name, file_within(directory, extracted)), None, "raw")
-        copies = {directory / f"{Path(name).stem}{suffix}" for suffix in ("", ".raw", ".img", ".qcow2", ".vmdk")}
-        copies = {path for path in copies if path.is_file()}
+        extracted = f"disk-drive-{disk.key}.raw"  # as `vma extract` names it
+        names = {extracted, *(Path(name).stem + suffix for suffix in ("", ".raw", ".img", ".qcow2", ".vmdk"))}
+        copies = sorted(each for each in names if (directory / each).is_file())
         # Volumes on different storages can have the same name.
-        stems = [Path(other.reference.partition(":")[2]).stem for other in self.vm.disks]
-        if copies and (len(copies) > 1 or stems.count(Path(name).stem) > 1):
-            raise SourceError(f"it is unclear which file holds {disk.key}", hint=f"name it with --disk {disk.key}=FILE")
-        for path in copies:
-            file = FileRange(path.name, file_within(directory, path))
-            return inspect_disk(file, directory, kind if path.name == name else BY_SUFFIX)
+        stems = [Path(other.reference.partition(":")[2]).stem for other in self.vm.volumes]
+        if len(copies) > 1 or (copies not in ([], [extracted]) and stems.count(Path(name).stem) > 1):
+            problem = f"it is unclear whether {' or '.join(copies)} holds {disk.key}"
+            raise SourceError(problem, hint=f"name its file with --disk {disk.key}=FILE")
+        for copy in copies:
+            file = FileRange(copy, file_within(directory, directory / copy))
+            return inspect_disk(file, directory, {name: disk.format, extracted: "raw"}.get(copy, BY_SUFFIX))
         path = _volume_path(disk)
         # A linked clone refers to its template as ../ID/FILE.
-        return inspect_disk(FileRange(name, path), path.parent.parent if path.is_file() else None, kind)
+        return inspect_disk(FileRange(name, path), path.parent.parent if path.is_file() else None, disk.format)
 
 
 def _runs_on_proxmox(vm_id: str) -> bool:
@@ -92,30 +91,34 @@ def _volume_path(disk: SourceDisk) -> Path:
     if not path.is_file() and not path.is_block_device():
         hint = f"activate it with `lvchange -ay` or map it with `rbd map`, and pass --disk {disk.key}=DEVICE"
         hint += f"; a pool in the same Ceph can adopt it with --disk {disk.key}=rbd:NAME"
-        raise SourceError(f"the volume {disk.reference} is not available as a file or a block device", hint=hint)
+        raise DiskNotFound(f"the volume {disk.reference} is not available as a file or a block device", hint=hint)
     return path
 
 
 class _OvfSource(Source):
     """An OVF descriptor in a directory, or in an archive with these ``members``."""
 
-    def __init__(self, descriptor: FileRange, members: dict[str, FileRange], stack: contextlib.ExitStack, say: Say):
-        super().__init__(parse_ovf(descriptor.read(0, _TEXT_BYTES)), descriptor.path)
+    def __init__(
+        self, descriptor: FileRange, members: dict[str, FileRange], stack: contextlib.ExitStack, say: Say, vm: str
+    ):
+        super().__init__(parse_ovf(descriptor.read(0, _TEXT_BYTES), vm), descriptor.path)
         self._members, self._stack, self._say = members, stack, say
         self._used = [descriptor]
+        self._manifest = self._find(next((it for it in members if it.lower().endswith(".mf")), f"{self.path.stem}.mf"))
+        self.files_read["configuration"] = [str(file) for file in (descriptor, self._manifest) if file]
 
     def locate(self, disk: SourceDisk) -> DiskFiles:
         if (file := self._find(disk.reference)) is None:
             raise _not_found(disk)
         self._used.append(file)
         if disk.compressed or (file.name.endswith(".gz") and file.read(0, 2) == b"\x1f\x8b"):
-            return inspect_disk(self._decompress(file), None)
-        return inspect_disk(file, None if self._members else self.path.parent)
+            return dataclasses.replace(inspect_disk(self._decompress(file), None), origin=file)
+        return dataclasses.replace(inspect_disk(file, None if self._members else self.path.parent), origin=file)
 
     def verify(self, progress: Callable[[int, int], None]) -> None:
-        name = next((it for it in self._members if it.lower().endswith(".mf")), f"{self.path.stem}.mf")
-        if (manifest := self._find(name)) is None:
+        if (manifest := self._manifest) is None:
             return
+        name = manifest.name
         self._say(f"verifying the checksums in {name}")
         expected = parse_manifest(manifest.read(0, _TEXT_BYTES))
         files = [file for file in self._used if file.name in expected]
@@ -166,8 +169,11 @@ class _RangeReader:
 
 
 @contextlib.contextmanager
-def open_source(path: Path, say: Say) -> Iterator[Source]:
-    """Open a file, a directory with one configuration, or ``rbd:NAME``. Raises `PlasmaError` and `OSError`."""
+def open_source(path: Path, say: Say, vm: str = "") -> Iterator[Source]:
+    """Open a file, a directory with one configuration, or ``rbd:NAME``. Raises `PlasmaError` and `OSError`.
+
+    ``vm`` selects one of the VMs in an OVF descriptor.
+    """
     if (image := str(path).removeprefix(ADOPTED)) not in ("", str(path)):
         disk = SourceDisk(key="root", controller="virtio", rbd_image=image)
         nic = SourceNic(key="nic0", network="network", model="virtio")
@@ -182,9 +188,11 @@ def open_source(path: Path, say: Say) -> Iterator[Source]:
     with contextlib.ExitStack() as stack:
         if head[257:262] == b"ustar":
             members = _ova_members(path)
-            yield _OvfSource(next(it for it in members.values() if _is_descriptor(it.name)), members, stack, say)
+            yield _OvfSource(next(it for it in members.values() if _is_descriptor(it.name)), members, stack, say, vm)
         elif re.search(r"<(\w+:)?Envelope\b", text):
-            yield _OvfSource(file, {}, stack, say)
+            yield _OvfSource(file, {}, stack, say, vm)
+        elif vm:
+            raise SourceError(f"{path.name} is not an OVA or an OVF descriptor", hint="leave out --vm")
         elif is_vmx(text):
             if any(path.parent.glob("*.lck")):
                 say("warning: the directory has VMware lock files; a copy of a running VM may be inconsistent")
@@ -241,4 +249,4 @@ def _ova_members(path: Path) -> dict[str, FileRange]:
 
 def _not_found(disk: SourceDisk) -> SourceError:
     hint = f"name its file or device with --disk {disk.key}=PATH, or leave it out with --disk {disk.key}=none"
-    return SourceError(f"cannot find the disk {disk.key} ({disk.reference!r})", hint=hint)
+    return DiskNotFound(f"cannot find the disk {disk.key} ({disk.reference!r})", hint=hint)

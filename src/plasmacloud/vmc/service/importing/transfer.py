@@ -9,19 +9,25 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.release_levels import LevelError
 from plasmacloud.base.units import format_size
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
+from plasmacloud.control.cluster_level import require
+from plasmacloud.vmc.controller.capacity import host_capacities, where_now
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count
-from plasmacloud.vmc.model.devices import ROOT_DISK
+from plasmacloud.vmc.model.devices import ROOT_DISK, VARIABLES_VOLUMES
+from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.network_warnings import missing_bridge_warnings
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.images import image_servers, recipients
 from plasmacloud.vmc.service.importing.in_place import ALL_OR_NONE, await_adoption, with_adopted_images
-from plasmacloud.vmc.service.requests.vm_requests import NewVm, VmChange, launch_vm
+from plasmacloud.vmc.service.requests.vm_requests import ImportResult, NewVm, launch_vm
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, WriteExtents
 from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream
@@ -35,13 +41,15 @@ _MAX_MESSAGE_BYTES: Final = 1 << 20
 T = TypeVar("T")
 
 
-class ImportHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ImportHeader(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A stopped VM with blank disks, and the space that its data is known to need."""
 
     vm: NewVm
     data_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     adopt: dict[str, str] = {}
     """This maps each disk to the RBD image that takes its place. The stream then has no data."""
+    uefi_variables: bool = False
+    """Whether the stream also writes the volume with the UEFI variables."""
 
 
 class DiskWrite(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -69,7 +77,7 @@ async def import_vm(
     *,
     dry_run: bool = False,
     authorize_adoption: Callable[[], object] = lambda: None,
-) -> VmChange:
+) -> ImportResult:
     """Create the VM ``name``. With ``dry_run``, only check the header. Raises `PlasmaError`."""
     stream = ByteStream(data)
     header = await _read_message(stream, ImportHeader)
@@ -81,8 +89,11 @@ async def import_vm(
     if header.adopt:
         authorize_adoption()
     warnings: list[str] = []
-    spec = await launch_vm(client, new, warnings.append, dry_run=True)
-    warnings += missing_bridge_warnings(spec, hosts_that_count(await vms.read_inventory(client)))
+    spec = await launch_vm(client, await _at_cluster_level(client, new, warnings), warnings.append, dry_run=True)
+    inventory = await vms.read_inventory(client)
+    warnings += missing_bridge_warnings(spec, hosts_that_count(inventory))
+    if not host_capacities(inventory):
+        warnings.append(f"no host is ready, so it is unknown whether {name} can start")
     servers = (await image_servers(client, spec.pool, tls))[spec.pool]
     if header.adopt:
         if await _read_message(stream, DiskWrite) is not None:
@@ -96,7 +107,8 @@ async def import_vm(
                     await await_adoption(client, spec)
                 task.result = f"adopted {', '.join(header.adopt.values())} in the pool {spec.pool}"
     elif not dry_run:
-        sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in disks}
+        written = {*disks, VARIABLES_VOLUMES.get(spec.devices.firmware) if header.uefi_variables else None}
+        sizes = {ROOT: spec.disk_bytes} | {it.name: it.size_bytes for it in spec.volumes if it.name in written}
         async with recording(client, "import", name, uuid=spec.uuid) as task:
             content = SnapshotData(
                 sizes, header.data_bytes, _writes(stream, task), "import", "temporary, from an import"
@@ -104,7 +116,24 @@ async def import_vm(
             async with upload_for_new_vm(client, spec, servers, content) as (spec, record):
                 await vms.create(client, spec, new.cloud_init, also=lambda _: record)
             task.result = f"imported into the pool {spec.pool}"
-    return VmChange(name=name, uuid=spec.uuid, warnings=warnings)
+    return ImportResult(name=name, uuid=spec.uuid, warnings=warnings, cannot_start=_why_no_host(spec, inventory))
+
+
+async def _at_cluster_level(client: "Client", new: NewVm, warnings: list[str]) -> NewVm:
+    """Leave out the notes during an upgrade, because they are no reason to refuse the VM."""
+    try:
+        if new.notes:
+            await require(client, "VmSpec.notes")
+    except LevelError as error:
+        warnings.append(f"the notes are not carried over: {error}")
+        return replace(new, notes=None)
+    return new
+
+
+def _why_no_host(spec: VmSpec, inventory: Inventory) -> str:
+    """Return why the placement rejects all ready hosts, or "" if it does not."""
+    choice = where_now(replace(inventory, vms={**inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}), spec.name)
+    return choice.why if choice is not None and not choice.host and host_capacities(inventory) else ""
 
 
 async def _writes(stream: ByteStream, task: TaskRecorder) -> AsyncIterator[Write]:

@@ -37,6 +37,7 @@ def parse_vmx(text: str) -> SourceVm:
         raise SourceError("the VM has the architecture ARM, but only x86_64 is supported")
     vm = SourceVm(
         name=settings.get("displayname", ""),
+        notes=settings.get("annotation", ""),
         family=guest_family(settings.get("guestos", "")),
         cpus=parse_number(settings.get("numvcpus", "1"), "numvcpus"),
         memory_mib=parse_number(settings.get("memsize", "0"), "memsize"),
@@ -90,8 +91,16 @@ def _settings(text: str) -> dict[str, str]:
             if (setting := _LINE.fullmatch(line)) is None:
                 raise SourceError(f'line {number} of the VMX file is not of the form `key = "value"`')
             value = setting[2] or setting[3] or ""
-            settings[setting[1].lower()] = re.sub(r"\|([0-9A-Fa-f]{2})", lambda code: chr(int(code[1], 16)), value)
+            settings[setting[1].lower()] = re.sub(r"(\|[0-9A-Fa-f]{2})+", _unescape, value)
     return settings
+
+
+def _unescape(escapes: re.Match[str]) -> str:
+    data = bytes.fromhex(escapes[0].replace("|", ""))
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return data.decode("latin-1")
 
 
 def _is_true(settings: Mapping[str, str], key: str, default: str = "false") -> bool:

@@ -75,6 +75,12 @@ class VmChange(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
+class ImportResult(VmChange, frozen=True, kw_only=True):
+    """An imported or planned VM. ``cannot_start`` says why no host could start it now."""
+
+    cannot_start: str = ""
+
+
 async def launch_vm(client: "Client", new: NewVm, warn: Warn = None, *, dry_run: bool = False) -> VmSpec:
     """Create a VM. Raises `VmError` or `ConfigError`."""
     basic = given_values(new, BASIC_SETTINGS)

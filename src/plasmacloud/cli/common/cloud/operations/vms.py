@@ -14,7 +14,7 @@ from plasmacloud.vmc.service import apply, vm_devices, vms
 from plasmacloud.vmc.service.apply import Action, Step
 from plasmacloud.vmc.service.console_location import VmLocation, locate_vm
 from plasmacloud.vmc.service.requests import vm_requests
-from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, NewDisk, NewVm, VmChange, VmPatch
+from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, ImportResult, NewDisk, NewVm, VmChange, VmPatch
 from plasmacloud.vmc.service.vm_devices import DiskAnswer
 
 if TYPE_CHECKING:
@@ -32,12 +32,12 @@ _REQUESTED: Final[Mapping[Power, Mapping[str, bool]]] = {
 class VmOperations(CloudAccess):
     """The part of `Cloud` that covers VMs and their devices."""
 
-    async def import_vm(self, name: str, stream: AsyncIterator[bytes], *, dry_run: bool) -> VmChange:
+    async def import_vm(self, name: str, stream: AsyncIterator[bytes], *, dry_run: bool) -> ImportResult:
         """Create a stopped VM from a stream of `vmc.service.importing.transfer`."""
         from plasmacloud.vmc.service.importing.transfer import import_vm
 
         if self._api:
-            return await self._api.upload(at("vms", name, "import"), VmChange, stream, 0, {"dry_run": dry_run})
+            return await self._api.upload(at("vms", name, "import"), ImportResult, stream, 0, {"dry_run": dry_run})
         return await import_vm(self._client, name, stream, self._tls, dry_run=dry_run)
 
     async def launch(self, new: NewVm, warn: Say) -> VmSpec:

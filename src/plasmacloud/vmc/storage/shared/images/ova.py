@@ -19,9 +19,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, ImageRefu
 from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
 
 _TEXT_BYTES: Final = 16 << 20
-_CPU, _MEMORY, _DISK = "3", "4", ("17", "31")
-"""The values of ``ResourceType``."""
-_MEMORY_UNITS: Final = {"kilobytes": 10, "megabytes": 20, "gigabytes": 30, "byte": 0}
 _CHECKSUM: Final = re.compile(r"^(SHA1|SHA256|SHA512) ?\((.+)\) ?= ?([0-9A-Fa-f]+)\s*$", re.MULTILINE)
 
 
@@ -36,15 +33,13 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_envelope(text: bytes) -> ElementTree.Element:
-    """Parse the XML of an OVF descriptor of one VM with self-contained disks. Raises `ImageRefused`."""
+    """Parse the XML of an OVF descriptor with self-contained disks. Raises `ImageRefused`."""
     if b"<!DOCTYPE" in text.replace(b"\0", b""):
         raise ImageRefused("the OVF descriptor has a document type declaration, which could name other files")
     try:
         root = ElementTree.fromstring(text)
     except (ElementTree.ParseError, ValueError, LookupError) as error:
         raise ImageRefused(f"the OVF descriptor is not valid XML: {error}") from error
-    if len(root.findall(".//{*}VirtualSystem")) > 1:
-        raise ImageRefused("the OVA contains several VMs", hint="export them one by one")
     if any("chunkSize" in attributes_of(file) for file in root.iterfind("{*}References/{*}File")):
         raise ImageRefused("the OVA's disks are split into chunks", hint="export it without --chunkSize")
     if any("parentRef" in attributes_of(disk) for disk in root.iterfind("{*}DiskSection/{*}Disk")):
@@ -52,30 +47,17 @@ def parse_envelope(text: bytes) -> ElementTree.Element:
     return root
 
 
-def parse_descriptor(text: bytes) -> Appliance:
-    """Parse an OVF descriptor. Raises `ImageRefused`."""
+def _disk_files(text: bytes) -> tuple[str, ...]:
     root = parse_envelope(text)
+    if len(root.findall(".//{*}VirtualSystem")) > 1:
+        raise ImageRefused("the OVA contains several VMs", hint="import each with `plasma vm import --vm NAME`")
     references = map(attributes_of, root.iterfind("{*}References/{*}File"))
     files = {file.get("id"): plain_name(file.get("href", "")) for file in references}
     declared = [attributes_of(disk) for disk in root.iterfind("{*}DiskSection/{*}Disk")]
-    disks = {disk.get("diskId", ""): files[disk["fileRef"]] for disk in declared if disk.get("fileRef", "") in files}
+    disks = tuple(files[disk["fileRef"]] for disk in declared if disk.get("fileRef", "") in files)
     if not disks:
         raise ImageRefused("the OVA contains no disk")
-    items = [
-        {field.tag.rpartition("}")[2]: (field.text or "").strip() for field in item}
-        for item in root.iterfind(".//{*}VirtualHardwareSection/*")
-    ]
-    used = [item.get("HostResource", "").rpartition("/")[2] for item in items if item.get("ResourceType") in _DISK]
-    firmware = [
-        each.get("value") for each in map(attributes_of, root.iterfind(".//{*}Config")) if each.get("key") == "firmware"
-    ]
-    firmware += [element.get("type", "").lower()[:3] for element in root.iterfind(".//{*}Firmware")]
-    return Appliance(
-        disks=tuple(dict.fromkeys(disks[disk] for disk in (*used, *disks) if disk in disks)),
-        cpus=next((_quantity(item) for item in items if item.get("ResourceType") == _CPU), 0),
-        memory_mib=next((_memory_mib(item) for item in items if item.get("ResourceType") == _MEMORY), 0),
-        uefi="efi" in firmware,
-    )
+    return disks
 
 
 def parse_manifest(text: bytes) -> dict[str, tuple[str, str]]:
@@ -86,17 +68,6 @@ def parse_manifest(text: bytes) -> dict[str, tuple[str, str]]:
 def attributes_of(element: ElementTree.Element) -> dict[str, str]:
     """Return the attributes by their names without namespaces."""
     return {name.rpartition("}")[2]: value for name, value in element.attrib.items()}
-
-
-def _quantity(item: dict[str, str]) -> int:
-    text = item.get("VirtualQuantity", "")
-    return int(text) if text.isdecimal() and len(text) < 20 else 0
-
-
-def _memory_mib(item: dict[str, str]) -> int:
-    units = item.get("AllocationUnits", "").lower().replace(" ", "")
-    power = re.fullmatch(r"byte\*2\^(\d\d?)", units)
-    return _quantity(item) << (int(power[1]) if power else _MEMORY_UNITS.get(units, 20)) >> 20
 
 
 def plain_name(name: str) -> str:
@@ -122,16 +93,15 @@ class OvaReader:
         self._found: dict[str, dict[str, str]] = {}  # by file and algorithm
         self._missing: set[str] = set()
 
-    async def open(self) -> Appliance:
-        """Read the descriptor, which the standard puts first."""
+    async def open(self) -> tuple[str, ...]:
+        """Read the descriptor, which the standard puts first, and return the names of the disks' files."""
         member = await self._next_member()
         if member is None or not member[0].lower().endswith(".ovf"):
             hint = "extract the disk image from it, and import that"
             raise ImageRefused("this tar archive is not an OVA: it does not begin with an .ovf file", hint=hint)
         self.descriptor = await self._text(*member)
-        appliance = parse_descriptor(self.descriptor)
-        self._missing = set(appliance.disks)
-        return appliance
+        self._missing = set(files := _disk_files(self.descriptor))
+        return files
 
     async def disks(self) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
         """Yield the name and the data of each disk. The last one ends only once the whole archive is verified."""
