@@ -1,10 +1,17 @@
 """The order in which a bucket's changes are sent."""
 
+import asyncio
 import random
+from unittest import mock
 
 import pytest
 
+from plasmacloud.common.s3_protocol.client import S3Failed
+from plasmacloud.lightningstor.records import Version, outbox_key
+from plasmacloud.lightningstor.sites.outbox import Pending
 from plasmacloud.lightningstor.sites.queue import Lane, QueuedKey, ReplicationQueue, upload_lane
+from plasmacloud.lightningstor.sites.sender import ObjectSender
+from plasmacloud.lightningstor.sites.workers import OutboxWorkers
 
 LARGE = 1 << 30
 
@@ -88,3 +95,21 @@ def test_objects_that_are_renamed_repeatedly_always_exist_at_the_replica(seed):
                 sites.deliver(rng.choice(keys))
         assert {1, 2, LARGE} <= set(sites.replica.values())
     assert (sites.replica, sites.queue.oldest_ms) == (sites.source, 0)
+
+
+def test_a_deletion_that_is_ahead_of_the_watch_is_not_sent():
+    sites, catalog, sender, key = Sites(a=1), mock.AsyncMock(), mock.AsyncMock(), outbox_key("bucket", "a")
+    sites.write(a=None)
+    sites.start()
+    catalog.read.return_value = 9, {key: b""}, {key: 9}
+    asyncio.run(OutboxWorkers(catalog, "bucket", sender)._process(sites.queue, mock.Mock(), sites.in_flight["a"][0]))
+    assert (sender.send.called, "a" in sites.queue) == (False, True)
+
+
+def test_another_service_that_refuses_a_checksum_gets_the_objects_without_it():
+    uploader = mock.AsyncMock(**{"upload.side_effect": [S3Failed("", "NotImplemented"), None, None]})
+    sender = ObjectSender(mock.AsyncMock(), None, None, None, uploader)
+    route = mock.Mock(peer=None, source="a", mode="forward")
+    for key in "ab":
+        asyncio.run(sender.send(route, key, Version(algorithm="SHA512", checksum="sum"), Pending()))
+    assert [call.args[0].version.checksum for call in uploader.upload.mock_calls] == ["sum", "", ""]
