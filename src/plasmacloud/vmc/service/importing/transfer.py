@@ -131,9 +131,13 @@ async def _at_cluster_level(client: "Client", new: NewVm, warnings: list[str]) -
 
 
 def _why_no_host(spec: VmSpec, inventory: Inventory) -> str:
-    """Return why the placement rejects all ready hosts, or "" if it does not."""
-    choice = where_now(replace(inventory, vms={**inventory.vms, spec.name: Vm(name=spec.name, spec=spec)}), spec.name)
-    return choice.why if choice is not None and not choice.host and host_capacities(inventory) else ""
+    """Return why the placement rejects all ready hosts, or "". The reason reveals no usage of other VMs."""
+    own = {spec.name: Vm(name=spec.name, spec=spec)}
+    choice = where_now(replace(inventory, vms={**inventory.vms, **own}), spec.name)
+    if choice is None or choice.host or not host_capacities(inventory):
+        return ""
+    alone = where_now(replace(inventory, vms=own), spec.name)
+    return alone.why if alone is not None and not alone.host else "the suitable hosts lack free memory or vCPUs"
 
 
 async def _writes(stream: ByteStream, task: TaskRecorder) -> AsyncIterator[Write]:
