@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.cluster.roles import read_server
+from plasmacloud.cluster import bootstrap
 from plasmacloud.cluster.address_edit import with_addresses
 from plasmacloud.cluster.certificate_renewal import address_warnings, check_addresses
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
@@ -92,3 +93,18 @@ def test_a_host_joins_a_cluster_with_a_storage_network_only_with_an_address_of_i
         join(storage_address="10.0.2.1")
     assert hosts_of(join(storage_address="10.0.2.2")) == ["10.0.0.2", "10.0.2.2", "n2"]
     assert join(witness=True).witness
+
+
+@pytest.mark.parametrize(("ipv4", "detected"), [([], "fd00::1"), (["10.0.0.1"], "10.0.0.1")])
+def test_the_stable_ipv6_address_is_detected_only_without_an_ipv4_address(tmp_path, monkeypatch, ipv4, detected):
+    (listing := tmp_path / "if_inet6").write_text(
+        "00000000000000000000000000000001 01 80 10 80       lo\n"
+        "fe800000000000000000000000000001 02 40 20 80     eth0\n"
+        "fd000000000000000000000000000001 02 40 00 80     eth0\n"
+        "fd000000000000000000000000000002 02 40 00 01     eth0\n"
+        "fd000000000000000000000000000003 02 40 00 a0     eth0\n"
+        "fd010000000000000000000000000001 03 40 00 80  docker0\n"
+    )
+    monkeypatch.setattr(bootstrap, "_IPV6_ADDRESSES", listing)
+    monkeypatch.setattr(bootstrap, "_ipv4_addresses", lambda: ipv4)
+    assert bootstrap.own_address() == detected

@@ -1,12 +1,15 @@
 """Three empty machines, three commands, and a VM that outlives the one that runs it."""
 
+import pytest
+
 from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
 from support.cloud import Cloud, cloud_timeout
 
 
 @cloud_timeout
-def test_a_vm_fails_over_when_its_machine_loses_power(tmp_path):
-    with Cloud(tmp_path, namespaces=True) as cloud:
+@pytest.mark.parametrize("family", ["ipv4", pytest.param("ipv6", marks=pytest.mark.release("scenarios"))])
+def test_a_vm_fails_over_when_its_machine_loses_power(tmp_path, family):
+    with Cloud(tmp_path, namespaces=True, ipv6=family == "ipv6") as cloud:
         second_token, third_token = cloud.init("h1")
         cloud.join(h2=second_token, h3=third_token)
         cloud.on("h2").ok("vm", "launch", "ticker", "t1")

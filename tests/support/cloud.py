@@ -49,6 +49,17 @@ def loopback_addresses(count):
     return [f"127.{high}.{low}.{number}" for number in range(1, count + 1)]
 
 
+class Ipv6Machines(Machines):
+    """Machines whose only IPv4 address is loopback."""
+
+    def address(self, host):
+        return f"fd77::{1 + self.hosts.index(host)}"
+
+    def _connect(self, host):
+        super()._connect(host)
+        self._run(host, f"ip address flush eth0 scope global; ip address add {self.address(host)}/64 dev eth0 nodad")
+
+
 class Cloud:
     """Machines with the given role tables, by name. Nothing runs until `start`, or `init` and `join`.
 
@@ -56,14 +67,14 @@ class Cloud:
     processes instead. ``security`` is ``tls`` and ``closed`` of `CloudPlan`. The end of ``with`` kills everything.
     """
 
-    def __init__(self, directory, machines=THREE_HOSTS, *, namespaces=False, **security):
+    def __init__(self, directory, machines=THREE_HOSTS, *, namespaces=False, ipv6=False, **security):
         if any("host" in tables or "pool" in tables for tables in machines.values()):
             require_qemu()
         if namespaces:
             require_namespaces()
         self.directory = directory
         (logs := directory / "logs").mkdir(parents=True)
-        self._network = Machines(list(machines), logs) if namespaces else None
+        self._network = (Ipv6Machines if ipv6 else Machines)(list(machines), logs) if namespaces else None
         addresses = map(self._network.address, machines) if namespaces else loopback_addresses(len(machines))
         self.machines = {
             name: MachinePlan(name, address, directory / name, tables, environment=LONG_TIMERS)

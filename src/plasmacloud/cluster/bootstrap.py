@@ -6,6 +6,7 @@ import socket
 import struct
 import time
 from collections.abc import Sequence
+from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,8 @@ from plasmacloud.cluster.machine_file import render, write_machine
 from plasmacloud.cluster.records import MachineRecord
 
 _SIOCGIFADDR: Final = 0x8915
+_IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
+_UNSTABLE: Final = 0x01 | 0x08 | 0x20  # IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_DEPRECATED
 _NOT_FOR_MACHINES: Final = ("lo", "docker", "virbr", "br-", "veth", "podman", "cni", "flannel", "tap")
 _RESTORED: Final = "restored"
 _FOUNDS: Final = re.compile(r"^bootstrap = true$", re.MULTILINE)
@@ -98,7 +101,15 @@ def disable_bootstrap(machine: MachineConfig, file: Path) -> None:
 
 
 def own_address(besides: Sequence[str] = ()) -> str:
-    """Return this machine's only external IPv4 address. Raises `ConfigError` if it has none or several."""
+    """Return this machine's only external address, preferring IPv4. Raises `ConfigError` if it has none or several."""
+    found = [address for address in _ipv4_addresses() if address not in besides] or _ipv6_addresses()
+    if len(found) == 1:
+        return found[0]
+    what = f"several addresses: {', '.join(found)}" if found else "no address that others could reach"
+    raise ConfigError(f"this machine has {what}", hint="pass the address that other machines use as --address")
+
+
+def _ipv4_addresses() -> list[str]:
     found = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
@@ -109,8 +120,14 @@ def own_address(besides: Sequence[str] = ()) -> str:
             except OSError:
                 continue
             found.append(socket.inet_ntoa(answer[20:24]))
-    found = [address for address in found if address not in besides]
-    if len(found) == 1:
-        return found[0]
-    what = f"several addresses: {', '.join(found)}" if found else "no address that others could reach"
-    raise ConfigError(f"this machine has {what}", hint="pass the address that other machines use as --address")
+    return found
+
+
+def _ipv6_addresses() -> list[str]:
+    """Return the stable addresses of global scope, which includes unique local ones."""
+    lines = _IPV6_ADDRESSES.read_text().splitlines() if _IPV6_ADDRESSES.exists() else []
+    return [
+        str(IPv6Address(int(address, 16)))
+        for address, _, _, scope, flags, name in map(str.split, lines)
+        if int(scope, 16) == 0 and not int(flags, 16) & _UNSTABLE and not name.startswith(_NOT_FOR_MACHINES)
+    ]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from plasmacloud.base.address import Address
 from plasmacloud.base.tls import TlsFiles
 
 DEFAULT_ROLES: Final = ("store", "pool", "host", "api", "identity", "console", "backup")
@@ -65,7 +66,7 @@ class MachinePlan:
 
     @property
     def store_endpoint(self) -> str:
-        return f"{self.address}:{STORE_PORT}"
+        return str(Address(self.address, STORE_PORT))
 
 
 @dataclass(frozen=True)
