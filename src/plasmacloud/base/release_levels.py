@@ -29,6 +29,9 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.prefer_hosts": 5,
     "shared-object-data": 5,
     "VmSpec.notes": 5,
+    "IPv6": 5,
+    "shared-address": 5,
+    "vrrp": 5,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

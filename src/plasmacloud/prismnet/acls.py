@@ -3,52 +3,89 @@
 Replies are normally allowed by the host's connection tracking, whose state does not migrate with a VM. For a VM that
 has moved, each rule therefore also allows TCP segments in the reverse direction, as long as they cannot open a
 connection.
+
+Every port with an IPv6 address is also in one port group of its project. That group's ACLs below the security groups'
+priorities do what NAT does for IPv4: they refuse connections from outside. Those above apply whatever the rules say.
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.common.authorization.projects import qualify
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
-from plasmacloud.common.network_model.rules import ALL_PORTS, ANYWHERE, Rule, parse_rule
+from plasmacloud.common.network_model.dual_stack import UNICAST
+from plasmacloud.common.network_model.rules import (
+    ALL_PORTS,
+    ANYWHERE,
+    ANYWHERE6,
+    LINK_LOCAL,
+    Direction,
+    Rule,
+    parse_rule,
+)
 from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.common.network_model.topology import SecurityGroup, Topology
+from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.prismnet.rows import Ref, Rows
 
+VRRP: Final = "ip.proto == 112"
 _MOVED: Final = "moved"
 _MID_STREAM: Final = "tcp.flags == 0x010/0x012"  # ACK, and not SYN
 _FIRST_CLIENT_PORT: Final = 32768  # Linux's first ephemeral port; Windows starts higher
+_EVERY_ADDRESS: Final = (str(ANYWHERE), str(ANYWHERE6))
 _MAX_ACL_NAME: Final = 63
 _IN, _OUT = "to-lport", "from-lport"
+_FALLBACK, _GROUP, _ALWAYS = 900, 1000, 1100
+"""The priorities of the ACLs that drop. At each level, those that allow have the next higher priority."""
+
+
+class _Acl(NamedTuple):
+    direction: str
+    action: str
+    packets: str
+    level: int = _GROUP
 
 
 def group_rows(state: NetworkState, project: str = DEFAULT_PROJECT) -> Rows:
-    """Return the port group and ACL rows of the security groups in one project's state."""
+    """Return the port group and ACL rows of one project's state."""
     rows: Rows = {}
-    moved = _spelled(qualify(_MOVED, project))
-    members = {name: it for name, it in state.members.items() if state.topology.network[it.network].backend == "ovn"}
+    networks, moved_group = state.topology.network, _spelled(qualify(_MOVED, project))
+    members = {name: it for name, it in state.members.items() if it.interface and networks[it.network].backend == "ovn"}
+    moved = [name for name, member in members.items() if member.moved]
+    rules = _RuleTranslator(state, moved_group, moved)
 
-    def port_group(name: str, names: Iterable[str], acls: list[Ref]) -> None:
-        ports = [Ref("Logical_Switch_Port", members[each].interface) for each in names if each in members]
-        rows[Ref("Port_Group", name)] = {"name": name, "ports": ports, "acls": acls}
-
-    for name, group in state.topology.group.items():
-        acls = []
-        for direction, action, packets in _acls(state.topology, group, moved):
-            match = f"{'outport' if direction == _IN else 'inport'} == @{_identifier(name)} && {packets}"
-            acls.append(Ref("ACL", match))
-            priority = 1000 if action == "drop" else 1001
-            rows[acls[-1]] = {
-                "name": name[:_MAX_ACL_NAME],
+    def port_group(identifier: str, title: str, names: Iterable[str], acls: Iterable[_Acl]) -> None:
+        references = []
+        for direction, action, packets, level in acls:
+            match = f"{'outport' if direction == _IN else 'inport'} == @{identifier} && {packets}"
+            references.append(Ref("ACL", match))
+            rows[references[-1]] = {
+                "name": title[:_MAX_ACL_NAME],
                 "direction": direction,
-                "priority": priority,
+                "priority": level if action == "drop" else level + 1,
                 "match": match,
                 "action": action,
             }
-        port_group(_identifier(name), group.members, acls)
+        ports = [Ref("Logical_Switch_Port", members[each].interface) for each in names if each in members]
+        rows[Ref("Port_Group", identifier)] = {"name": identifier, "ports": ports, "acls": references}
+
+    for name, group in state.topology.group.items():
+        port_group(_identifier(name), name, group.members, _group_acls(state, group, rules))
+    if dual_stack := [name for name, member in members.items() if member.address6]:
+        port_group(dual_stack_group(project), "IPv6", dual_stack, _dual_stack_acls(rules))
     if rows:
-        port_group(moved, (name for name, member in members.items() if member.moved), [])
+        port_group(moved_group, _MOVED, moved, ())
     return rows
+
+
+def dual_stack_group(project: str) -> str:
+    """Return the name of the port group of a project's ports that have IPv6 addresses."""
+    return _spelled(qualify("dual-stack", project))
+
+
+def one_of(values: Iterable[object]) -> str:
+    """Return the operand that matches any of the values, or "" if there is none."""
+    texts = [*map(str, values)]
+    return f"{{{', '.join(texts)}}}" if len(texts) > 1 else "".join(texts)
 
 
 def _identifier(group: str) -> str:
@@ -60,37 +97,70 @@ def _spelled(name: str) -> str:
     return name.replace("-", "_").replace("@", ".")
 
 
-def _acls(topology: Topology, group: SecurityGroup, moved: str) -> Iterator[tuple[str, str, str]]:
-    yield _IN, "drop", "ip"
-    yield _OUT, "drop", "ip"
-    gateways = ", ".join(sorted(str(network.gateway) for network in topology.network.values()))
-    yield _OUT, "allow-related", f"ip4.dst == {{{gateways} 255.255.255.255}} && udp.dst == {{53, 67}}"
-    for text in group.allow:
-        rule = parse_rule(text, "from")
-        yield _IN, "allow-related", _match(topology, rule, peer="src", service="dst")
-        if rule.protocol in ("tcp", "any"):
-            back = _match(topology, rule, peer="dst", service="src")
-            yield _OUT, "allow-related", f"{back} && ip4.src == ${moved}_ip4 && {_MID_STREAM}"
-    for text in group.allow_out:
-        rule = parse_rule(text, "to")
-        yield _OUT, "allow-related", _match(topology, rule, peer="dst", service="dst")
-        if rule.protocol in ("tcp", "any"):
-            back = f"{_match(topology, rule, peer='src', service='src')} && tcp.dst >= {_FIRST_CLIENT_PORT}"
-            yield _IN, "allow-related", f"{back} && ip4.dst == ${moved}_ip4 && {_MID_STREAM}"
+def _group_acls(state: NetworkState, group: SecurityGroup, rules: "_RuleTranslator") -> Iterator[_Acl]:
+    yield _Acl(_IN, "drop", "ip")
+    yield _Acl(_OUT, "drop", "ip")
+    gateways = ", ".join(sorted(str(network.gateway) for network in state.topology.network.values()))
+    yield _Acl(_OUT, "allow-related", f"ip4.dst == {{{gateways} 255.255.255.255}} && udp.dst == {{53, 67}}")
+    for ip in ("ip4", "ip6") if state.topology.subnets6 else ("ip4",):
+        yield from rules.acls(group, ip)
 
 
-def _match(topology: Topology, rule: Rule, *, peer: str, service: str) -> str:
+def _dual_stack_acls(rules: "_RuleTranslator") -> Iterator[_Acl]:
+    """Yield the ACLs of all IPv6 ports. OVN itself always allows neighbour discovery; see `router_guard`."""
+    yield _Acl(_IN, "drop", "ip6", _FALLBACK)
+    yield from (acl._replace(level=_FALLBACK) for acl in rules.acls(SecurityGroup(allow=("any",)), "ip6"))
+    yield _Acl(_IN, "allow-stateless", "icmp6.type == 2", _ALWAYS)  # packet too big
+    yield _Acl(_OUT, "allow-related", "ip6.dst == ff02::1:2 && udp.dst == 547", _ALWAYS)  # DHCPv6 requests
+    yield _Acl(_OUT, "drop", "ip6 && udp.dst == 546", _ALWAYS)  # DHCPv6 replies
+    yield _Acl(_OUT, "drop", "icmp6.type == 137", _ALWAYS)  # redirects
+    # Guests choose their link-local addresses freely, and OVN's routers would forward packets from them.
+    yield _Acl(_OUT, "drop", f"ip6.src == {LINK_LOCAL} && ip6.dst == {one_of(UNICAST)}", _ALWAYS)
+
+
+class _RuleTranslator:
+    """Translates rules for one IP version at a time. ``ip`` is "ip4" or "ip6"."""
+
+    def __init__(self, state: NetworkState, moved_group: str, moved: list[str]) -> None:
+        self._state = state
+        self._moved = {ip: self._addresses(moved_group, moved, ip) for ip in ("ip4", "ip6")}
+
+    def acls(self, group: SecurityGroup, ip: str) -> Iterator[_Acl]:
+        for rule, peers in self._applicable(group.allow, "from", ip):
+            yield _Acl(_IN, "allow-related", _match(rule, ip, peers, peer="src", service="dst"))
+            if rule.protocol in ("tcp", "any"):
+                back = _match(rule, ip, peers, peer="dst", service="src")
+                yield _Acl(_OUT, "allow-related", f"{back} && {ip}.src == {self._moved[ip]} && {_MID_STREAM}")
+        for rule, peers in self._applicable(group.allow_out, "to", ip):
+            yield _Acl(_OUT, "allow-related", _match(rule, ip, peers, peer="dst", service="dst"))
+            if rule.protocol in ("tcp", "any"):
+                back = f"{_match(rule, ip, peers, peer='src', service='src')} && tcp.dst >= {_FIRST_CLIENT_PORT}"
+                yield _Acl(_IN, "allow-related", f"{back} && {ip}.dst == {self._moved[ip]} && {_MID_STREAM}")
+
+    def _applicable(self, texts: Iterable[str], direction: Direction, ip: str) -> Iterator[tuple[Rule, str]]:
+        """Yield the rules that have peers of this IP version, each with the operand that matches these peers."""
+        state = self._state
+        for rule in (parse_rule(text, direction) for text in texts):
+            if isinstance(rule.peer, str) and rule.peer not in state.topology.network:
+                members = state.topology.group.get(rule.peer, SecurityGroup()).members
+                yield rule, self._addresses(_identifier(rule.peer), members, ip)
+            elif peers := one_of(state.peers(rule) if ip == "ip4" else state.peers6(rule, direction)):
+                yield rule, peers
+
+    def _addresses(self, port_group: str, members: Iterable[str], ip: str) -> str:
+        """Return the operand for a port group's addresses. OVN's own address set lacks the shared ones."""
+        return one_of([f"${port_group}_{ip}", *(self._state.shared_addresses(members) if ip == "ip4" else ())])
+
+
+def _match(rule: Rule, ip: str, peers: str, *, peer: str, service: str) -> str:
     """Build a rule's match. ``peer`` and ``service`` say whether each is the packet's "src" or "dst"."""
-    parts = ["ip4"]
-    if isinstance(rule.peer, str):
-        network = topology.network.get(rule.peer)
-        parts.append(f"ip4.{peer} == " + (f"${_identifier(rule.peer)}_ip4" if network is None else network.subnet))
-    elif rule.peer != ANYWHERE:
-        parts.append(f"ip4.{peer} == {rule.peer}")
+    parts = [ip]
+    if peers not in _EVERY_ADDRESS:
+        parts.append(f"{ip}.{peer} == {peers}")
     if len(rule.ports) == 1:
         parts.append(f"{rule.protocol}.{service} == {rule.ports[0]}")
     elif rule.ports != ALL_PORTS:
         parts.append(f"{rule.ports[0]} <= {rule.protocol}.{service} <= {rule.ports[-1]}")
     elif rule.protocol != "any":
-        parts.append(rule.protocol)
+        parts.append(VRRP if rule.protocol == "vrrp" else rule.protocol)
     return " && ".join(parts)

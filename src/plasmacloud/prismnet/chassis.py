@@ -18,6 +18,7 @@ from plasmacloud.common.network_model.nics import INTEGRATION_BRIDGE, INTERFACE_
 from plasmacloud.prismnet.config import SCHEMAS, HostConfig, run_tool, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, as_map, select
+from plasmacloud.prismnet.router_guard import filter_commands
 
 TUNNEL_BRIDGE: Final = "br-tunnel"
 _DATABASE: Final = "Open_vSwitch"
@@ -41,10 +42,16 @@ class Chassis:
             self._cables[TUNNEL_BRIDGE] = config.tunnel_interface
         self._relaxed_pid = 0
         self._plugged: dict[str, int] | None = None
+        self._guard_errors: dict[tuple[str, int], str] = {}
         self.setup_problem = ""
         """Why the switch could not be configured, and so has not been started."""
         self.revision = 0
         self.unreachable: tuple[str, ...] = ()
+
+    @property
+    def guard_problem(self) -> str:
+        """Why an attached interface lacks the filter of `router_guard`, or ""."""
+        return max(self._guard_errors.values(), default="")
 
     async def start(self) -> None:
         """Start the configuration database. Processes that already run correctly are left alone."""
@@ -163,6 +170,8 @@ class Chassis:
         plugged = {row["name"]: int(ids[_INDEX]) for row in rows if _INDEX in (ids := as_map(row["external_ids"]))}
         if gone := plugged.items() - nics.items():
             await self._vsctl([["del-port", name] for name, _ in gone], wait=self.vswitchd.answers)
+        guarded = {nic for nic, error in self._guard_errors.items() if not error}
+        self._guard_errors = {nic: "" if nic in guarded else await self._guard(nic[0]) for nic in nics.items()}
         commands = []
         for name, index in nics.items() - plugged.items():
             shield_host(name)
@@ -174,3 +183,13 @@ class Chassis:
         if commands:
             await self._vsctl(commands)
         self._plugged = nics
+
+    async def _guard(self, interface: str) -> str:
+        """Install the filter of `router_guard`, and return any error. IPv4 must keep working without the filter."""
+        try:
+            for command in filter_commands(interface):
+                await self._run(*command)
+        except OvnError as error:
+            log.warning("cannot install the filter for router advertisements", interface=interface, error=str(error))
+            return f"tc needs the kernel modules sch_ingress and cls_bpf ({error})"
+        return ""

@@ -4,16 +4,18 @@ During a live migration, a VM's port is bound to both hosts.
 """
 
 import hashlib
-from ipaddress import IPv4Address
+from ipaddress import IPv6Address, ip_address
 from typing import Any, Final
 
 from plasmacloud.base.zones import spread_over_zones
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model.nics import derived_mac
-from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.rules import LINK_LOCAL
+from plasmacloud.common.network_model.state import Member, NetworkState
 from plasmacloud.common.network_model.topology import LoadBalancer, Network, Router
-from plasmacloud.prismnet.acls import group_rows
+from plasmacloud.prismnet.acls import dual_stack_group, group_rows, one_of
+from plasmacloud.prismnet.router_guard import marking_rule
 from plasmacloud.prismnet.rows import Ref, Rows
 
 DOMAIN: Final = "internal"
@@ -22,6 +24,7 @@ OPTIONS: Final = {"bfd-min-rx": "100", "bfd-min-tx": "100", "bfd-mult": "3"}
 _LEASE_S: Final = 86400
 _MOST_GATEWAYS: Final = 5
 _NO_HOST: Final = "-"
+_ADVERTISEMENTS: Final = {"address_mode": "dhcpv6_stateful", "send_periodic": "true", "max_interval": "60"}
 _HEALTH_CHECK: Final = {"interval": "1", "timeout": "1", "success_count": "1", "failure_count": "2"}
 
 
@@ -42,6 +45,7 @@ def _add_project(builder: "_Builder", state: NetworkState) -> None:
             builder.network(name, network)
     for name, router in state.topology.router.items():
         builder.router(name, router)
+        builder.ipv6_routing(name, router)
     for floating in state.topology.floating.values():
         behind, members = state.behind(floating.address, [floating.to])
         for member in members.values():
@@ -87,7 +91,7 @@ class _Builder:
         return self.rows.setdefault(Ref("Logical_Router", name), {"name": name} | {each: [] for each in lists})
 
     def _port(self, switch: str, name: str, kind: str, address: str, **more: Any) -> None:
-        columns = {"options": {}, "enabled": [], "port_security": [], "dhcpv4_options": []} | more
+        columns = {"options": {}, "enabled": [], "port_security": [], "dhcpv4_options": [], "dhcpv6_options": []} | more
         port = self._add("Logical_Switch_Port", name, name=name, type=kind, addresses=[address], **columns)
         self._switch(switch)["ports"].append(port)
 
@@ -103,26 +107,45 @@ class _Builder:
             "dns_server": "{" + ", ".join(network.dns or [gateway]) + "}",
             "domain_name": f'"{DOMAIN}"',
         }
-        dhcp = self._add("DHCP_Options", name, cidr=network.subnet, options=options)
+        self._add("DHCP_Options", name, cidr=network.subnet, options=options)
         names = Ref("DNS", f"{router}.router" if router else name)
         records = self.rows.setdefault(names, {"records": {}})["records"]
         self._switch(name)["dns_records"].append(names)
         if not router:  # OVN answers a query wherever it is sent, but a guest sends none before ARP is answered
             self._port(name, f"{name}.gateway", "localport", f"{derived_mac(gateway)} {gateway}")
-        for called, member in self._state.members.items():
-            if member.network == name:
-                both = f"{member.mac} {member.address}"
-                self._port(
-                    *(name, member.interface, "", both),
-                    port_security=[both],
-                    dhcpv4_options=[dhcp],
-                    options={
-                        "requested-chassis": ",".join(member.hosts) or _NO_HOST,
-                        "hostname": f'"{short_name(called)}"',
-                    },
-                    external_ids={"neutron:port_name": called},  # the one alias that ovn-nbctl and ovn-trace show
-                )
-                records |= _names(called, self._project, member.address)
+        members = {called: member for called, member in self._state.members.items() if member.network == name}
+        if any(member.address6 for member in members.values()):
+            subnet6, mac = str(self._state.topology.subnets6[name]), derived_mac(gateway)
+            self._add("DHCP_Options", f"{name}.ipv6", cidr=subnet6, options={"server_id": mac})
+            guard = self._add("QoS", name, **marking_rule(dual_stack_group(self._project), mac))
+            self._switch(name)["qos_rules"].append(guard)
+        for called, member in members.items():
+            if not member.is_shared:
+                self._guest_port(called, member)
+            elif member.claimants:
+                self._virtual_port(called, member)
+            records |= _names(called, self._project, *filter(None, (member.address, member.address6)))
+
+    def _guest_port(self, name: str, member: Member) -> None:
+        own = " ".join(filter(None, (member.mac, member.address, member.address6)))
+        # Many guests send DHCPv6 requests from a link-local address that is not derived from their MAC address.
+        allowed = [own, *self._state.shared_addresses([name]), *([str(LINK_LOCAL)] if member.address6 else ())]
+        self._port(
+            *(member.network, member.interface, "", own),
+            port_security=[" ".join(allowed)],
+            dhcpv4_options=[Ref("DHCP_Options", member.network)],
+            dhcpv6_options=[Ref("DHCP_Options", f"{member.network}.ipv6")] if member.address6 else [],
+            options={"requested-chassis": ",".join(member.hosts) or _NO_HOST, "hostname": f'"{short_name(name)}"'},
+            external_ids={"neutron:port_name": name},  # the one alias that ovn-nbctl and ovn-trace show
+        )
+
+    def _virtual_port(self, name: str, shared: Member) -> None:
+        """Add a shared address. OVN binds it to the claimant that last announced it by ARP."""
+        parents = ",".join(self._state.members[each].interface for each in shared.claimants)
+        self._port(
+            *(shared.network, f"{name}.shared", "virtual", f"{derived_mac(shared.address)} {shared.address}"),
+            options={"virtual-ip": shared.address, "virtual-parents": parents},
+        )
 
     def router(self, name: str, router: Router) -> None:
         """Add a router. Routing between networks is distributed; external traffic uses one gateway host at a time."""
@@ -155,11 +178,32 @@ class _Builder:
             route = self._add("Logical_Router_Static_Route", name, ip_prefix="0.0.0.0/0", nexthop=router.via)
             row["static_routes"].append(route)
 
+    def ipv6_routing(self, name: str, router: Router) -> None:
+        """Add IPv6 to a router that has been added."""
+        topology = self._state.topology
+        subnets = {each: topology.subnets6[each] for each in router.networks if each in topology.subnets6}
+        for network, subnet in subnets.items():
+            port = self.rows[Ref("Logical_Router_Port", f"{name}.to.{network}")]
+            port["networks"].append(f"{subnet[1]}/{subnet.prefixlen}")
+            port["ipv6_ra_configs"] = _ADVERTISEMENTS | {"mtu": str(topology.network[network].mtu)}
+        if subnets and router.address:
+            match = f'outport == "{uplink_port(name)}.peer" && ip6.dst == {one_of(subnets.values())}'
+            if router.address6:  # The guests' ACLs trust internal sources, so these must not come from the uplink.
+                match += f" && ip6.src == {one_of([LINK_LOCAL, *sorted(topology.subnets6.values())])}"
+            closed = self._add("ACL", match, direction="to-lport", priority=1000, match=match, action="drop")
+            self._switch(f"{router.uplink}.uplink")["acls"].append(closed)
+        if router.address6:
+            self.rows[Ref("Logical_Router_Port", uplink_port(name))]["networks"].append(str(router.outside6))
+        if router.via6:
+            route = {"ip_prefix": "::/0", "nexthop": str(IPv6Address(router.via6)), "output_port": uplink_port(name)}
+            self._router(name)["static_routes"].append(
+                self._add("Logical_Router_Static_Route", f"{name}.ipv6", **route)
+            )
+
     def _attach(self, router: str, switch: str, name: str, address: str, options: dict[str, str] | None = None) -> Ref:
         mac = derived_mac(address.partition("/")[0])
-        port = self._add(
-            "Logical_Router_Port", name, name=name, mac=mac, networks=[address], enabled=[], gateway_chassis=[]
-        )
+        unset: dict[str, Any] = {"enabled": [], "gateway_chassis": [], "ipv6_ra_configs": {}}
+        port = self._add("Logical_Router_Port", name, name=name, mac=mac, networks=[address], **unset)
         self._router(router)["ports"].append(port)
         self._port(switch, f"{name}.peer", "router", "router", options={"router-port": name, **(options or {})})
         return port
@@ -191,8 +235,9 @@ class _Builder:
         self.rows[Ref("DNS", f"{router}.router")]["records"] |= _names(name, self._project, balancer.address)
 
 
-def _names(full_name: str, project: str, address: str) -> dict[str, str]:
+def _names(full_name: str, project: str, *addresses: str) -> dict[str, str]:
     """Return the DNS records of a member. A guest from another project is called ``NAME.PROJECT``."""
     owner = project_of(full_name)
     name = short_name(full_name) if owner == project else f"{short_name(full_name)}.{owner}"
-    return {name: address, f"{name}.{DOMAIN}": address, IPv4Address(address).reverse_pointer: f"{name}.{DOMAIN}"}
+    pointers = {ip_address(address).reverse_pointer: f"{name}.{DOMAIN}" for address in addresses}
+    return dict.fromkeys((name, f"{name}.{DOMAIN}"), " ".join(addresses)) | pointers

@@ -7,6 +7,7 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.common.network_model.nics import derived_mac
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.trace import Packet, member_at
+from plasmacloud.prismnet.acls import VRRP
 from plasmacloud.prismnet.config import run_tool, tls_flags
 
 
@@ -25,14 +26,15 @@ async def trace_flows(state: NetworkState, packet: Packet, tls: TlsFiles | None)
     if sender is None or receiver is None or sender == receiver or not (remotes and sender.hosts and receiver.hosts):
         return None
     network = state.topology.network[sender.network]
-    if network.backend != "ovn":
+    if network.backend != "ovn" or sender.is_shared or receiver.is_shared:
         return None
     ports = f"{packet.protocol}.src == 40000 && {packet.protocol}.dst == {packet.port}"
+    ip, ping = ("ip6", "icmp6.type == 128") if ":" in packet.source else ("ip4", "icmp4.type == 8")
     flow = (
         f'inport == "{sender.interface}" && eth.src == {sender.mac} && ip.ttl == 64 && '
         f"eth.dst == {receiver.mac if receiver.network == sender.network else derived_mac(network.gateway)} && "
-        f"ip4.src == {sender.address} && ip4.dst == {receiver.address} && "
-        + ("icmp4.type == 8" if packet.protocol == "icmp" else ports)
+        f"{ip}.src == {packet.source} && {ip}.dst == {packet.destination} && "
+        + {"icmp": ping, "vrrp": VRRP}.get(packet.protocol, ports)
     )
     flags = (f"--db={remotes}", "--no-friendly-names", *["--ct=new"] * 8, *tls_flags(tls))
     text = await run_tool(Path("/"), "ovn-trace", *flags, flow, timeout=5.0)

@@ -15,7 +15,7 @@ ROOTS: Final = ("Logical_Switch", "Logical_Router", "Port_Group", "Load_Balancer
 TABLES: Final = (
     *ROOTS,
     *("Logical_Switch_Port", "Logical_Router_Port", "Logical_Router_Static_Route"),
-    *("NAT", "ACL", "Gateway_Chassis", "Load_Balancer_Health_Check"),
+    *("NAT", "ACL", "QoS", "Gateway_Chassis", "Load_Balancer_Health_Check"),
 )
 _UNIQUE_NAMES: Final = ("Logical_Switch_Port", "Logical_Router_Port", "Port_Group", "Gateway_Chassis")
 

@@ -165,5 +165,12 @@ class _Supervisor:
         chassis = self._chassis
         if chassis.setup_problem:
             pieces["vswitchd"] = ProcessStatus(f"cannot start: {chassis.setup_problem}")
-        status = HostStatus(pieces, chassis.revision, chassis.unreachable, self._databases.gateways, self._incarnation)
+        status = HostStatus(
+            pieces,
+            chassis.revision,
+            chassis.unreachable,
+            self._databases.gateways,
+            self._incarnation,
+            chassis.guard_problem,
+        )
         return encode_registration(status)

@@ -18,10 +18,11 @@ class Hosts(NetworkCloud):
     def __init__(self, *args, **options):
         super().__init__(*args, **options)
         self.web_servers = {}
+        self._programs = []
 
     def close(self):
         super().close()
-        for server in self.web_servers.values():
+        for server in (*self.web_servers.values(), *self._programs):
             server.kill()
 
     def add_host(self, name):
@@ -39,6 +40,16 @@ class Hosts(NetworkCloud):
 
     def on(self, machine, *words):
         return run_program([*self.site.inside(machine), *words], env=environment())
+
+    def shell(self, machine, script):
+        return asyncio.run(self.site.shell(machine, script))
+
+    def spawn(self, machine, name, *words):
+        """Run a program until the cloud closes, and return the file with its output."""
+        log = self._logs / f"{machine}-{name}.log"
+        self._programs.append(ManagedProcess(name, [*self.site.inside(machine), *map(str, words)], log_path=log))
+        self._programs[-1].start()
+        return log
 
     def nbctl(self, *words):
         remotes = ",".join(f"tcp:{self.site.address(host)}:6641" for host in GUESTS)
@@ -69,3 +80,17 @@ class Hosts(NetworkCloud):
         wait_until(
             lambda: self.fetch("a", "10.0.2.2", 80) and self.fetch("a", "192.0.2.1", 80), "a reaches c and outside"
         )
+
+
+def count_packets(cloud, machine, match):
+    """Start counting the packets that a machine's kernel receives. Return a function that says if there were any."""
+    rule = f"table inet t {{ chain c {{ type filter hook input priority 0; {match} counter; }}; }}"
+    assert cloud.on(machine, "nft", f"add table inet t; delete table inet t; {rule}").returncode == 0
+    return lambda: "packets 0 " not in cloud.on(machine, "nft", "list table inet t").stdout
+
+
+def arrives(cloud, source, machine, address, *flags):
+    """Return whether the machine's kernel receives a packet for port 22, regardless of the reply."""
+    received = count_packets(cloud, machine, "tcp dport 22")
+    cloud.on(source, "curl", "--noproxy", "*", "-m", "0.7", *flags, f"http://{address}:22/")
+    return received()

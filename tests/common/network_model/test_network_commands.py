@@ -9,6 +9,8 @@ import pytest
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.common.network_model import records
+from plasmacloud.control.cluster_level import HOLD_KEY
+from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records as of_vms
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.service import vms
@@ -213,3 +215,34 @@ def test_networks_are_managed_through_the_http_api(store, tmp_path):
         assert "is not running" in call("GET", "topology/trace?from=web1&to=192.0.2.1&service=icmp")[1][0]["text"]
     finally:
         store.servers.pop("api").stop()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "set lan --subnet6 fd00:1::/64",
+        "router set gw --address6 2001:db8::10/64",
+        "group set web --allow any~from~::/0",
+        "group set web --allow vrrp",
+        "port create vip --network lan --member web1",
+    ],
+)
+def test_a_setting_that_the_previous_release_cannot_read_waits_for_the_release_level(store, line):
+    with_client(store, lambda client: client.put(HOLD_KEY))
+    assert "needs release level 5" in run_network(store, line, code=6)
+    with_client(store, lambda client: client.delete(HOLD_KEY))
+    run_network(store, line)
+    assert "web1" in run_network(store, "list")
+
+
+def test_cloud_init_enables_dhcpv6_once_the_network_has_ipv6(store, tmp_path):
+    def seed():
+        with_client(store, lambda client: prepare_seed(client, tmp_path, spec, 1))
+        return next(tmp_path.glob("*.seed")).read_bytes()
+
+    data = of_vms.CloudInit(user_data="")
+    spec = with_client(store, lambda client: vms.launch(client, "ticker", "web2", network="lan", cloud_init=data))
+    assert b"dhcp6" not in seed()
+    run_network(store, "set lan --subnet6 fd00:1::/64")
+    assert b'"dhcp6": true' in seed()
+    assert "fd00:1::3" in run_network(store, "show lan")

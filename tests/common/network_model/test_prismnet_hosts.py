@@ -7,7 +7,7 @@ import shutil
 import signal
 
 import pytest
-from ovn_hosts import Hosts
+from ovn_hosts import Hosts, arrives
 
 from plasmacloud.client import SyncClient
 from plasmacloud.common.authorization.project_limits import LIMITS
@@ -95,14 +95,6 @@ def test_an_external_route_cannot_bypass_nat(cloud):
     assert cloud.on(OUTSIDE, "ip", "route", "add", "10.0.1.0/24", "via", "192.0.2.10").returncode == 0
     assert not arrives(cloud, OUTSIDE, "b", "10.0.1.3")
     wait_until(lambda: arrives(cloud, "a", "b", "10.0.1.3"), "it is seen from inside")
-
-
-def arrives(cloud, source, machine, address, *flags):
-    """Return whether the machine's kernel receives a packet for port 22, regardless of the reply."""
-    rule = "table inet t { chain c { type filter hook input priority 0; tcp dport 22 counter; }; }"
-    assert cloud.on(machine, "nft", f"add table inet t; delete table inet t; {rule}").returncode == 0
-    cloud.on(source, "curl", "--noproxy", "*", "-m", "0.7", *flags, f"http://{address}:22/")
-    return "packets 0 " not in cloud.on(machine, "nft", "list table inet t").stdout
 
 
 def test_projects_with_the_same_subnet_are_isolated_except_at_public_addresses(cloud):

@@ -27,7 +27,9 @@ from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model import records as network
+from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.ec2 import call as calls
@@ -445,3 +447,21 @@ def test_an_edited_rule_keeps_its_id_and_its_former_content_can_be_added_again(c
     assert listed() == swapped
     ec2.revoke_security_group_ingress(**group, SecurityGroupRuleIds=[first])
     assert listed() == {second: "10.0.0.0/8"}
+
+
+def test_an_ipv6_rule_of_the_topology_survives_other_edits_and_can_be_revoked(cloud, project, ec2):
+    def stored():
+        return cloud.do(read_state).topology.group[name].allow
+
+    name, declared = f"web@{project}", SecurityGroup(allow=("tcp/443 from ::/0",))
+    cloud.do(lambda client: change(client, lambda now: now.with_one("group", name, declared)))
+    (rule,) = [it for it in ec2.describe_security_group_rules()["SecurityGroupRules"] if not it["IsEgress"]]
+    group, rule_id = rule["GroupId"], rule["SecurityGroupRuleId"]
+    vrrp = {"IpProtocol": "112", "IpRanges": [{"CidrIp": "10.0.0.0/8"}]}
+    (added,) = ec2.authorize_security_group_ingress(GroupId=group, IpPermissions=[vrrp])["SecurityGroupRules"]
+    assert (added["IpProtocol"], stored()) == ("112", ("tcp/443 from ::/0", "vrrp from 10.0.0.0/8"))
+    edit = {"SecurityGroupRuleId": rule_id, "SecurityGroupRule": {"IpProtocol": "-1", "CidrIpv6": "::/0"}}
+    with refused("InvalidParameterValue"):
+        ec2.modify_security_group_rules(GroupId=group, SecurityGroupRules=[edit])
+    ec2.revoke_security_group_ingress(GroupId=group, SecurityGroupRuleIds=[rule_id])
+    assert stored() == ("vrrp from 10.0.0.0/8",)

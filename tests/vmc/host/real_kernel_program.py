@@ -56,7 +56,7 @@ SPEC = VmSpec(
     devices=Devices(disk_bus="scsi", nics=(Nic(slot=1, network="bridge:br0", vlan=20),)),
 )
 TOPOLOGY = Topology(
-    network={"lan": Network("10.0.0.0/24", backend="ovn")},
+    network={"lan": Network("10.0.0.0/24", backend="ovn", subnet6="fd00:1::/64")},
     router={"gw": Router(("lan",), address="192.0.2.10/24", via="192.0.2.1")},
     group={"web": SecurityGroup(members=("web",), allow=("tcp/80",))},
     port={"peer": Port("lan", "h2", "10.0.0.9")},
@@ -68,6 +68,7 @@ ip address add 10.1.0.1/24 dev underlay
 ip -n h2 address add 10.1.0.2/24 dev underlay; ip -n h2 link set underlay up
 ip -n h2 link add {port_interface("peer")} type veth peer name eth0 netns peer
 ip -n peer link set eth0 address {derived_mac("10.0.0.9")} mtu 1442 up; ip -n peer address add 10.0.0.9/24 dev eth0
+ip -n peer address add fd00:1::9/64 dev eth0 nodad
 ip link add uplink type veth peer name eth0 netns outside
 ip -n outside link set eth0 up; ip -n outside address add 192.0.2.1/24 dev eth0
 ip link add br0 up type bridge vlan_filtering 1
@@ -80,6 +81,11 @@ for vlan in 20 30; do
 done
 ip netns exec switch sh -c 'echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore'
 for name in peer outside switch; do ip netns exec $name busybox httpd -h /tmp >/dev/null; done
+"""
+ADVERTISE = """import socket
+sender = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
+sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
+sender.sendto(bytes.fromhex("86000000 40001000") + bytes(8), ("ff02::1", 0, 0, socket.if_nametoindex("eth0")))
 """
 DATABASES = f"""
 ovsdb-tool create nb.db {SCHEMAS["nb"]}; ovsdb-tool create sb.db {SCHEMAS["sb"]}
@@ -205,6 +211,10 @@ async def observe_networks(guest):
     await guest.run("ifconfig eth0 10.0.0.5 netmask 255.255.255.0; route add default gw 10.0.0.1")
     for name, address in (("geneve", "10.0.0.9"), ("nat", "192.0.2.1"), ("vlan", "10.2.20.1")):
         observe(name, await guest.run(f"wget -qO /{name} http://{address}/payload && md5sum </{name}"))
+    await guest.run("ip address add fd00:1::5/64 dev eth0; while ip address | grep -q tentative; do sleep 1; done")
+    shell(f"ip netns exec peer {sys.executable} -IS", input=ADVERTISE)
+    observe("ipv6", await guest.run("wget -qO- http://[fd00:1::9]/payload | md5sum"))
+    observe("ipv6 routers", await guest.run("ip -6 route | grep -o 'via [^ ]*'"))
     probe = "for vlan in 1 20 30; do ping -qc1 -W5 10.2.$vlan.1 >/dev/null && echo $vlan; done"
     observe("reachable VLANs", await guest.run(probe))
     await guest.run("httpd -p 80 -h /; httpd -p 81 -h /")

@@ -20,7 +20,16 @@ from support.wait import wait_until
 pytestmark = [pytest.mark.release("nested-kvm"), pytest.mark.timeout(3000)]
 
 INTACT = f"{hashlib.md5(real_kernel_program.PAYLOAD).hexdigest()}  -"
-MODULES = ("crc32c_generic", "openvswitch", "vport_geneve", "nf_conntrack_netlink", "veth", "8021q")
+MODULES = (
+    "crc32c_generic",
+    "openvswitch",
+    "vport_geneve",
+    "nf_conntrack_netlink",
+    "veth",
+    "8021q",
+    "sch_ingress",
+    "cls_bpf",
+)
 VIRTIO_NET_F_HOST_TSO4 = 11
 
 
@@ -66,6 +75,10 @@ def test_ovn_on_the_kernel_datapath_serves_dhcp_tunnels_nat_and_security_groups(
     assert "lease of 10.0.0.5 obtained" in observed["dhcp"]
     assert (observed["geneve"], observed["nat"], observed["allowed port"]) == (INTACT, INTACT, INTACT)
     assert observed["blocked port"] == "0"
+
+
+def test_the_kernel_datapath_carries_ipv6_and_drops_a_forged_router_advertisement(observed: dict) -> None:
+    assert (observed["ipv6"], observed["ipv6 routers"]) == (INTACT, "via fe80::850:aff:fe00:1")
 
 
 def test_a_nic_reaches_only_its_tagged_vlan_and_leaves_the_bridge_its_address(observed: dict) -> None:

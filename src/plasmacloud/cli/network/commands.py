@@ -51,23 +51,25 @@ def show(settings: CloudSettings, name: str) -> None:
     members = {
         called: {
             "address": member.address,
+            **({"address6": member.address6} if found.subnet6 else {}),
             "mac": member.mac,
-            "host": " to ".join(member.hosts),
+            "host": (" or " if member.is_shared else " to ").join(member.hosts),
             "interface": member.interface if found.backend == "ovn" else "",
             "groups": ", ".join(state.topology.groups_of(called)),
         }
         for called, member in sorted(state.members.items())
         if member.network == name
     }
+    subnets = {"subnet": found.subnet} | ({"subnet6": found.subnet6} if found.subnet6 else {})
     if settings.output != "table":
-        emit({"name": name, "subnet": found.subnet, "backend": found.backend, "members": members}, settings.output)
+        emit({"name": name, **subnets, "backend": found.backend, "members": members}, settings.output)
         return
     router = state.topology.router_of(name)
-    click.echo(
-        f"{name}: {found.subnet} ({found.backend}), {f'router {router} at {found.gateway}' if router else 'no router'}"
-    )
+    routing = f"router {router} at {found.gateway}" if router else "no router"
+    click.echo(f"{name}: {', '.join(subnets.values())} ({found.backend}), {routing}")
+    addresses = ["ADDRESS", "ADDRESS6"] if found.subnet6 else ["ADDRESS"]
     rows = [[called, *(cell or "-" for cell in facts.values())] for called, facts in members.items()]
-    table(["MEMBER", "ADDRESS", "MAC", "HOST", "INTERFACE", "GROUPS"], rows, details=("MAC", "INTERFACE"))
+    table(["MEMBER", *addresses, "MAC", "HOST", "INTERFACE", "GROUPS"], rows, details=("MAC", "INTERFACE"))
 
 
 @network.command(epilog=examples("plasma network apply shop.toml --dry-run"))

@@ -47,6 +47,7 @@ KINDS: Final = {
         "lan --dns 192.0.2.53",
         (
             Field("subnet", "CIDR", "Address range; addresses at both ends are reserved.", required=True),
+            Field("subnet6", "CIDR", "An IPv6 /64, which needs a router. '' removes it."),
             Field("backend", "ovn|socket", "Default: ovn if any host runs OVN."),
             Field("dns", "ADDRESS", "DNS server for names other than VM names.", many="dns"),
             Field("mtu", "BYTES", "58 bytes less than the MTU between hosts. Default: 1442."),
@@ -61,6 +62,8 @@ KINDS: Final = {
             Field("network", "NAME", "A network to attach.", required=True, many="networks"),
             Field("address", "ADDRESS/LENGTH", "External address, shared by the VMs through NAT."),
             Field("via", "ADDRESS", "External gateway (next hop)."),
+            Field("address6", "ADDRESS/LENGTH", "External IPv6 address. IPv6 is routed, without NAT."),
+            Field("via6", "ADDRESS", "External IPv6 gateway (next hop)."),
             Field("uplink", "NAME", "Uplink name, as configured on the hosts. Default: public."),
         ),
     ),
@@ -72,7 +75,10 @@ KINDS: Final = {
         (
             _MEMBER,
             Field(
-                "allow", "RULE", "tcp/443, udp/10-20, icmp or any; optionally: from CIDR|GROUP|NETWORK.", many="allow"
+                "allow",
+                "RULE",
+                "tcp/443, udp/10-20, icmp, vrrp or any; optionally: from CIDR|GROUP|NETWORK.",
+                many="allow",
             ),
             Field("allow-out", "RULE", "Egress rule: like --allow, with `to`. Default: any.", many="allow-out"),
         ),
@@ -102,12 +108,13 @@ KINDS: Final = {
     ),
     "port": Kind(
         "port",
-        "Attach a container or a host to a network.",
+        "Attach a container, or let VMs share an address.",
         "box --network lan --host h1",
         "box --host h2",
         (
             Field("network", "NAME", "An OVN network.", required=True),
-            Field("host", "NAME", "Host on which the interface is created.", required=True),
+            Field("host", "NAME", "Host on which the interface is created."),
+            Field("member", "VM", "Instead of --host: a VM or port that may claim the address.", many="members"),
             Field("address", "ADDRESS", "Default: the lowest free address."),
         ),
     ),

@@ -39,6 +39,8 @@ def holders(state: NetworkState, topology: Topology) -> Iterator[tuple[str, str]
                 yield from ((str(router.outside.network[end]), "the uplink's subnet") for end in (0, -1))
         if router.via:
             yield router.via, "the uplink's gateway"
+        if router.outside6 is not None:
+            yield str(router.outside6.ip), f"the router {name}"
     yield from ((port.address, f"the port {name}") for name, port in topology.port.items() if port.address)
     yield from ((each.address, f"the floating address {name}") for name, each in topology.floating.items())
     yield from ((each.address, "a load balancer") for each in topology.balancer.values())

@@ -26,6 +26,7 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.addresses import ATTEMPTS, back_off, unchanged
+from plasmacloud.common.network_model.dual_stack import routed_prefixes
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError, UnknownName
 from plasmacloud.common.network_model.incarnations import INCARNATIONS, Incarnations, incarnations_in
 from plasmacloud.common.network_model.lockout import lockouts
@@ -34,6 +35,7 @@ from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
+from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
 
 TRIAL_S: Final = 60
@@ -76,6 +78,8 @@ async def change(
         if set(projects) & set(state.trials):
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
         wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
+        for feature in sorted(_features(wanted) - _features(state.topology)):
+            await require(client, feature)
         txn, tried = unchanged(state), bool(made.lockouts and trial_s)
         incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
         extra = also(incarnations) if callable(also) else also or Txn()
@@ -109,6 +113,18 @@ def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
     )
 
 
+def _features(topology: Topology) -> set[str]:
+    """Return the entries of `FEATURE_LEVELS` that a validated topology uses."""
+    rules = [rule for group in topology.group.values() for rule in (*group.allow, *group.allow_out)]
+    ipv6 = (*(it.subnet6 for it in topology.network.values()), *(it.address6 for it in topology.router.values()))
+    in_use = {
+        "IPv6": any(ipv6) or any(":" in rule for rule in rules),
+        "shared-address": any(port.is_shared for port in topology.port.values()),
+        "vrrp": any(rule.startswith("vrrp") for rule in rules),
+    }
+    return {feature for feature, used in in_use.items() if used}
+
+
 def check_total_size(topology: Topology) -> None:
     """Raise `InvalidNetwork` if a topology is too large for its record."""
     if len(msgspec.json.encode(topology)) > MAX_BYTES:
@@ -129,8 +145,8 @@ def _edited(state: NetworkState, edit: Callable[[Topology], Topology], actor: Ac
             if seen.of(kind).get(name) != edited.of(kind).get(name):
                 actor.require("network.change", name)
                 actor.require("network.read", name)
-                if kind == "port" and name in edited.port:
-                    actor.require_in("network.change", EVERYWHERE)  # A port is an interface of a host.
+                if kind == "port" and name in edited.port and edited.port[name].host:
+                    actor.require_in("network.change", EVERYWHERE)  # This port is an interface of a host.
                 projects.add(project_of(name))
     hidden = state.topology.only(lambda name: not actor.may("network.read", name))
     return hidden.with_all(edited), sorted(projects)
@@ -139,7 +155,8 @@ def _edited(state: NetworkState, edit: Callable[[Topology], Topology], actor: Ac
 async def _claim(client: Client, state: NetworkState, wanted: Topology, project: str, actor: Actor) -> Txn:
     """Check a project's part of a change against its limits, and return what the transaction needs for that."""
     before, after = state.topology.of_project(project), wanted.of_project(project)
-    if project == DEFAULT_PROJECT and uplink_addresses(after) - uplink_addresses(before):
+    takes_ipv4 = project == DEFAULT_PROJECT and uplink_addresses(after) - uplink_addresses(before)
+    if takes_ipv4 or routed_prefixes(after) - routed_prefixes(before):  # No limit of a project covers these.
         actor.require_in("network.change", EVERYWHERE)
     if project == DEFAULT_PROJECT or after == Topology():
         return Txn()
@@ -190,9 +207,26 @@ def _remarks(before: Topology, after: NetworkState) -> Iterator[str]:
                 yield f"{name} is a socket network: addresses and DHCP, but no routers, groups, balancers or DNS"
             elif kind == "network" and not after.hosts:
                 yield f"{name} is inactive until a host runs `plasma network serve`"
+            elif kind == "port" and it.is_shared:
+                yield f"the members of {name} may claim {it.address}; for keepalived, their groups must allow vrrp"
             elif kind == "port":
                 port = after.members[name]
                 yield f"{name} is interface {port.interface} on {it.host}; configure it with {port.mac}, {port.address}"
+    yield from _ipv6_remarks(before, after.topology)
+
+
+def _ipv6_remarks(before: Topology, after: Topology) -> Iterator[str]:
+    for name, network in after.network.items():
+        if network.subnet6 and name not in after.subnets6:
+            if network != before.network.get(name) or name in before.subnets6:
+                yield f"{name} has no IPv6 until it is attached to a router"
+        elif name in before.subnets6 and before.subnets6[name] != after.subnets6.get(name):
+            yield f"the guests on {name} keep their old IPv6 addresses, which no longer work, until they restart"
+    added = routed_prefixes(after) - routed_prefixes(before)
+    for name, subnet in after.subnets6.items():
+        router = after.router[after.router_of(name)]
+        if router.outside6 is not None and (router.uplink, subnet) in added:
+            yield f"the upstream router needs a route to {subnet} via {router.outside6.ip}"
 
 
 async def end_trial(client: Client, *, keep: bool, actor: Actor = UNRESTRICTED, project: str | None = None) -> Change:

@@ -97,6 +97,9 @@ def _of_hosts(state: NetworkState) -> Iterator[str]:
     needed = {*state.hosts, *(host for member in on_ovn for host in member.hosts)}
     for name in sorted(needed, key=lambda name: (name in state.statuses, name)):
         yield from problems_of_host(state, name)
+    for name, status in sorted(state.statuses.items()):
+        if status.guard_problem and state.topology.subnets6:
+            yield f"{name} cannot filter forged IPv6 router advertisements: {status.guard_problem}"
     if (count := min(votes(state, database)[1] for database in DATABASES)) < VOTERS:
         yield f"OVN's databases run on {count} of the {VOTERS} hosts needed to survive a host failure"
 
@@ -106,7 +109,7 @@ def _of_topology(state: NetworkState) -> Iterator[str]:
         hosts = [each for each, host in state.hosts.items() if router.uplink in host.uplinks and each in state.statuses]
         if router.address and len(hosts) < 2:
             yield f"{f'only {hosts[0]}' if hosts else 'no host'} has the uplink {router.uplink} of the router {name}"
-    for space, kind in itertools.product(state.address_spaces(), ("group", "floating", "balancer")):
+    for space, kind in itertools.product(state.address_spaces(), ("group", "floating", "balancer", "port")):
         for name, described in space.topology.of(kind).items():
             if members := out_of_reach(space, described):
                 yield f"{kind} {name} has no effect on {', '.join(members)}: not on a network that it serves"

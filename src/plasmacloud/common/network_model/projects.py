@@ -97,5 +97,8 @@ def with_full_references(topology: Topology) -> Topology:
         },
         floating={name: replace(it, to=full(name, it.to)) for name, it in topology.floating.items()},
         balancer={name: replace(it, members=each(name, it.members)) for name, it in topology.balancer.items()},
-        port={name: replace(it, network=full(name, it.network)) for name, it in topology.port.items()},
+        port={
+            name: replace(it, network=full(name, it.network), members=each(name, it.members))
+            for name, it in topology.port.items()
+        },
     )

@@ -85,6 +85,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     ``revision``: the store revision up to which its switch has applied all changes. ``unreachable``: tunnel addresses
     that do not answer BFD. ``gateways``: the active gateway host of each router, reported by the southbound leader.
     ``incarnation`` identifies one run of the reporting process; `plasma server` needs it to consider the role ready.
+    ``guard_problem``: why it cannot filter forged router advertisements.
     """
 
     pieces: dict[str, ProcessStatus]
@@ -92,6 +93,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     unreachable: tuple[str, ...] = ()
     gateways: dict[str, str] = {}
     incarnation: str = ""
+    guard_problem: str = ""
 
 
 class VmSummary(msgspec.Struct, frozen=True):

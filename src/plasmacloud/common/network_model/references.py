@@ -13,7 +13,12 @@ from plasmacloud.common.network_model import records
 from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
 
-_TITLES: Final = {"group": "security group", "balancer": "load balancer", "floating": "floating address"}
+_TITLES: Final = {
+    "group": "security group",
+    "balancer": "load balancer",
+    "floating": "floating address",
+    "port": "shared address",
+}
 
 
 class Reference(NamedTuple):
@@ -27,6 +32,7 @@ def references_to(topology: Topology, member: str) -> set[Reference]:
     return {
         *(Reference("group", name) for name, it in topology.group.items() if member in it.members),
         *(Reference("balancer", name) for name, it in topology.balancer.items() if member in it.members),
+        *(Reference("port", name) for name, it in topology.port.items() if member in it.members),
         *(Reference("floating", name) for name, it in topology.floating.items() if member == it.to),
     }
 
@@ -41,7 +47,7 @@ def unassigned(floating: str) -> str:
 
 
 def without_members(topology: Topology, names: set[str]) -> Topology:
-    """Return the topology in which no group, load balancer or floating address refers to these VMs or ports."""
+    """Return the topology in which no resource refers to these VMs or ports."""
     for name in names:
         topology = _without(topology, name, references_to(topology, name))
     return topology

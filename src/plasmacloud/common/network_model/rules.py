@@ -2,15 +2,19 @@
 
 import re
 from functools import lru_cache
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Network
 from typing import Final, Literal, NamedTuple
 
 from plasmacloud.common.network_model.errors import InvalidNetwork
 
 ANYWHERE: Final = IPv4Network("0.0.0.0/0")
+ANYWHERE6: Final = IPv6Network("::/0")
+LINK_LOCAL: Final = IPv6Network("fe80::/64")
 ALL_PORTS: Final = range(1, 65536)
 Direction = Literal["from", "to"]
-_RULE: Final = re.compile(r"(?:(any|icmp)|(tcp|udp)(?:/(\d{1,5})(?:-(\d{1,5}))?)?)(?: (from|to) (\S+))?", re.ASCII)
+_RULE: Final = re.compile(
+    r"(?:(any|icmp|vrrp)|(tcp|udp)(?:/(\d{1,5})(?:-(\d{1,5}))?)?)(?: (from|to) ([^\s%]+))?", re.ASCII
+)
 
 
 class Rule(NamedTuple):
@@ -18,7 +22,7 @@ class Rule(NamedTuple):
 
     protocol: str
     ports: range
-    peer: IPv4Network | str
+    peer: IPv4Network | IPv6Network | str
 
     def covers(self, protocol: str, port: int) -> bool:
         """Return whether the rule matches this protocol and port, ignoring the peer."""
@@ -35,13 +39,15 @@ def parse_rule(text: str, direction: Direction) -> Rule:
     """Parse a rule. ``direction`` is the keyword expected before the peer. Raises `InvalidNetwork`."""
     found = _RULE.fullmatch(normalized(text))
     if found is None or found[5] not in (None, direction):
-        hint = f"examples: tcp/443, 'udp/5000-5010 {direction} 10.0.0.0/8', 'icmp {direction} GROUP', any"
+        hint = f"examples: tcp/443, 'udp/5000-5010 {direction} 10.0.0.0/8', 'icmp {direction} GROUP', vrrp, any"
         raise InvalidNetwork(f"{text!r} is not a valid rule", hint=hint)
     ports = range(int(found[3]), int(found[4] or found[3]) + 1) if found[3] else ALL_PORTS
     if not ports or ports[0] not in ALL_PORTS or ports[-1] not in ALL_PORTS:
         raise InvalidNetwork(f"{text!r}: ports must be between 1 and 65535, the lower one first")
     peer = found[6] or str(ANYWHERE)
     try:
-        return Rule(found[1] or found[2], ports, IPv4Network(peer) if "." in peer or ":" in peer else peer)
+        if ":" in peer:
+            return Rule(found[1] or found[2], ports, IPv6Network(peer))
+        return Rule(found[1] or found[2], ports, IPv4Network(peer) if "." in peer else peer)
     except ValueError as error:
-        raise InvalidNetwork(f"{text!r}: invalid IPv4 address or subnet: {error}") from None
+        raise InvalidNetwork(f"{text!r}: invalid IPv{6 if ':' in peer else 4} address or subnet: {error}") from None

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Network
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -13,7 +13,7 @@ from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.network_model import nics, records
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.records import Central, Host, HostStatus, VmSummary
-from plasmacloud.common.network_model.rules import Rule
+from plasmacloud.common.network_model.rules import ANYWHERE, ANYWHERE6, LINK_LOCAL, Direction, Rule
 from plasmacloud.common.network_model.topology import Topology
 
 T = TypeVar("T")
@@ -25,7 +25,8 @@ class Member(NamedTuple):
     """A VM or port on a network.
 
     ``hosts``: its current host and, during a migration, the target. ``moved``: it may have connections that were opened
-    before it arrived on its host.
+    before it arrived on its host. A shared address has no MAC address and no interface. Its ``claimants`` are those of
+    its members that are on its network, and it has their hosts.
     """
 
     network: str
@@ -34,6 +35,12 @@ class Member(NamedTuple):
     interface: str
     hosts: tuple[str, ...]
     moved: bool = False
+    address6: str = ""
+    claimants: tuple[str, ...] = ()
+
+    @property
+    def is_shared(self) -> bool:
+        return not self.interface
 
 
 class NetworkState:
@@ -112,10 +119,36 @@ class NetworkState:
 
     @cached_property
     def members(self) -> dict[str, Member]:
-        """The VMs and ports on all topology networks."""
+        """The VMs, ports and shared addresses on all topology networks."""
+        attached = {
+            name: it._replace(address6=self.topology.address6(it.network, it.address))
+            for name, it in self._attached().items()
+        }
+        shared = {}
+        for name, port in self.topology.port.items():
+            if port.is_shared:
+                claimants = tuple(it for it in port.members if it in attached and attached[it].network == port.network)
+                hosts = tuple(sorted({host for it in claimants for host in attached[it].hosts}))
+                shared[name] = Member(port.network, port.address, "", "", hosts, claimants=claimants)
+        return shared | attached
+
+    def shared_addresses(self, names: Iterable[str]) -> list[str]:
+        """Return the shared addresses that any of these VMs and ports may claim."""
+        return sorted({address for name in names for address in self._claimable.get(name, ())})
+
+    @cached_property
+    def _claimable(self) -> dict[str, list[str]]:
+        addresses: dict[str, list[str]] = {}
+        for member in self.members.values():
+            for name in member.claimants:
+                addresses.setdefault(name, []).append(member.address)
+        return addresses
+
+    def _attached(self) -> dict[str, Member]:
         found = {
             name: Member(it.network, it.address, nics.derived_mac(it.address), nics.port_interface(name), (it.host,))
             for name, it in self.topology.port.items()
+            if not it.is_shared
         }
         for name, vm in (self.vms | self._placed).items():
             if name in self.vms and self.vms[name].deleted:
@@ -142,13 +175,29 @@ class NetworkState:
         return self.view[key].mod_revision if key in self.view else 0
 
     def peers(self, rule: Rule) -> list[IPv4Network]:
-        """Return the subnets that a rule's peer stands for."""
+        """Return the IPv4 subnets that a rule's peer stands for."""
         if not isinstance(rule.peer, str):
-            return [rule.peer]
+            return [rule.peer] if isinstance(rule.peer, IPv4Network) else []
         if rule.peer in self.topology.network:
             return [self.topology.network[rule.peer].addresses]
         members = self.topology.group[rule.peer].members
-        return [IPv4Network(self.members[name].address) for name in members if name in self.members]
+        own = (self.members[name].address for name in members if name in self.members)
+        return [*map(IPv4Network, (*own, *self.shared_addresses(members)))]
+
+    def peers6(self, rule: Rule, direction: Direction) -> list[IPv6Network]:
+        """Return the IPv6 subnets that a rule's peer stands for in one project's state.
+
+        No NAT hides an IPv6 address, so an inbound rule admits external sources only if it names them.
+        """
+        subnets = self.topology.subnets6
+        if rule.peer == ANYWHERE:
+            return [LINK_LOCAL, *sorted(subnets.values())] if direction == "from" else [ANYWHERE6]
+        if not isinstance(rule.peer, str):
+            return [rule.peer] if isinstance(rule.peer, IPv6Network) else []
+        if rule.peer in self.topology.network:
+            return [subnets[rule.peer]] if rule.peer in subnets else []
+        members = (self.members[name] for name in self.topology.group[rule.peer].members if name in self.members)
+        return [IPv6Network(member.address6) for member in members if member.address6]
 
     def behind(self, address: str, names: Iterable[str]) -> tuple[str, dict[str, Member]]:
         """Return the router that serves a floating or load-balancer address, and which of ``names`` it can reach."""

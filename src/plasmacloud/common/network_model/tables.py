@@ -28,11 +28,23 @@ def topology_tables(state: NetworkState) -> dict[str, Table]:
         return Table(title, columns.split(), sorted([cell or "-" for cell in row] for row in rows))
 
     networks = (
-        [name, it.subnet, it.backend, f"{used[name]} of {it.addresses.num_addresses - 4}", topology.router_of(name)]
+        [
+            name,
+            _both(it.subnet, it.subnet6),
+            it.backend,
+            f"{used[name]} of {it.addresses.num_addresses - 4}",
+            topology.router_of(name),
+        ]
         for name, it in topology.network.items()
     )
     routers = (
-        [name, ", ".join(it.networks), it.address and f"{it.address} on {it.uplink}", it.via, active.get(name, "")]
+        [
+            name,
+            ", ".join(it.networks),
+            it.address and f"{_both(it.address, it.address6)} on {it.uplink}",
+            _both(it.via, it.via6),
+            active.get(name, ""),
+        ]
         for name, it in topology.router.items()
     )
     groups = (
@@ -44,7 +56,14 @@ def topology_tables(state: NetworkState) -> dict[str, Table]:
         for name, it in topology.balancer.items()
     )
     ports = (
-        [name, it.network, it.address, state.members[name].mac, it.host, state.members[name].interface]
+        [
+            name,
+            it.network,
+            _both(it.address, state.members[name].address6),
+            state.members[name].mac,
+            it.host or f"shared by {named(it.members) or 'no member'}",
+            state.members[name].interface,
+        ]
         for name, it in topology.port.items()
     )
     return {
@@ -55,3 +74,7 @@ def topology_tables(state: NetworkState) -> dict[str, Table]:
         "balancer": table("Load balancers", "balancer address port members", balancers),
         "port": table("Ports", "port network address MAC host interface", ports),
     }
+
+
+def _both(ipv4: str, ipv6: str) -> str:
+    return ", ".join(filter(None, (ipv4, ipv6)))

@@ -5,7 +5,7 @@ Unknown fields are rejected even in the store: a controller that does not unders
 
 from collections.abc import Callable
 from functools import cached_property, lru_cache
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -16,6 +16,7 @@ from plasmacloud.common.network_model.subnet_index import SubnetIndex
 
 PortNumber = Annotated[int, msgspec.Meta(ge=1, le=65535)]
 _subnet = lru_cache(maxsize=4096)(IPv4Network)
+_subnet6 = lru_cache(maxsize=4096)(IPv6Network)
 _interface = lru_cache(maxsize=4096)(IPv4Interface)
 
 
@@ -31,6 +32,8 @@ class Network(Described, frozen=True):
     dns: tuple[str, ...] = ()
     mtu: Annotated[int, msgspec.Meta(ge=576, le=1500)] = 1442
     """With OVN, this must be 58 bytes less than the MTU between hosts, to leave space for Geneve."""
+    subnet6: str = ""
+    """An IPv6 /64. It takes effect while the network has a router, which sends the router advertisements."""
 
     @property
     def addresses(self) -> IPv4Network:
@@ -49,17 +52,27 @@ class Network(Described, frozen=True):
 
 
 class Router(Described, frozen=True):
-    """A router between networks. With an ``address`` (in CIDR form) on an ``uplink``, it also provides NAT."""
+    """A router between networks. With an ``address`` (in CIDR form) on an ``uplink``, it also provides NAT.
+
+    ``address6`` and ``via6`` connect its networks' IPv6 subnets to the same uplink, without NAT.
+    """
 
     networks: tuple[str, ...]
     address: str = ""
     via: str = ""
     uplink: str = "public"
+    address6: str = ""
+    via6: str = ""
 
     @property
     def outside(self) -> IPv4Interface | None:
         """The parsed external ``address``, if there is one."""
         return _interface(self.address) if self.address else None
+
+    @property
+    def outside6(self) -> IPv6Interface | None:
+        """The parsed ``address6``, if there is one."""
+        return IPv6Interface(self.address6) if self.address6 else None
 
 
 class SecurityGroup(Described, frozen=True):
@@ -88,11 +101,20 @@ class LoadBalancer(Described, frozen=True):
 
 
 class Port(Described, frozen=True):
-    """A network attachment for something other than a VM, such as a container. An empty ``address`` is allocated."""
+    """An address that is not a VM's own. An empty ``address`` is allocated.
+
+    With a ``host``, it attaches something such as a container. Without one, it is a *shared address*, which any of
+    the VMs and ports in ``members`` may claim with a gratuitous ARP.
+    """
 
     network: str
-    host: str
+    host: str = ""
     address: str = ""
+    members: tuple[str, ...] = ()
+
+    @property
+    def is_shared(self) -> bool:
+        return not self.host
 
 
 KINDS: Final[dict[str, type[Described]]] = {
@@ -178,7 +200,20 @@ class Topology(Described, frozen=True, dict=True):
 
     def network_at(self, address: str) -> str:
         """Return the name of the network that contains an address, or ""."""
+        if ":" in address:
+            return next((name for name, subnet in self.subnets6.items() if IPv6Address(address) in subnet), "")
         return next(iter(self._networks.at(address)), "")
+
+    @cached_property
+    def subnets6(self) -> dict[str, IPv6Network]:
+        """The IPv6 subnets that are in effect, by network."""
+        return {name: _subnet6(it.subnet6) for name, it in self.network.items() if it.subnet6 and self.router_of(name)}
+
+    def address6(self, network: str, address: str) -> str:
+        """Return the IPv6 address that has the host number of an IPv4 address, or "" if the network has no IPv6."""
+        if network not in self.subnets6:
+            return ""
+        return str(self.subnets6[network][int(IPv4Address(address)) & int(self.network[network].addresses.hostmask)])
 
     def uplinks_at(self, address: str) -> list[str]:
         """Return the uplinks whose subnet, as a router states it, contains an address."""

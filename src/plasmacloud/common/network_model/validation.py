@@ -5,7 +5,7 @@ Validated names and addresses contain no special characters, so they are safe to
 
 import re
 from collections import Counter
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, ip_network
 from itertools import pairwise
 from typing import Final
 
@@ -13,6 +13,12 @@ from msgspec.structs import replace
 
 from plasmacloud.common.authorization.projects import is_full_name, project_of, short_name
 from plasmacloud.common.network_model.addresses import free_address, holders
+from plasmacloud.common.network_model.dual_stack import (
+    check_address6,
+    check_routed_prefixes,
+    check_router_mtus,
+    check_subnet6,
+)
 from plasmacloud.common.network_model.errors import InvalidNetwork, NetworkError
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.common.network_model.projects import check_uplinks, with_full_references
@@ -34,6 +40,7 @@ MAX_PER_KIND: Final = 1000
 HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _SPECIAL: Final = tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3")))
+_HOST_OR_MEMBERS: Final = "use --host to attach a container, or --member for an address that VMs share"
 _NEEDS_OVN: Final = "socket networks only provide addresses and DHCP; for OVN, run `plasma network serve` on the hosts"
 
 
@@ -53,6 +60,7 @@ def checked(state: NetworkState, wanted: Topology) -> Topology:
     for project in changed:
         unconfirmed = state.confirmed.only(lambda name: project_of(name) in state.trials)
         check_uplinks(project, wanted.of_project(project), (wanted, unconfirmed))
+        check_routed_prefixes(project, wanted.of_project(project), (wanted, unconfirmed))
     return wanted
 
 
@@ -65,6 +73,8 @@ def _checked_project(state: NetworkState, wanted: Topology) -> Topology:
     wanted = _with_backends(state, wanted)
     _check_subnets(wanted)
     _check_references(wanted)
+    check_router_mtus(wanted)
+    _check_shared_addresses(state.topology, wanted)
     _check_vms(state, wanted)
     wanted = _with_addresses(state, wanted)
     _check_addresses(state, wanted)
@@ -100,11 +110,7 @@ def check_one(kind: str, name: str, described: Described) -> None:
             case SecurityGroup():
                 _rules(described)
             case Port():
-                check_full_name(described.network)
-                if not HOST_NAME.fullmatch(described.host):
-                    raise InvalidNetwork(f"{described.host!r} is not a valid host name")
-                if described.address:
-                    IPv4Address(described.address)
+                _check_port(described)
             case FloatingAddress() | LoadBalancer():
                 IPv4Address(described.address)
         for member in members_named(described):
@@ -117,7 +123,7 @@ def check_one(kind: str, name: str, described: Described) -> None:
 
 def members_named(described: Described) -> tuple[str, ...]:
     """Return the names of the VMs and ports that a resource refers to. They need not exist yet."""
-    if isinstance(described, SecurityGroup | LoadBalancer):
+    if isinstance(described, SecurityGroup | LoadBalancer | Port):
         return described.members
     return (described.to,) if isinstance(described, FloatingAddress) else ()
 
@@ -140,6 +146,17 @@ def _check_network(name: str, network: Network) -> None:
         raise InvalidNetwork(f"{network.subnet} overlaps a reserved address range")
     if len([*map(IPv4Address, network.dns)]) > 8:
         raise InvalidNetwork("more than 8 name servers")
+    check_subnet6(network)
+
+
+def _check_port(port: Port) -> None:
+    check_full_name(port.network)
+    if port.host and not HOST_NAME.fullmatch(port.host):
+        raise InvalidNetwork(f"{port.host!r} is not a valid host name")
+    if port.host and port.members:
+        raise InvalidNetwork("a port cannot have both a host and members", hint=_HOST_OR_MEMBERS)
+    if port.address:
+        IPv4Address(port.address)
 
 
 def _check_router(router: Router) -> None:
@@ -151,6 +168,7 @@ def _check_router(router: Router) -> None:
         raise InvalidNetwork(f"{router.address} has no prefix length", hint=f"example: {outside.ip}/24")
     if router.via and (outside is None or IPv4Address(router.via) not in outside.network):
         raise InvalidNetwork(f"next hop {router.via} requires an external address in the same subnet")
+    check_address6(router)
 
 
 def _with_backends(state: NetworkState, wanted: Topology) -> Topology:
@@ -160,17 +178,16 @@ def _with_backends(state: NetworkState, wanted: Topology) -> Topology:
         if backend == "auto":
             backend = before.backend if before is not None else "ovn" if state.hosts else "socket"
         if backend == "socket" and network != Network(network.subnet, network.backend):
-            raise NetworkError(f"network {name}: name servers and an MTU need OVN", hint=_NEEDS_OVN)
+            raise NetworkError(f"network {name}: IPv6, name servers and an MTU need OVN", hint=_NEEDS_OVN)
         networks[name] = replace(network, backend=backend, subnet=str(network.addresses))
     return replace(wanted, network=networks)
 
 
 def _check_subnets(wanted: Topology) -> None:
-    subnets = {(network.addresses, f"the network {name}") for name, network in wanted.network.items()}
-    subnets |= {
-        (it.outside.network, f"the uplink {it.uplink}") for it in wanted.router.values() if it.outside is not None
-    }
-    for (one, whose), (other, others) in pairwise(sorted(subnets)):
+    named = [(text, f"the network {name}") for name, it in wanted.network.items() for text in (it.subnet, it.subnet6)]
+    named += [(text, f"the uplink {it.uplink}") for it in wanted.router.values() for text in (it.address, it.address6)]
+    subnets = {(ip_network(text, strict=False), owner) for text, owner in named if text}
+    for (one, whose), (other, others) in pairwise(sorted(subnets, key=lambda each: (each[0].version, each))):
         if one.overlaps(other):
             raise NetworkError(f"{other} of {others} overlaps {one} of {whose}", hint="choose another subnet")
 
@@ -197,6 +214,18 @@ def _check_references(wanted: Topology) -> None:
         for name, times in Counter(names).items():
             if times > 1:
                 raise NetworkError(words.format(name))
+
+
+def _check_shared_addresses(before: Topology, wanted: Topology) -> None:
+    shared = {name for name, port in wanted.port.items() if port.is_shared}
+    for name in sorted(shared):  # An existing shared address may lose its last member.
+        if not wanted.port[name].members and not (name in before.port and before.port[name].is_shared):
+            raise InvalidNetwork(f"port {name} needs a host or members", hint=_HOST_OR_MEMBERS)
+    for kind in ("group", "balancer", "port"):
+        for name, described in wanted.of(kind).items():
+            if nested := shared.intersection(described.members):
+                problem = f"{kind} {name}: the shared address {min(nested)} cannot be a member"
+                raise NetworkError(problem, hint="add the VMs that share it instead")
 
 
 def _check_vms(state: NetworkState, wanted: Topology) -> None:
@@ -241,12 +270,18 @@ def _check_addresses(state: NetworkState, wanted: Topology) -> None:
 
 def _check_members(after: NetworkState, before: NetworkState) -> None:
     """Reject members that this change makes unreachable. VMs that move away later are reported by `health`."""
-    for kind in ("group", "floating", "balancer"):
+    for kind in ("group", "floating", "balancer", "port"):
         for name, described in after.topology.of(kind).items():
             old = before.topology.of(kind).get(name)
             if lost := {*out_of_reach(after, described)}.difference(out_of_reach(before, old) if old else ()):
-                where = "on an OVN network" if kind == "group" else f"behind the router of {described.address}"
+                where = _reach_of(described)
                 raise NetworkError(f"{kind} {name}: {min(lost)} would not be {where}", hint="see `plasma network list`")
+
+
+def _reach_of(described: Described) -> str:
+    if isinstance(described, FloatingAddress | LoadBalancer):
+        return f"behind the router of {described.address}"
+    return f"on the network {described.network}" if isinstance(described, Port) else "on an OVN network"
 
 
 def out_of_reach(state: NetworkState, described: Described) -> list[str]:
@@ -255,6 +290,8 @@ def out_of_reach(state: NetworkState, described: Described) -> list[str]:
     if isinstance(described, FloatingAddress | LoadBalancer):
         reached = state.behind(described.address, names)[1]
         return [name for name in names if name not in reached]
+    if isinstance(described, Port):
+        return [name for name in names if name not in state.members or state.members[name].network != described.network]
     networks = {
         name: state.topology.network.get(state.members[name].network) for name in names if name in state.members
     }

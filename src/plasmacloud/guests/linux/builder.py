@@ -34,9 +34,10 @@ def build(recipe: Recipe, work: Path, output: Path, progress: Callable[[str], No
     """
     guest, e2fsprogs = work / "guest", output / E2FSPROGS_DIRECTORY
     packages = Packages(work / "apt", progress)
-    packages.download([*_GUEST_PACKAGES, *recipe.programs, *(["e2fsprogs"] if recipe.schema else [])])
+    names = [*_GUEST_PACKAGES, *(program.partition("/")[0] for program in recipe.programs)]
+    packages.download([*names, *(["e2fsprogs"] if recipe.schema else [])])
     progress("unpacking the packages")
-    packages.unpack([*_GUEST_PACKAGES, *recipe.programs], guest)
+    packages.unpack(names, guest)
 
     progress("writing the disk image")
     kernel = find_file(guest, ("boot", "usr/lib/modules/*"), "vmlinuz*").read_bytes()

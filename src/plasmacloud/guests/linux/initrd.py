@@ -22,7 +22,7 @@ def make_initrd(recipe: Recipe, root: Path) -> bytes:
     for index, (name, module) in enumerate((required | load_order(root, recipe.optional_modules)).items()):
         directory = "modules" if name in required else "optional-modules"
         files[f"{directory}/{index:02}-{name}.ko"] = module
-    for name in recipe.programs:
+    for name in (each.rpartition("/")[2] for each in recipe.programs):
         program = find_file(root, PROGRAM_DIRECTORIES, name)
         files[f"bin/{name}"] = program.read_bytes()
         files |= _libraries(root, program)

@@ -71,7 +71,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
     optional_modules: tuple[str, ...] = ()
     """Modules that the script loads only when it needs them, from ``/optional-modules``."""
     programs: tuple[str, ...] = ()
-    """Debian packages whose program of the same name goes into the initrd, with its libraries."""
+    """Programs that go into the initrd with their libraries, as ``PACKAGE/PROGRAM`` or as the name of both."""
     schema: str = ""
     """The SQL that creates the database on the ext4 partition. Without it, the disk has no such partition."""
     kernel_arguments: tuple[str, ...] = _KERNEL_ARGUMENTS

@@ -27,6 +27,7 @@ _PROTOCOLS: Final = {
     "1": "icmp",
     "6": "tcp",
     "17": "udp",
+    "112": "vrrp",
     "icmp": "icmp",
     "tcp": "tcp",
     "udp": "udp",
@@ -169,10 +170,10 @@ def traffic_of(permission: Permission) -> str:
     """Return the part of a rule before its peer. Raises `Ec2Error` if no rule means the same."""
     protocol, ports = _PROTOCOLS.get(permission.ip_protocol.lower()), (permission.from_port, permission.to_port)
     if protocol is None:
-        raise invalid(f"IpProtocol {permission.ip_protocol!r} is not supported; use tcp, udp, icmp or -1")
+        raise invalid(f"IpProtocol {permission.ip_protocol!r} is not supported; use tcp, udp, icmp, 112 or -1")
     if protocol == "icmp" and not {*ports} <= {-1, None}:
         raise invalid("a rule cannot select ICMP types; FromPort and ToPort must be -1")
-    if protocol in ("any", "icmp") or ports == (0, _MAX_PORT):
+    if protocol in ("any", "icmp", "vrrp") or ports == (0, _MAX_PORT):
         return protocol
     first, last = ports
     if first is None or last is None or not 1 <= first <= last <= _MAX_PORT:
@@ -213,6 +214,8 @@ def _peers(call: Call, permission: Permission) -> Iterator[tuple[str, str]]:
 
 def _traffic_document(rule: GroupRule) -> Document:
     protocol, ports, _ = rule.parsed
+    if protocol == "vrrp":
+        return {"ipProtocol": "112"}
     if protocol in ("any", "icmp"):
         return {"ipProtocol": "-1"} if protocol == "any" else {"ipProtocol": protocol, "fromPort": -1, "toPort": -1}
     first = ports[0] if re.match(r"\w+/", rule.text) else 0
@@ -269,7 +272,8 @@ def _stored(topology: Topology, group: str, direction: Direction) -> list[GroupR
 
 
 def _with_rules(topology: Topology, group: str, direction: Direction, rules: Sequence[GroupRule]) -> Topology:
-    texts = {_FIELDS[direction]: tuple(rule.text for rule in rules if not rule.is_ipv6)}
+    stored = _stored(topology, group, direction)  # Other interfaces may have added IPv6 rules, which do take effect.
+    texts = {_FIELDS[direction]: tuple(rule.text for rule in rules if not rule.is_ipv6 or rule in stored)}
     return topology.with_one("group", group, replace(topology.group[group], **texts))
 
 
@@ -378,6 +382,8 @@ def _edited(call: Call, topology: Topology, group: str, edits: dict[str, GroupRu
     contents = [view.content_id(rule) for rule in (current | edits).values()]
     for name, edit in edits.items():
         find("security-group-rule", current, name)
+        if edit.is_ipv6 and edit != current[name] and current[name] in _stored(topology, group, edit.direction):
+            raise invalid(f"the IPv6 rule {name} is in effect, so change it with `plasma network group set`")
         if contents.count(view.content_id(edit)) > 1:
             raise Ec2Error("InvalidPermission.Duplicate", f"the rule {edit.text!r} already exists")
     for direction in _FIELDS:

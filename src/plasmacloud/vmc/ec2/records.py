@@ -44,7 +44,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     snapshot: str = ""  # the ID of the snapshot that a volume is created from
     volume_type: str = "standard"
 
-    ipv6_rule: str = ""  # the text of a rule of the group ``name``, which the IPv4 topology cannot hold
+    ipv6_rule: str = ""  # the text of a rule of the group ``name``, which is kept out of the topology
     content_id: str = ""  # of a rule whose ID does not follow from its content; see `ProjectView.rule_id`
 
     public_key: str = ""

@@ -111,17 +111,19 @@ def _claims(spec: VmSpec, addresses: Iterable[str]) -> Iterator[tuple[str, int, 
         yield requested_network(spec), spec.devices.vlan, address.partition("/")[0]
 
 
-def network_config(spec: VmSpec) -> bytes:
+def network_config(spec: VmSpec, *, dual_stack: bool = False) -> bytes:
     """Return a network-config of version 2, or nothing if the guest should follow cloud-init's default.
 
     It is JSON, so that YAML reads no value as a number. A copy has its original's machine ID, from which
     systemd-networkd would derive the same DHCP client ID, so the MAC address identifies the client instead.
     """
-    if not (nics := nics_of(spec)) or not (spec.dhcp_by_mac or spec.managed_network):
+    if not (nics := nics_of(spec)) or not (spec.dhcp_by_mac or spec.managed_network or dual_stack):
         return b""
     nic: dict[str, object] = {"match": {"macaddress": nics[0].mac_address(spec.uuid)}}
     if not spec.static_address:
         nic |= {"dhcp4": True, "dhcp-identifier": "mac"}
+    if dual_stack and not any(":" in address for address in spec.ip):
+        nic |= {"dhcp6": True, "accept-ra": True}
     if spec.ip:
         nic["addresses"] = spec.ip
     if spec.gateway:

@@ -21,7 +21,9 @@ from plasmacloud.console.web.forms.model import (
 from plasmacloud.console.web.page_context import PageContext
 
 _ACTION: Final = "network.change"
-_RULES: Final = "One on each line: tcp/443, udp/10-20, icmp or any, optionally with '{}' and a CIDR, group or network."
+_RULES: Final = (
+    "One per line: tcp/443, udp/10-20, icmp, vrrp or any, optionally with '{}' and a CIDR, group or network."
+)
 
 
 def _list(name: str, label: str, option: str, hint: str = "One on each line.", **more: Any) -> Field:
@@ -109,6 +111,7 @@ NETWORK_FORMS: Final = (
     *_forms(
         *("network", "network", "network", "networks"),
         _text("subnet", "Subnet", required=True, help="For example 10.7.0.0/24."),
+        _text("subnet6", "IPv6 prefix", help="A /64. It needs OVN and a router.", advanced=True),
         _text("backend", "Backend", Kind.CHOICE, choices=("auto", "ovn", "socket"), advanced=True),
         _text("mtu", "MTU", Kind.NUMBER, empty="1442", advanced=True),
         _list("dns", "DNS servers", "dns", advanced=True),
@@ -124,6 +127,8 @@ NETWORK_FORMS: Final = (
         _list("networks", "Networks", "network", required=True),
         _text("address", "External address", help="For NAT, in CIDR form."),
         _text("via", "External gateway"),
+        _text("address6", "External IPv6 address", help="In CIDR form.", advanced=True),
+        _text("via6", "External IPv6 gateway", advanced=True),
         _text("uplink", "Uplink", empty="public", advanced=True),
     ),
     *_forms(

@@ -1,7 +1,7 @@
 """A TCP probe for one connection to an echo server: ``stream.py FLOW [ADDRESS]``. It uses only the standard library.
 
-Without an address it waits for an incoming connection. It prints lines in the format of `probe`. It never reconnects,
-so a reset or a wrong echo stops its output permanently.
+Without an address, or with ``::`` for IPv6, it waits for an incoming connection. It prints lines in the format of
+`probe`. It never reconnects, so a reset or a wrong echo stops its output permanently.
 """
 
 import socket
@@ -14,8 +14,9 @@ _WITHIN_S = 180
 
 
 def _connect(address: str) -> socket.socket:
-    if not address:
-        return socket.create_server(("", CALLED_PORT)).accept()[0]
+    if address in ("", "::"):
+        family = socket.AF_INET6 if address else socket.AF_INET
+        return socket.create_server((address, CALLED_PORT), family=family).accept()[0]
     for _ in range(_WITHIN_S):
         try:
             return socket.create_connection((address, ECHO_PORT), timeout=0.5)

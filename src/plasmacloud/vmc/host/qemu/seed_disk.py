@@ -9,7 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from plasmacloud.client import Client
+from plasmacloud.client import Client, RequestRefused, StatusCode
+from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.nics import parse_nic
+from plasmacloud.common.network_model.records import TOPOLOGY, TRIAL
+from plasmacloud.common.network_model.state import read_state
 from plasmacloud.vmc.host.data_dir import run_stem
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.model.cloud_init import files_of, stored_seed
@@ -28,7 +32,8 @@ async def prepare_seed(client: Client, directory: Path, spec: VmSpec, generation
     if seed is None:
         raise UnusableSpecError(f"{spec.name}: its cloud-init data in the store is missing or has changed")
     files = files_of(seed, spec.name, spec.instance_id or spec.uuid)
-    generated = {"vendor-data": vendor_data_of(spec, seed), "network-config": network_config(spec)}
+    network = network_config(spec, dual_stack=await _is_dual_stack(client, spec))
+    generated = {"vendor-data": vendor_data_of(spec, seed), "network-config": network}
     files |= {name: data for name, data in generated.items() if data and name not in files}
     image = await asyncio.to_thread(seed_image, files)
     file = directory / f"{run_stem(spec.name, spec.uuid, generation)}.seed"
@@ -37,6 +42,20 @@ async def prepare_seed(client: Client, directory: Path, spec: VmSpec, generation
         file.write_bytes(image)
     except OSError as error:  # another host may have room
         raise UnusableSpecError(f"{spec.name}: cannot write its cloud-init disk: {error.strerror}") from error
+
+
+async def _is_dual_stack(client: Client, spec: VmSpec) -> bool:
+    """Return whether the VM's network has IPv6. A topology that this host cannot read must not prevent a start."""
+    if (nic := parse_nic(spec.segment)) is None or nic.backend != "ovn":
+        return False
+    try:
+        return nic.network in (await read_state(client, TOPOLOGY, TRIAL)).topology.subnets6
+    except NetworkError:
+        return False
+    except RequestRefused as error:
+        if error.code != StatusCode.PERMISSION_DENIED:
+            raise
+        return False
 
 
 def seed_image(files: Mapping[str, bytes]) -> bytes:

@@ -135,7 +135,7 @@ def _members(topology: Topology) -> Iterator[str]:
 
 
 def _network_changes(networks: NetworkState, name: str, new_name: str) -> Iterator[Op]:
-    """Yield the writes that keep the VM in its groups and load balancers, and keep its floating addresses."""
+    """Yield the writes that keep the VM in its groups and load balancers, with its floating and shared addresses."""
     yield put(network_records.ALLOCATION, b"")  # Network changes that were checked against the old name must fail.
     topology = networks.confirmed
     if name in set(_members(topology)):
@@ -147,6 +147,9 @@ def _network_changes(networks: NetworkState, name: str, new_name: str) -> Iterat
             balancer={
                 key: replace(it, members=_with_name(it.members, name, new_name))
                 for key, it in topology.balancer.items()
+            },
+            port={
+                key: replace(it, members=_with_name(it.members, name, new_name)) for key, it in topology.port.items()
             },
             floating={key: replace(it, to=new_name) if it.to == name else it for key, it in topology.floating.items()},
         )

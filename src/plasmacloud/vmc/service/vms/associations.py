@@ -35,7 +35,7 @@ async def end_associations(client: Client, state: NetworkState, spec: VmSpec) ->
     references = references_to(state.topology, spec.name) | references_to(state.confirmed, spec.name)
     recorded = {kv.key.decode() for kv in await client.get(_key(spec), prefix=True)} if references else set()
     if references and not spec.deleted and _key(spec) not in recorded and await _is_live_ec2_instance(client, spec):
-        ending = {it for it in references if it.kind != "balancer"}  # Releases up to 0.4.0 recorded nothing.
+        ending = {it for it in references if it.kind in ("group", "floating")}  # Up to 0.4.0, none was recorded.
     else:
         ending = {it for it in references if _key(spec, it) in recorded}
     return release_vm(state, spec.name, ending).then(delete(_key(spec), prefix=True))

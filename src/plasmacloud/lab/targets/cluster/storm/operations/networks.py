@@ -80,3 +80,13 @@ async def recreate_topology(storm: Storm, step: Step) -> None:
             current = await storm.get("/v1/topology")
             merged = {kind: current.get(kind, {}) | added for kind, added in resources.items()}
             await change(storm, "PUT /v1/topology?trial=0", merged, effects)
+
+
+@operation()
+async def share_address_on_dual_stack_network(storm: Storm, step: Step) -> None:
+    """Create a shared address, and add IPv6 to its network or remove it."""
+    network = {"subnet": "10.40.0.0/24", "backend": "ovn", "subnet6": step.pick("fd00:40::/64", "")}
+    await change(storm, "PUT /v1/networks/dual?trial=0", network, {"network/dual": True})
+    await change(storm, "PUT /v1/routers/dual?trial=0", {"networks": ["dual"]}, {"router/dual": True})
+    port = {"network": "dual", "members": ["primary", "standby"]}
+    await change(storm, "PUT /v1/ports/vip?trial=0", port, {"port/vip": True})
