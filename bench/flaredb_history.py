@@ -2,6 +2,8 @@
 
 The series are counters with two decimals, like node_cpu_seconds_total, scraped every 15 s. VictoriaMetrics is run if it
 is on the PATH, without its result cache. Its files are measured after a forced merge.
+
+With --churn, the series are replaced by new ones every two hours, as pods are: the defaults then write 168,000 series.
 """
 
 import argparse
@@ -48,19 +50,24 @@ def victoria_metrics(servers: Servers) -> None:
     servers.urls.append(f"http://{listen}")
 
 
-def requests(series: int, times: range) -> Iterator[bytes]:
+def label_sets(first: int, series: int) -> list[bytes]:
+    return [
+        b"".join(nested(1, nested(1, name) + nested(2, value)) for name, value in pairs)
+        for n in range(first, first + series)
+        for pairs in [((b"__name__", b"cpu_seconds_total"), (b"cpu", b"%d" % (n // 8)), (b"mode", b"m%d" % (n % 8)))]
+    ]
+
+
+def requests(series: int, times: range, churn: bool = False) -> Iterator[bytes]:
     """Yield remote write requests. All samples are equally long on the wire, so they are rows of a table."""
     rng, totals = np.random.default_rng(1), np.full((series, 1), 10**6)
     rates = np.array([3, 40, 200, 1200])[np.arange(series) % 4, None]
-    labels = [
-        b"".join(nested(1, nested(1, name) + nested(2, value)) for name, value in pairs)
-        for n in range(series)
-        for pairs in [((b"__name__", b"cpu_seconds_total"), (b"cpu", b"%d" % (n // 8)), (b"mode", b"m%d" % (n % 8)))]
-    ]
+    labels = label_sets(0, series)
     steps = rng.poisson(rates, (series, 16 * TICKS_A_REQUEST))
     rows = np.empty((series, TICKS_A_REQUEST, 18), np.uint8)
     rows[..., :3], rows[..., 11] = (0x12, 16, 0x09), 0x10
     for first in range(0, len(times), TICKS_A_REQUEST):
+        labels = label_sets(first // TICKS_A_REQUEST * series, series) if churn else labels
         chosen = rng.integers(steps.shape[1], size=TICKS_A_REQUEST)
         totals = totals[:, -1:] + steps[:, chosen].cumsum(axis=1)
         rows[..., 3:11] = np.ascontiguousarray(totals / 100).view(np.uint8).reshape(series, -1, 8)
@@ -77,7 +84,7 @@ def peak_mib(pid: int) -> float:
     return kib / 1024
 
 
-async def measure(servers: Servers, series: int, times: range) -> dict[str, float]:
+async def measure(servers: Servers, series: int, times: range, churn: bool = False) -> dict[str, float]:
     async def ask(what: str, **parameters: object) -> Any:
         async with session.post(f"/api/v1/{what}", data=parameters) as answer:
             return (await answer.json())["data"]["result"]
@@ -91,7 +98,7 @@ async def measure(servers: Servers, series: int, times: range) -> dict[str, floa
         await servers.until(lambda: ask("query", query="nothing"), 300)
         await asyncio.sleep(2)
         costs = {"memory when empty, MiB": memory_of(pid).resident}
-        for body in requests(series, times):
+        for body in requests(series, times, churn):
             (await session.post("/api/v1/write", data=body, headers=HEADERS)).release()
         for path in ("force_flush", "force_merge"):
             (await session.get(f"/internal/{path}", raise_for_status=False)).release()
@@ -105,7 +112,9 @@ async def measure(servers: Servers, series: int, times: range) -> dict[str, floa
                 raise BenchError(f"the result of {query} is incomplete")
             costs |= {f"{name}, s": time.perf_counter() - began_s, f"{name}, CPU s": process_cpu_s(pid) - cpu_s}
             costs[f"{name}, peak MiB"] = peak_mib(pid)
+        cpu_s = process_cpu_s(pid)
         await asyncio.sleep(11)
+        costs["CPU at rest, % of a core"] = (process_cpu_s(pid) - cpu_s) / 11 * 100
         costs["memory at rest, MiB"], costs["of which not mapped from files, MiB"] = (
             (at_rest := memory_of(pid)).resident,
             at_rest.anonymous,
@@ -119,6 +128,7 @@ def main() -> None:
     parser.add_argument("--directory", help="where the data go; a real disk")
     parser.add_argument("--series", type=int, default=1000)
     parser.add_argument("--days", type=int, default=14)
+    parser.add_argument("--churn", action="store_true", help="replace all series every two hours")
     given, results = parser.parse_args(), {}
     end_ms = (int(time.time()) // 3600 - 1) * 3_600_000
     times = range(end_ms - given.days * 86_400_000, end_ms, 15_000)
@@ -127,7 +137,7 @@ def main() -> None:
         if start is flaredb or shutil.which(name):
             with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / name) as servers:
                 start(servers)
-                results[name] = uvloop.run(measure(servers, given.series, times))
+                results[name] = uvloop.run(measure(servers, given.series, times, given.churn))
     print_table(results)
 
 

@@ -152,6 +152,8 @@ def slide(
         last, stride = offsets[row + 1], 1
         for step in range(len(ends)):
             end, place = ends[step], row * len(ends) + step
+            if lo == hi and (hi == last or times[hi] > end):  # Most windows of a short-lived series are empty.
+                continue
             before, hi = hi, _behind(times, hi, last, end, stride)
             lo, stride = _behind(times, lo, hi, end - width, stride), max(1, hi - before)
             if hi - lo < (2 if code >= RATE else 1):

@@ -96,6 +96,10 @@ class SampleBlock(ABC):
         if not self.path.is_file() or self.path.stat().st_size != self.info.file.size:
             raise DamagedReplica(f"{self.path} is missing or truncated")
 
+    def least_samples(self, ids: Array, span: TimeSpan) -> int:
+        """Return a lower bound on the samples of these sorted IDs in the span. For windows, it is an estimate."""
+        return 0
+
     @abstractmethod
     def series(self, size: int) -> Array | None:
         """Return which of the first ``size`` series have samples in the block, or None if it has no index."""
@@ -111,6 +115,16 @@ class SampleBlock(ABC):
 
 class PackedBlock(SampleBlock):
     """A block in the current format."""
+
+    def least_samples(self, ids: Array, span: TimeSpan) -> int:
+        """Count the samples of the row groups that the IDs and the span cover entirely."""
+        index = _footer(self)[0]
+        wanted = ids.searchsorted(index["last"], "right") - ids.searchsorted(index["first"])
+        covered = (
+            (wanted > index["last"] - index["first"]) & (index["start"] >= span.start) & (index["end"] <= span.end)
+        )
+        rows = int(index["rows"][covered].sum())
+        return rows * span.width // span.every if span.every else rows
 
     def series(self, size: int) -> Array:
         """Return which of the first ``size`` series have samples in the block."""
@@ -133,7 +147,7 @@ class PackedBlock(SampleBlock):
         heads, of_times, of_values, corrections, histograms = streams
         ids, times, values = np.empty(rows, np.int32), np.empty(rows, np.int64), np.empty(rows)
         used = sample_codec.decode_group(
-            heads, of_times, of_values, corrections, wanted, *span, ids, times, values, values.view(np.int64)
+            heads, of_times, of_values, corrections, wanted, *span, ids, times, values.view(np.int64)
         )
         ids, times, values = (
             each[:used] if 4 * used > 3 * rows else each[:used].copy() for each in (ids, times, values)

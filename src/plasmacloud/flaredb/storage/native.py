@@ -70,7 +70,8 @@ class Kernel:
             flags = value.flags
             if value.dtype != kind or value.ndim != 1 or not flags.c_contiguous or (written and not flags.writeable):
                 raise TypeError(f"{self.name} needs the arguments {self.arguments}")
-            words += value.ctypes.data, len(value)
+            is_quick = flags.writeable and len(value)  # `ndarray.ctypes` takes four times as long.
+            words += ctypes.addressof(ctypes.c_char.from_buffer(value)) if is_quick else value.ctypes.data, len(value)
         return self._entry(self._pack(*words))
 
     @functools.cached_property

@@ -32,7 +32,7 @@ HISTOGRAM_AS_SAMPLES: Final = 30
 """How many float samples a native histogram counts as towards limits on memory."""
 _GROUPS_AT_ONCE: Final = 16
 _CHUNK_SAMPLES: Final = 1 << 18
-_SERIES_AS_SAMPLES: Final = 20
+SERIES_AS_SAMPLES: Final = 20
 """How many samples the labels of one series count as towards a query's limit."""
 
 
@@ -94,12 +94,14 @@ class RegionView(NamedTuple):
             found = SeriesSet([], np.zeros(len(ids) + 1, np.int64), np.empty(0, np.int64), np.empty(0))
         else:
             ids, found = self.read(wanted, span, selection.most)
-        if len(ids) * _SERIES_AS_SAMPLES > selection.most:
+        if len(ids) * SERIES_AS_SAMPLES > selection.most:
             raise TooManySamples(selection.most)
         return found._replace(keys=[self.columns.keys[each] for each in ids.tolist()])
 
     def read(self, wanted: Array, span: TimeSpan, most: int, cores: int = CORES) -> tuple[Array, SeriesSet]:
         """Return those IDs of the mask ``wanted`` that have samples in the span, and their samples without keys."""
+        if not self.tombstones:
+            self._check_size(np.flatnonzero(wanted), span, most)
         runs, left = (list[SampleRun](), list[SampleRun]()), most
         for source, run in self._runs(wanted, span, cores):
             runs[source.replaces].append(run)
@@ -118,6 +120,15 @@ class RegionView(NamedTuple):
         """Return a lower bound on the timestamps written after a log index, or None if nothing was written."""
         starts = [block.info.start for block in self.blocks if block.info.written > index]
         return min(starts + [chunk.start for chunk in self.chunks if chunk.as_of > index], default=None)
+
+    def _check_size(self, ids: Array, span: TimeSpan, most: int) -> None:
+        """Raise `TooManySamples` before anything is decoded, if the blocks' indexes already show too many."""
+        left = most
+        for block in self.blocks if len(ids) else ():
+            if block.info.start <= span.end and span.start <= block.info.end:
+                left -= block.least_samples(ids, span)
+                if left < 0:
+                    raise TooManySamples(most)
 
     def _present(self, wanted: Array, span: TimeSpan) -> Array:
         """Return which IDs have samples in the span. Only blocks at its edges or with deletions are decoded."""

@@ -117,13 +117,16 @@ def _read_column(heads: Array, head: int) -> tuple[Any, Any, Any, Any, int]:
 
 
 @helper
-def _get_column(number: Any, divisor: Any, typical: Any, size: Any, stream: Array, at: int, numbers: Array) -> None:
+def _get_column(
+    number: Any, divisor: Any, typical: Any, size: Any, short: bool, stream: Array, at: int, numbers: Array
+) -> None:
+    """Decode the beginning of a column into ``numbers``. In a ``short`` column, every residual has one byte."""
     numbers[0] = number
     if size == 0:
         for each in range(len(numbers)):
             numbers[each] = number + each * typical * divisor
-    elif size == len(numbers) - 1:  # Every residual has one byte.
-        for each in range(size):
+    elif short:
+        for each in range(len(numbers) - 1):
             byte = np.int64(stream[np.uint64(at + each)])
             number += ((byte >> 1 ^ -(byte & 1)) + typical) * divisor
             numbers[np.uint64(each + 1)] = number
@@ -173,7 +176,34 @@ def encode_group(
     sizes[0], sizes[1], sizes[2], sizes[3] = head, time_at, value_at, correction_at
 
 
-@kernel(*["uint8[]"] * 4, "boolean[]", *["int64"] * 4, "int32[]!", "int64[]!", "float64[]!", "int64[]!")
+@helper
+def _after(times: Array, at: int, time: Any, guess: int) -> int:
+    """Return the first index from ``at`` on whose timestamp exceeds ``time``. It is usually ``guess`` further on."""
+    if guess > 0 and at + guess <= len(times) and times[np.uint64(at + guess - 1)] <= time:
+        at += guess
+    while at < len(times) and times[np.uint64(at)] <= time:
+        at += 1
+    return at
+
+
+@helper
+def _keep_in_span(times: Array, bits: Array, start: int, end: int, every: int, width: int) -> int:
+    """Move the samples of a `TimeSpan` to the front, a window at a time, and count them. None may be after its end."""
+    at, kept, skipped, taken = _after(times, 0, start - 1, 0), 0, 0, 0
+    while at < len(times):
+        lo, hi = at, len(times)
+        if every:
+            window_end = end - (end - times[at]) // every * every
+            lo = _after(times, at, window_end - width, skipped - 1)
+            hi = _after(times, lo, window_end, taken - 1)
+        for each in range(hi - lo if kept < lo else 0):
+            times[np.uint64(kept + each)] = times[np.uint64(lo + each)]
+            bits[np.uint64(kept + each)] = bits[np.uint64(lo + each)]
+        at, kept, skipped, taken = hi, kept + hi - lo, lo - at, hi - lo
+    return kept
+
+
+@kernel(*["uint8[]"] * 4, "boolean[]", *["int64"] * 4, "int32[]!", "int64[]!", "int64[]!")
 def decode_group(
     heads: Array,
     time_stream: Array,
@@ -186,7 +216,6 @@ def decode_group(
     width: int,
     ids: Array,
     times: Array,
-    values: Array,
     bits: Array,
 ) -> int:
     """Decode the samples of the ``wanted`` IDs that are in the `TimeSpan`, and return their number.
@@ -203,10 +232,14 @@ def decode_group(
         time_step, time_divisor, interval, time_size, head = _read_column(heads, head)
         first, divisor, typical, value_size, head = _read_column(heads, head)
         series, first_time = series + id_step, first_time + time_step
-        if series < len(wanted) and wanted[series]:
-            own_times, own_values, own_bits = times[used : used + count], values[used:], bits[used : used + count]
-            _get_column(first_time, time_divisor, interval, time_size, time_stream, time_at, own_times)
-            _get_column(first, divisor, typical, value_size, value_stream, value_at, own_bits)
+        if series < len(wanted) and wanted[series] and first_time <= end:
+            own_times, short = times[used : used + count], time_size == count - 1
+            _get_column(first_time, time_divisor, interval, time_size, short, time_stream, time_at, own_times)
+            short, count = value_size == count - 1, _after(own_times, 0, end, count)
+            own_times, own_bits = own_times[:count], bits[used : used + count]
+            _get_column(first, divisor, typical, value_size, short, value_stream, value_at, own_bits)
+            if not correction_size:  # Corrections refer to the original positions.
+                count = _keep_in_span(own_times, own_bits, start, end, every, width)
             power = _POWERS[exponent]
             for each in range(0 if exponent == _BITS else count):
                 own_bits[each] = np.float64(own_bits[each] / power).view(np.int64)
@@ -214,16 +247,10 @@ def decode_group(
             while at < correction_at + correction_size:
                 place, at = _get(corrections, at)
                 error, at = _get(corrections, at)
-                own_bits[place] += error
-            if every or own_times[0] < start or own_times[count - 1] > end:
-                kept, window_end = 0, np.int64(-1)
-                for each in range(count):
-                    time = own_times[each]
-                    if time > window_end:
-                        window_end = end - (end - time) // every * every if every else np.int64(end)
-                    if start <= time <= end and (not every or window_end - time < width):
-                        own_times[kept], own_values[kept], kept = time, own_values[each], kept + 1
-                count = kept
+                if place < count:
+                    own_bits[place] += error
+            if correction_size:
+                count = _keep_in_span(own_times, own_bits, start, end, every, width)
             for each in range(count):
                 ids[np.uint64(used + each)] = series
             used += count
