@@ -13,14 +13,14 @@ from plasmacloud.base.errors import StorageError
 from plasmacloud.flaredb.groups.group_log import first_state
 from plasmacloud.flaredb.groups.group_member import ELECTION_TICKS
 from plasmacloud.flaredb.labels import LabelMatcher, make_key
-from plasmacloud.flaredb.node import region_store, store_directory
+from plasmacloud.flaredb.node import region_store, replica_maintenance, store_directory
 from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.region_store import RegionStore
 from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
 from plasmacloud.flaredb.node.store_identity import claim_directory
 from plasmacloud.flaredb.storage.checkpoints import CheckpointWriter
-from plasmacloud.flaredb.storage.commands import AppendSamples, RegisterSeries, Selection, encode
+from plasmacloud.flaredb.storage.commands import AppendSamples, ExpireSamples, RegisterSeries, Selection, encode
 from plasmacloud.flaredb.storage.samples import make_batch, pack_run
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -95,6 +95,26 @@ def test_samples_survive_on_a_new_store_before_and_after_they_are_sealed(crashes
     with crashes.recording([]):
         asyncio.run(record())
     crashes.verify(lambda: recovered_times(path))
+
+
+def test_compactions_are_planned_only_after_a_change(tmp_path, monkeypatch):
+    async def main():
+        with running(tmp_path) as (store, maintenance):
+            await maintenance._create(MEMBER, SimpleNamespace(founders=(MEMBER,)))
+            await elect(store)
+            await append(store, 1)
+            await maintenance.seal()
+            idle = ReplicaMaintenance(None, store, seal_every_s=3600)
+            await idle.seal()
+            with monkeypatch.context() as patch:
+                patch.setattr(replica_maintenance, "due_blocks", None)
+                await idle.seal()
+            assert store.replicas[MEMBER].saved.blocks
+            await store.propose(MEMBER, encode(ExpireSamples(5)))
+            await idle.seal()
+            assert not store.replicas[MEMBER].saved.blocks
+
+    asyncio.run(main())
 
 
 def test_a_replica_that_a_restarted_store_has_hosted_is_never_created_again(crashes):

@@ -35,11 +35,13 @@ def empty_region():
     return RegionData(SeriesTable([], np.empty(0, np.int64)))
 
 
-def write(region, samples, index=1, last_wins=False):
+def write(region, samples, index=1, last_wins=False, epoch=0):
     keys, run = make_batch(samples)
     if keys:
         ids = np.frombuffer(region.apply(index, encode(RegisterSeries(keys, 0, (0, 1 << 16), 10**6))), np.int32)
-        region.apply(index, encode(AppendSamples(pack_run(run._replace(ids=ids)), run.histograms, last_wins)))
+        region.apply(
+            index, encode(AppendSamples(pack_run(run._replace(ids=ids)), run.histograms, last_wins, epoch=epoch))
+        )
 
 
 def ms(text):

@@ -4,10 +4,12 @@ import asyncio
 from unittest import mock
 
 import pytest
+from memory_flaredb import MemoryStore
 
 from plasmacloud.flaredb.errors import BadData, MetricsError
 from plasmacloud.flaredb.labels import make_key, read_key
 from plasmacloud.flaredb.rules.alerts import RuleAlerts
+from plasmacloud.flaredb.rules.group_task import GroupTask
 from plasmacloud.flaredb.rules.rule_file import read_rules
 from plasmacloud.flaredb.rules.runner import RuleRunner
 from plasmacloud.flaredb.rules.template_functions import Sample
@@ -146,3 +148,17 @@ def test_a_restored_cluster_delivers_no_alert_until_it_is_resumed(monkeypatch):
     queue = mock.Mock(run=mock.AsyncMock(side_effect=lambda: delivered.append(len(answers))))
     asyncio.run(RuleRunner(None, None, None, "", [])._deliver(queue))
     assert delivered == [0]
+
+
+def test_samples_from_other_senders_do_not_silence_the_platforms_alerts():
+    async def main():
+        store = await MemoryStore().create("default", "plasma.health")
+        for tenant, value in (("default", 1), ("plasma.health", 0)):
+            await store.write(tenant, [(make_key({"__name__": "safe"}), 1000, value)])
+        rules = "groups: [{name: plasma, rules: [{alert: Unsafe, expr: max(safe) == 0}]}]"
+        runner = RuleRunner(store, store.router, store.writer, rules, [])
+        task = GroupTask(await runner._services("default"), runner._own[0], set())
+        await task._evaluate(task.rules[0], 2000)
+        assert (await store.query("default", "count(ALERTS)", 2000))[0] == {b"": 1}
+
+    asyncio.run(main())

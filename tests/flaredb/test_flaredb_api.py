@@ -363,6 +363,48 @@ def test_rules_record_and_alert(flare, tmp_path):
     wait_until(lambda: flare.get("query", query='up{job="plasma"} == 1')["result"], "the platform is scraped")
 
 
+def test_the_metrics_of_another_platform_do_not_mix_with_our_own(flare):
+    now_ms, site = int(time.time() * 1000), new_tenant(flare)
+    healthy = {"__name__": "plasma_flaredb_safe", "job": "plasma", "instance": "far"}
+    alert = {"__name__": "ALERTS", "alertname": "PlasmaHostLost", "instance": "far"}
+    flare.write([(each, now_ms, 1) for each in (healthy, alert, alert | {"alertname": "PlasmaCutterHot"})], tenant=site)
+    flare.run("flaredb", "tenant", "forward", site, f"{flare.url()}/api/v1/write", "--as", "default")
+    wait_until(lambda: flare.samples('{instance="far"}'), "the samples are forwarded")
+    assert flare.samples('{instance="far"}', "alertname") == {("PlasmaCutterHot", now_ms): 1}
+    flare.run("flaredb", "tenant", "delete", site, "--yes")
+
+    assert flare.write([(healthy, now_ms, 1)], tenant="plasma.health")[0] == 400
+    wait_until(lambda: flare.samples("plasma_flaredb_safe", tenant="plasma.health"), "the platform is scraped")
+
+
+def test_a_shorter_retention_says_what_it_deletes_and_a_longer_one_admits_it_again(flare):
+    tenant, now_ms = new_tenant(flare), int(time.time() * 1000)
+    history = [({"__name__": "orders"}, now_ms - days * 86_400_000, days) for days in (20, 10, 0)]
+    flare.write(history, tenant=tenant)
+    retention = "flaredb", "tenant", "set", tenant, "--retention"
+    assert "delete no samples" in flare.run(*retention, "30d", "--dry-run").output
+    assert "delete 2 samples of 1 series" in flare.run(*retention, "3d", "--dry-run").output
+    for count in (2, 1):
+        assert f"deletes {count} samples" in flare.run(*retention, "3d").output
+        wait_until(lambda: len(flare.samples("orders", tenant=tenant)) == 1, "the samples have expired")
+        flare.run(*retention, "30d")
+        wait_until(lambda: flare.write(history[:1], tenant=tenant)[0] == 204, "the old sample is admitted")
+        assert sorted(flare.samples("orders", tenant=tenant).values()) == [0, 20]
+
+
+def test_a_selector_with_a_thousand_pods_works_with_get(flare):
+    pods = [f"checkout-service-7d9f8b6c5d-{n:012}" for n in range(1000)]
+    flare.write([({"__name__": "ready", "pod": pods[-1]}, 1, 1)])
+    status, body, _ = http(f"{flare.url()}/api/v1/label/pod/values?match[]=%7Bpod=~%22{'%7C'.join(pods)}%22%7D")
+    assert (status, json.loads(body)["data"]) == (200, pods[-1:])
+
+
+def test_a_line_with_an_oversized_tag_is_refused_before_its_fields_are_expanded(flare):
+    line = f"wide,tag={'x' * 70_000} {','.join(f'f{n}=1' for n in range(6000))}\nnarrow f=1"
+    status, body, _ = http(f"{flare.url()}/write", line.encode())
+    assert (status, b"8192 bytes" in body, len(flare.samples("narrow_f"))) == (400, True, 1)
+
+
 def test_requests_need_a_valid_token(flare, tmp_path):
     (tmp_path / "token").write_text(token := secrets.token_hex(16))
     flare.run("flaredb", "drain", "n1", code=6)

@@ -1,19 +1,28 @@
 """Queries in slices, on rollups and on HA pairs give the answers of plain queries on the raw samples."""
 
+import asyncio
+import threading
+
 import numpy as np
 import pytest
+from memory_flaredb import MemoryStore
 from msgspec.structs import replace
 from promql_script import empty_region, write
 
+from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.formats.histograms import encode_histogram
+from plasmacloud.flaredb.groups.group_log import GroupState
 from plasmacloud.flaredb.histogram import Histogram
 from plasmacloud.flaredb.labels import checked_key, make_key
+from plasmacloud.flaredb.node.querier import Querier
+from plasmacloud.flaredb.node.query_memory import SMALL_SAMPLES, QueryMemory
 from plasmacloud.flaredb.promql import engine, reader
 from plasmacloud.flaredb.promql.reader import SampleSource
 from plasmacloud.flaredb.promql.rollups import RollupTier, summarize
+from plasmacloud.flaredb.storage import blocks, checkpoints
 from plasmacloud.flaredb.storage.commands import AppendSamples, RegisterSeries, Selection, encode
 from plasmacloud.flaredb.storage.samples import FOREVER, STALE, pack_run
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 HOUR = 3_600_000
 TIMES = np.arange(7_000, 12 * HOUR, 15_000)
@@ -155,3 +164,52 @@ def test_an_ha_pair_counts_once_and_fills_its_gaps():
     assert evaluate(source, "count(up)", steps) == about({b"": [1 if at < second[199] else np.nan for at in steps]})
     assert evaluate(source, "count(c)", [600_000]) == {b"": [2]}
     assert evaluate(source, "count(count by (__replica__) (up))", [600_000]) == {b"": [2]}
+
+
+def test_short_lived_series_count_only_with_their_samples():
+    pods = {key("pod", n=str(n)): (300_000 * n + 60_000 * np.arange(1, 4), [1.0, 3.0, 2.0]) for n in range(2016)}
+    source, week = SampleSource(region_of(pods).view().select), 168 * HOUR
+    assert evaluate(source, "sum(max_over_time(max by (n) (pod)[7d:1m]))", [week]) == {b"": [3 * 2016]}
+    panel = engine.Evaluation(source, np.arange(0, week, 60_000), timeout_s=DEADLINE_S, lookback_ms=1).run_range("pod")
+    assert {name: (times.tolist(), values.tolist()) for name, times, values in panel.each()} == {
+        name: (times.tolist(), values) for name, (times, values) in pods.items()
+    }
+
+
+def test_a_read_that_is_too_large_is_refused_before_any_block_is_decoded(tmp_path, monkeypatch):
+    writer = checkpoints.CheckpointWriter(region_of({key("g"): (TIMES, TIMES / 7)}), GroupState(sequence=0), None)
+    view = checkpoints.load(tmp_path, writer.write(tmp_path)).view()
+    assert len(view.select(Selection([[]], 0, FOREVER, len(TIMES))).times) == len(TIMES)
+    monkeypatch.setattr(blocks.PackedBlock, "read", None)
+    with pytest.raises(TooManySamples):
+        view.select(Selection([[]], 0, FOREVER, len(TIMES) - 1))
+
+
+@pytest.mark.parametrize(("samples", "at_once"), [(SMALL_SAMPLES, 3), (SMALL_SAMPLES + 1, 1)])
+def test_the_queries_of_all_queriers_share_one_memory_budget(samples, at_once):
+    holding, waiting, finish = [], set(), threading.Event()
+
+    class Share(threading.Semaphore):
+        def acquire(self, timeout):
+            if super().acquire(blocking=False):
+                return True
+            waiting.add(threading.get_ident())
+            return super().acquire(timeout=timeout)
+
+    def work(source):
+        source.reserve(samples)
+        holding.append(source)
+        return finish.wait(DEADLINE_S)
+
+    async def main():
+        router = (await MemoryStore().create("t")).router
+        router.query_memory = memory = QueryMemory(2 * SMALL_SAMPLES)
+        memory.large = Share(1)
+        queries = asyncio.gather(*(Querier(router).run("t", work) for _ in range(6)))
+        await wait_until_async(lambda: len(holding) + len(waiting) == 6)
+        admitted = len(holding)
+        finish.set()
+        assert (admitted, await queries) == (at_once, [True] * 6)
+        assert [memory.take(2 * SMALL_SAMPLES), memory.take(1)] == [True, False]
+
+    asyncio.run(main())

@@ -96,18 +96,20 @@ def test_a_region_matches_a_dictionary_model(seed, tmp_path, monkeypatch):
     for index in range(1, 200):
         monkeypatch.setattr(blocks, "write_block", write_parquet_block if index <= upgraded_at else write_block)
         (start, end), choice = sorted(rng.randrange(-20, 80) for _ in range(2)), rng.random()
+        epoch = int(index > 100)  # From then on, an expiry is an ordinary deletion.
+        model, floor = {each: rank for each, rank in model.items() if each[1] >= floor}, 0 if epoch else floor
         if choice < 0.5:
             ranks = [rank for rank, each in enumerate(RISING) if index > upgraded_at or isinstance(each, float)]
             first = rng.randrange(50)
             new = [(rng.choice(KEYS), first + rng.randrange(10), rng.choice(ranks)) for _ in range(rng.choice((2, 20)))]
-            write(region, [(key, at, RISING[rank]) for key, at, rank in new], index, index > last_wins_at)
+            write(region, [(key, at, RISING[rank]) for key, at, rank in new], index, index > last_wins_at, epoch)
             for key, at, rank in new:
                 model[key, at] = rank if index > last_wins_at else max(rank, model.get((key, at), 0))
         elif choice < 0.53:
             region.apply(index, encode(DeleteSamples(meant := rng.sample(KEYS, 2), start, end)))
             model = {(key, at): rank for (key, at), rank in model.items() if not (key in meant and start <= at <= end)}
         elif choice < 0.55:
-            region.apply(index, encode(ExpireSamples(floor := floor + 3)))
+            region.apply(index, encode(ExpireSamples(floor := floor + 3 + 20 * epoch)))
         elif sealing is not None:
             sealing.finish(sealing.write(tmp_path))
             checkpoints.remove_unreferenced(tmp_path)

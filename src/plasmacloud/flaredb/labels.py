@@ -40,14 +40,19 @@ def read_key(key: bytes) -> dict[str, str]:
     return dict(zip(texts, texts, strict=True))
 
 
-def checked_key(sent: bytes, *, rollup: bool = False) -> bytes:
-    """Validate labels received in any order and return their canonical key, or raise `BadData`.
+def check_key_size(sent: bytes, *, rollup: bool = False) -> None:
+    """Raise `BadData` if a key has too many labels or bytes.
 
     The key of a ``rollup`` may exceed the limits by what it adds to the key of its series.
     """
     if len(sent) > MAX_KEY_BYTES + rollup * _ROLLUP_BYTES or sent.count(b"\xfd") > MAX_LABELS + rollup:
         name = label_value(sent, NAME)[:100].decode(errors="replace")
         raise BadData(f"a series of {name} has more than {MAX_LABELS} labels, or more than {MAX_KEY_BYTES} bytes")
+
+
+def checked_key(sent: bytes, *, rollup: bool = False) -> bytes:
+    """Validate labels received in any order and return their canonical key, or raise `BadData`."""
+    check_key_size(sent, rollup=rollup)
     try:
         labels = read_key(sent)
     except ValueError:

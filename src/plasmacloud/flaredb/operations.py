@@ -50,16 +50,22 @@ async def create_tenant(client: Client, tenant: Tenant) -> bool:
     return (await client.txn(Txn().when(missing(key)).then(put(key, msgspec.json.encode(tenant))))).succeeded
 
 
+async def plan_update(client: Client, name: str, update: Callable[[Tenant], Tenant]) -> tuple[RegionMap, Tenant]:
+    """Validate an update without making it. Return the current records and the updated tenant."""
+    now = await read_map(client)
+    if name not in now.tenants:
+        raise NoSuchTenant(name)
+    after = update(now.tenants[name])
+    _check_rollups(now.tenants | {name: after})
+    _check_settings(now.tenants[name], after)
+    await _check_intervals(client, now.tenants[name], after)
+    return now, after
+
+
 async def update_tenant(client: Client, name: str, update: Callable[[Tenant], Tenant]) -> None:
     """Update a tenant with compare-and-swap. ``update`` is called again after each conflict."""
     for _ in range(20):
-        now = await read_map(client)
-        if name not in now.tenants:
-            raise NoSuchTenant(name)
-        after = update(now.tenants[name])
-        _check_rollups(now.tenants | {name: after})
-        _check_settings(now.tenants[name], after)
-        await _check_intervals(client, now.tenants[name], after)
+        now, after = await plan_update(client, name, update)
         rewinds = [put(*each) for each in await _rewound_cursors(client, now.tenants[name], after)]
         if (await client.txn(write_tenant(now, now.tenants[name], after).then(*rewinds))).succeeded:
             return

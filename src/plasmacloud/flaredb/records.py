@@ -57,6 +57,8 @@ RULE_STATES: Final = PRIVATE + "rule-states/"
 DEFAULT_TENANT: Final = "default"
 USAGE_TENANT: Final = "plasma.usage"
 """The tenant with the usage of VMs, hosts and pools; see `jobs.usage_history`."""
+HEALTH_TENANT: Final = "plasma.health"
+"""The tenant that the platform's alerts read; see `own_metrics`."""
 ACTIVE_MS: Final = 3_600_000
 """How long a series counts towards the limit of its tenant after its last sample."""
 STORE_BITS: Final = 26

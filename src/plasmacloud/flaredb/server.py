@@ -50,9 +50,11 @@ from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.node.store_directory import StoreDirectory
 from plasmacloud.flaredb.node.store_identity import claim_directory, remember
 from plasmacloud.flaredb.operations import create_tenant
+from plasmacloud.flaredb.own_metrics import health_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import MetricsStore, RegionMap, Tenant
 from plasmacloud.flaredb.rules.reports import RuleQuery
+from plasmacloud.flaredb.rules.rule_file import read_rules
 from plasmacloud.flaredb.rules.runner import RuleRunner
 from plasmacloud.flaredb.sites.write_gate import WriteGate
 from plasmacloud.flaredb.storage.native import load_kernels
@@ -97,7 +99,7 @@ async def serve(client: Client, config: FlareConfig) -> None:
         for address in (config.access.listen, config.peer.listen):
             bind(address).close()
         await wait_for_store(lambda: check_release(client))
-        secret = await wait_for_store(lambda: _found(client, config.copies))
+        secret = await wait_for_store(lambda: _found(client, config))
         mirror = await wait_for_store(lambda: stack.enter_async_context(client.mirror([records.PREFIX])))
         now, path = RegionMap(mirror.view), config.data_dir.absolute()
         others = [each for each in now.stores.values() if each.peer != str(config.peer.listen)]
@@ -127,11 +129,13 @@ def _refuse_twins(twins: list[MetricsStore]) -> None:
         raise ConfigError(f"store {other.name} at {other.peer} has the same name or a copy of this directory")
 
 
-async def _found(client: Client, copies: int) -> bytes:
+async def _found(client: Client, config: FlareConfig) -> bytes:
     """Create the stores' shared secret and the default tenant if they are missing, and return the secret."""
     await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
     await client.txn(Txn().when(missing(records.UPGRADED)).then(put(records.UPGRADED, str(records.FORMAT))))
-    await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=copies, last_wins=True))
+    is_new = await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=config.copies, last_wins=True))
+    if is_new and config.monitoring is not None:
+        await create_tenant(client, health_tenant(config.copies))
     return (await client.get(records.SECRET)).kvs[0].value
 
 
@@ -139,6 +143,9 @@ class _RunningStore:
     def __init__(self, client: Client, config: FlareConfig, store: RegionStore) -> None:
         router = RegionRouter(client, store)
         self.backend = MetricsBackend(client, router, SampleWriter(client, router), Querier(router), WriteGate(router))
+        if config.monitoring is not None:
+            names = (rule.name.encode() for group in read_rules(config.monitoring.rules) for rule in group.rules)
+            self.backend = self.backend._replace(own_alerts=frozenset(names))
         self._config = config
         self._store = store
         self._links = store.links
@@ -204,7 +211,7 @@ class _RunningStore:
         )
         dropped = CounterMetricFamily(
             "plasma_flaredb_points_dropped",
-            "Text fields, and invalid or unsupported lines and points, that did not become samples.",
+            "Text fields, invalid or unsupported points, and another site's own metrics, that were not stored.",
             labels=["reason"],
         )
         for reason, count in writer.dropped.items():
@@ -257,6 +264,15 @@ class _RunningStore:
             )
         )
 
+    async def _own_tenants(self) -> list[str]:
+        """Return the tenants that can take the platform's metrics. An upgraded cluster gets the missing one here."""
+        now = self._links.map
+        if records.HEALTH_TENANT not in now.tenants and (default := now.tenants.get(records.DEFAULT_TENANT)):
+            usable = sum(not (each.full or each.name in now.drained) for each in now.stores.values())
+            if default.epoch and usable >= default.copies:  # A tenant that waits for stores makes FlareDB unready.
+                await create_tenant(self.backend.client, health_tenant(default.copies))
+        return [*filter(self.backend.router.has_regions, (records.HEALTH_TENANT, records.DEFAULT_TENANT))]
+
     async def _lead(self, leadership: Leadership) -> None:
         (client, router, writer, *_), config = self.backend, self._config
         own, feed = config.monitoring, SeriesFeed(writer)
@@ -267,7 +283,7 @@ class _RunningStore:
                 targets = await own.discover(client) or {
                     each.name: each.url for each in self._links.map.stores.values()
                 }
-                await scrape(feed, targets, None if own.tls is None else own.tls.context)
+                await scrape(feed, targets, None if own.tls is None else own.tls.context, await self._own_tenants())
 
         async def scrape_usage() -> None:
             if own is not None and own.usage is not None and judge_metrics(self._links.map).serving:

@@ -1,5 +1,6 @@
 """`plasma flaredb tenant`: manage tenants and their retention, limits, rollups, rules and forwarding."""
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
+from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -98,6 +100,9 @@ def create(settings: Settings, name: str, duplicates: str) -> None:
     metavar="NAME",
     help="Merge series that differ only in this label, as from an HA pair of Prometheus; or 'none'.",
 )
+@click.option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
+@click.option("--token-file", type=_FILE, help="File with the bearer token for counting those samples.")
 @cluster_command
 def set_tenant(
     settings: Settings,
@@ -106,12 +111,17 @@ def set_tenant(
     rollups: tuple[str, ...],
     duplicates: str | None,
     replica_labels: tuple[str, ...],
+    *,
+    dry_run: bool,
+    yes: bool,
+    token_file: Path | None,
     **given: Any,
 ) -> None:
     """Change a tenant's settings without downtime."""
     from msgspec.structs import replace
 
-    from plasmacloud.flaredb.operations import update_tenant
+    from plasmacloud.cli.flaredb.retention import describe_deletion
+    from plasmacloud.flaredb.operations import plan_update, update_tenant
     from plasmacloud.flaredb.records import Rollup
 
     changes = {field: value for field, value in given.items() if value is not None}
@@ -128,6 +138,19 @@ def set_tenant(
         changes["replica_labels"] = tuple(each for each in replica_labels if each != "none")
     if not changes:
         raise click.UsageError("specify at least one setting to change")
+
+    async def preview(client: "Client") -> str:
+        now, after = await plan_update(client, name, lambda old: replace(old, **changes))
+        return await describe_deletion(client, now.tenants[name], after, settings.tls, token_file)
+
+    deleted = settings.run(preview)
+    if dry_run:
+        click.echo(f"would update tenant {name} and delete {deleted or 'no samples'}")
+        return
+    if deleted:
+        click.echo(f"this retention deletes {deleted}", err=True)
+        if not yes and sys.stdin.isatty():
+            confirm("Continue?")
     settings.run(lambda client: update_tenant(client, name, lambda old: replace(old, **changes)))
     click.echo(f"updated tenant {name}")
 

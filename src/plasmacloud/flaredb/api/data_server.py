@@ -32,7 +32,7 @@ async def serve_data(
         access_log=None,
         auto_decompress=False,
         keepalive_timeout=_IDLE_S,
-        max_line_size=32 << 10,
+        max_line_size=1 << 20,  # Grafana asks for label values only by GET, so a URL may be as long as a form.
         read_bufsize=1 << 19,
     )
     runner = web.ServerRunner(server, shutdown_timeout=_DRAIN_S)

@@ -55,6 +55,7 @@ _ROUTES: Final[dict[str, tuple[str, Handler]]] = {
     # Grafana chooses its requests by this version, so report the supported Prometheus API version.
     "/api/v1/status/buildinfo": (_READ, _always({"version": "3.0.0", "application": f"FlareDB {__version__}"})),
     "/api/v1/sql": ("metrics.sql", tabular.sql),
+    "/api/v1/count": (_READ, queries.count),
     "/api/v1/export": (_READ, tabular.export),
     "/api/v1/site": (_READ, sites.site),
     "/api/v1/site/samples": (_READ, sites.samples),

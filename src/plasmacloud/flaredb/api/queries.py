@@ -18,18 +18,18 @@ from plasmacloud.flaredb.histogram import Histogram
 from plasmacloud.flaredb.labels import label_value, read_key, unescaped
 from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.querier import QUERY_S
-from plasmacloud.flaredb.node.router import DEADLINE_S
+from plasmacloud.flaredb.node.router import DEADLINE_S, PAGE_SAMPLES, halves
 from plasmacloud.flaredb.promql import printer
 from plasmacloud.flaredb.promql.context import Context
-from plasmacloud.flaredb.promql.engine import MAX_POINTS, Evaluation, QueryResult
+from plasmacloud.flaredb.promql.engine import MAX_POINTS, Evaluation
 from plasmacloud.flaredb.promql.reader import MAX_KEYS, SampleSource
 from plasmacloud.flaredb.promql.replicas import logical_keys
 from plasmacloud.flaredb.promql.syntax import checked, parse
-from plasmacloud.flaredb.promql.vectors import Vector, format_value, single
+from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, format_value
 from plasmacloud.flaredb.rules import reports
 from plasmacloud.flaredb.storage.commands import Selection, encode
 from plasmacloud.flaredb.storage.native import Array
-from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
+from plasmacloud.flaredb.storage.samples import SeriesSet
 
 T = TypeVar("T")
 _MAX_STEPS: Final = 11_000
@@ -39,7 +39,7 @@ async def query(request: MetricsRequest) -> web.Response:
     at_ms = request.time_ms("time", request.now_ms)
 
     def work(source: SampleSource) -> dict[str, Any]:
-        found, context = _evaluate(request, source, np.array([at_ms]), 0)
+        found, context = _evaluate(request, source, np.array([at_ms]), 0, Evaluation.run)
         if isinstance(found, SeriesSet):
             stored = found.histograms
             return _matrix(request, found, (lambda each: decode_histogram(stored[each])) if stored else None)
@@ -60,12 +60,7 @@ async def query_range(request: MetricsRequest) -> web.Response:
     steps = np.arange(start, end + 1, step)
 
     def work(source: SampleSource) -> dict[str, Any]:
-        found, context = _evaluate(request, source, steps, step)
-        if isinstance(found, SeriesSet | str):
-            raise BadData("a range query must evaluate to a scalar or an instant vector")
-        keys, values, present, _ = found if isinstance(found, Vector) else single(found)
-        times = np.broadcast_to(steps, values.shape)[present]
-        series = SeriesSet(keys, offsets_of(present.sum(axis=1)), times, values[present])
+        series, context = _evaluate(request, source, steps, step, Evaluation.run_range)
         return _matrix(request, series, context.histograms.__getitem__ if context.histograms else None)
 
     return request.success(await request.backend.querier.run(request.tenant, work))
@@ -89,6 +84,31 @@ async def label_values(request: MetricsRequest) -> web.Response:
     return await _of_keys(
         request, lambda keys: _limited(request, sorted({label_value(key, name).decode() for key in keys} - {""})), name
     )
+
+
+async def count(request: MetricsRequest) -> web.Response:
+    """Count the selected raw samples from the oldest on. The count is not ``complete`` if it stops at the limit."""
+    pending = [request.selection(PAGE_SAMPLES)]
+
+    def work(source: SampleSource) -> dict[str, object]:
+        samples, keys, starts = 0, set[bytes](), list[int]()
+        while pending and samples < MAX_SAMPLES:
+            try:
+                page = source.select(part := pending.pop())
+            except TooManySamples:
+                pending.extend(reversed(halves(part)))
+                continue
+            samples += len(page.times)
+            keys.update(page.keys)
+            starts += [int(page.times.min())] if page.keys else []
+        return {
+            "samples": samples,
+            "series": len(keys),
+            "oldest_ms": min(starts, default=None),
+            "complete": not pending,
+        }
+
+    return request.success(await request.backend.querier.run(request.tenant, work))
 
 
 async def remote_read(request: MetricsRequest) -> web.Response:
@@ -142,12 +162,14 @@ async def _of_keys(request: MetricsRequest, make: Callable[[list[bytes]], object
     return request.success(await request.backend.querier.run(request.tenant, work))
 
 
-def _evaluate(request: MetricsRequest, source: SampleSource, steps: Array, step_ms: int) -> tuple[QueryResult, Context]:
+def _evaluate(
+    request: MetricsRequest, source: SampleSource, steps: Array, step_ms: int, run: Callable[[Evaluation, str], T]
+) -> tuple[T, Context]:
     timeout_s = min(QUERY_S, request.duration_ms("timeout", str(QUERY_S)) / 1000)
     lookback_ms = request.duration_ms("lookback_delta", "300")
     evaluation = Evaluation(source, steps, timeout_s=timeout_s, lookback_ms=lookback_ms, step_ms=step_ms)
     evaluation.context.is_abandoned = lambda: request.http.transport is None
-    found = evaluation.run(request.text("query"))
+    found = run(evaluation, request.text("query"))
     request.warnings += evaluation.context.warnings
     request.infos += evaluation.context.infos
     return found, evaluation.context

@@ -38,6 +38,8 @@ class MetricsBackend(NamedTuple):
     writer: SampleWriter
     querier: Querier
     gate: WriteGate
+    own_alerts: frozenset[bytes] | None = None
+    """The names of the platform's alerts, or None if this cluster does not monitor itself."""
 
 
 class MetricsRequest:

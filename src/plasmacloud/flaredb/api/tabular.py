@@ -13,6 +13,7 @@ from plasmacloud.flaredb.api.request import MetricsRequest
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES
+from plasmacloud.flaredb.promql.reader import SampleSource
 from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES
 from plasmacloud.flaredb.storage.samples import SeriesSet, is_reference
 
@@ -29,11 +30,12 @@ _SANDBOX: Final = {
 async def sql(request: MetricsRequest) -> web.Response:
     """Run one SELECT on the table ``samples``, which holds the floats chosen by ``match[]``, ``start`` and ``end``."""
     text, selection = request.text("query"), request.selection(MAX_SAMPLES)
-    return request.success(
-        await request.backend.querier.run(
-            request.tenant, lambda source: _ask(text, source.select(selection)), slow=True
-        )
-    )
+
+    def work(source: SampleSource) -> msgspec.Raw:
+        source.reserve(MAX_SAMPLES)  # A join can need much more memory than its input.
+        return _ask(text, source.select(selection))
+
+    return request.success(await request.backend.querier.run(request.tenant, work, slow=True))
 
 
 def _ask(text: str, found: SeriesSet) -> msgspec.Raw:

@@ -14,6 +14,8 @@ from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.formats.remote_write import read_remote_write, with_histograms
 from plasmacloud.flaredb.node.deletion import delete_samples
 from plasmacloud.flaredb.node.sample_writer import WriteOutcome
+from plasmacloud.flaredb.own_metrics import without_platform
+from plasmacloud.flaredb.records import DEFAULT_TENANT, HEALTH_TENANT
 from plasmacloud.flaredb.rollup_state import Deletion
 from plasmacloud.flaredb.sites.roles import TERM_HEADER
 from plasmacloud.flaredb.storage.samples import PackedBatch, SampleBatch, make_batch
@@ -88,8 +90,16 @@ async def delete_series(request: MetricsRequest) -> web.Response:
 
 
 async def _write(request: MetricsRequest, batch: SampleBatch | PackedBatch) -> WriteOutcome:
-    async with request.backend.gate.admit(request.tenant, request.http.headers.get(TERM_HEADER)):
-        return await request.backend.writer.write(request.tenant, batch)
+    backend, term, sent = request.backend, request.http.headers.get(TERM_HEADER), len(batch.run.ids)
+    if request.tenant == HEALTH_TENANT:
+        raise BadData(f"only the cluster itself writes to tenant {HEALTH_TENANT}")
+    if term is not None and request.tenant == DEFAULT_TENANT and backend.own_alerts is not None:
+        batch = await asyncio.to_thread(without_platform, batch, backend.own_alerts)
+    async with backend.gate.admit(request.tenant, term):
+        outcome = await backend.writer.write(request.tenant, batch)
+    left_out = sent - len(batch.run.ids)  # They count as written, because the sender would report them as lost.
+    backend.writer.dropped.update(other_site=left_out)
+    return outcome._replace(written=outcome.written + left_out)
 
 
 def _report_losses(request: MetricsRequest, merged: int, *, invalid: int, text: int = 0) -> dict[str, str]:

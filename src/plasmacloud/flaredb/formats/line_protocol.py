@@ -9,7 +9,7 @@ from typing import Final
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.rejections import Rejections
-from plasmacloud.flaredb.labels import NAME, make_key
+from plasmacloud.flaredb.labels import NAME, check_key_size, make_key
 
 NANOSECONDS: Final = {
     "ns": 1,
@@ -61,8 +61,11 @@ def read_lines(
 
 def _samples(
     line: re.Match[str], precision: str, now_ms: int, rejections: Rejections
-) -> list[tuple[bytes, int, float]]:
+) -> Iterator[tuple[bytes, int, float]]:
+    """Validate a whole line, and then build its keys one at a time, because each of them repeats the tags."""
     tags, samples = make_key({_plain(name): _plain(value) for name, value in _TAG.findall(line[2])}), []
+    name = make_key({NAME: f"{_plain(line[1])}_"})
+    check_key_size(name + tags, rollup=True)  # The writer applies the exact limit.
     at_ms = int(line[4]) * NANOSECONDS[precision] // 10**6 if line[4] else now_ms
     if not _YEAR_1973_MS < at_ms < 2 * now_ms:
         for unit in ("s", "ms", "us", "ns"):
@@ -73,11 +76,11 @@ def _samples(
     for field, value in fields:
         number = float(value.rstrip("iu")) if _NUMBER.fullmatch(value) else _BOOLEANS.get(value.lower())
         if number is not None:
-            samples.append((make_key({NAME: _plain(f"{line[1]}_{field}")}) + tags, at_ms, number))
+            samples.append((_plain(field).encode(), number))
         elif not value.startswith('"'):
             raise BadData(f"{value[:40]!r} is neither a number nor a quoted string")
     rejections.text_fields += len(fields) - len(samples)
-    return samples
+    return ((name + field + tags, at_ms, number) for field, number in samples)
 
 
 def _plain(text: str) -> str:

@@ -13,7 +13,7 @@ from opentelemetry.proto.metrics.v1 import metrics_pb2
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.formats.histograms import accept_histogram, encode_histogram
 from plasmacloud.flaredb.histogram import SCHEMAS, Histogram
-from plasmacloud.flaredb.labels import NAME, make_key
+from plasmacloud.flaredb.labels import NAME, check_key_size, make_key
 from plasmacloud.flaredb.storage.samples import STALE
 
 _UNITS: Final = {
@@ -107,9 +107,10 @@ class OtlpExport:
                 point.flags & metrics_pb2.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK,
             )
             try:
+                check_key_size(make_key({**labels, NAME: name}), rollup=True)  # Every bucket would repeat the labels.
                 values = [("", {}, _native(point))] if kind == "exponential_histogram" else [*_values(kind, point)]
             except BadData as error:
-                self.refused, self._why = self.refused + 1, f"{name}: {error}"
+                self.refused, self._why = self.refused + 1, f"{name[:200]}: {error}"
                 continue
             for suffix, more, value in values:
                 yield (

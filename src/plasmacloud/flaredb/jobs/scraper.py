@@ -1,10 +1,10 @@
-"""The scraper that collects ``/metrics`` from the platform's own machines into the default tenant."""
+"""The scraper that collects ``/metrics`` from the platform's own machines; see `own_metrics`."""
 
 import asyncio
 import itertools
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
@@ -14,10 +14,10 @@ from plasmacloud.flaredb.formats.exposition import read_exposition
 from plasmacloud.flaredb.formats.rejections import Rejections
 from plasmacloud.flaredb.labels import NAME, make_key
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
+from plasmacloud.flaredb.own_metrics import JOB
 from plasmacloud.flaredb.records import DEFAULT_TENANT
 from plasmacloud.flaredb.storage.samples import STALE, make_batch
 
-_JOB: Final = "plasma"
 _AT_ONCE: Final = 10_000
 
 
@@ -44,11 +44,13 @@ class SeriesFeed:
         self._last[tenant, source] = keys
 
 
-async def scrape(feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
+async def scrape(
+    feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLContext | None, tenants: Sequence[str] = (DEFAULT_TENANT,)
+) -> None:
     """Scrape all targets once. ``targets`` maps each instance to its URL, which is empty if the instance is down."""
 
     async def one(instance: str, url: str) -> None:
-        labels, at_ms = {"job": _JOB, "instance": instance}, time.time_ns() // 1_000_000
+        labels, at_ms = {"job": JOB, "instance": instance}, time.time_ns() // 1_000_000
         up = make_key(labels | {NAME: "up"})
         try:
             answer = await fetch("GET", parse_url(url).below("/metrics"), timeout_s=10, tls=tls)
@@ -58,6 +60,7 @@ async def scrape(feed: SeriesFeed, targets: Mapping[str, str], tls: ssl.SSLConte
             values = await asyncio.to_thread(lambda: {key: value for key, _, value in samples})
         except PlasmaError:
             values = {}
-        await feed.write(DEFAULT_TENANT, instance, values | {up: float(bool(values))}, at_ms)
+        values[up] = float(bool(values))
+        await asyncio.gather(*(feed.write(tenant, instance, values, at_ms) for tenant in tenants))
 
     await asyncio.gather(*(one(*each) for each in targets.items()))

@@ -7,11 +7,15 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable, TooManySamples
+from plasmacloud.flaredb.node.query_memory import SMALL_SAMPLES
 from plasmacloud.flaredb.node.rollup_coverage import RollupCoverage
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.promql.reader import SampleSource
 from plasmacloud.flaredb.storage.commands import Selection
+from plasmacloud.flaredb.storage.region_data import HISTOGRAM_AS_SAMPLES, SERIES_AS_SAMPLES
 from plasmacloud.flaredb.storage.samples import SeriesSet
 
 T = TypeVar("T")
@@ -23,8 +27,8 @@ _WAITING: Final = 200
 class Querier:
     """A pool that runs ``quick`` and ``slow`` queries at a time, and accepts ``most`` including the queued ones.
 
-    Every query starts as a quick one. Once it has run for half a second or needs several slices, it gives up its place,
-    and waits for one among the slow queries before it reads more samples.
+    Every query starts as a quick one. Once it has run for half a second or needs a large share of `QueryMemory`, it
+    gives up its place, and waits for one among the slow queries before it reads more samples.
     """
 
     def __init__(self, router: RegionRouter, *, quick: int = 3, slow: int = 2, most: float = _WAITING) -> None:
@@ -56,14 +60,15 @@ class Querier:
 
 
 class _Query:
-    """The place of one query in the lanes."""
+    """The place of one query in the lanes, and its memory."""
 
     def __init__(
         self, router: RegionRouter, coverage: RollupCoverage, quick: asyncio.Semaphore, slow: threading.Semaphore
     ) -> None:
         self.loop, self.abandoned = asyncio.get_running_loop(), False
         self._router, self._coverage, self._quick, self._slow = router, coverage, quick, slow
-        self._is_quick, self._is_slow = True, False
+        self._is_quick, self._reserved, self._memory = True, 0, router.query_memory
+        self._held: list[threading.Semaphore] = []
 
     def demote(self) -> None:
         """Give up the place among the quick queries. Call this on the event loop."""
@@ -73,18 +78,60 @@ class _Query:
 
     def run(self, work: Callable[[SampleSource], T], source: SampleSource) -> T:
         try:
-            return work(source)
+            return work(source._replace(reserve=self.reserve))
         finally:
-            if self._is_slow:
-                self._slow.release()
+            self._give_back(self._reserved)
+            for each in self._held:
+                each.release()
+
+    def reserve(self, samples: int) -> None:
+        """Wait until the query may use memory for this many more samples."""
+        if self._memory.large in self._held:
+            return
+        if self._reserved + samples <= SMALL_SAMPLES and self._memory.take(samples):
+            self._reserved += samples
+            return
+        self.loop.call_soon_threadsafe(self.demote)
+        self._acquire(self._slow)
+        self._acquire(self._memory.large)
+        self._give_back(self._reserved)
 
     def select(self, tenant: str, selection: Selection) -> SeriesSet:
-        for _ in range(int(QUERY_S)):
-            if self._is_quick or self._is_slow or self.abandoned:
+        if not self._is_quick:
+            self._acquire(self._slow)
+        for limit in (SMALL_SAMPLES // 20, SMALL_SAMPLES):  # Most reads need little, and should not drain the pool.
+            self.reserve(allowed := min(selection.most, limit, SMALL_SAMPLES - self._reserved))
+            if self._memory.large in self._held:
                 break
-            self._is_slow = self._slow.acquire(timeout=1)
-        else:
-            raise RegionUnavailable("the store is overloaded: the query timed out behind other slow queries")
+            try:
+                samples = self._read(tenant, replace(selection, most=allowed))
+            except TooManySamples:
+                self._give_back(allowed)
+                if allowed == selection.most:
+                    raise
+            else:
+                others = SERIES_AS_SAMPLES * len(samples.keys) + HISTOGRAM_AS_SAMPLES * len(samples.histograms)
+                self._give_back(max(0, allowed - len(samples.times) - others))
+                return samples
+        self.reserve(selection.most)
+        return self._read(tenant, selection)
+
+    def _give_back(self, samples: int) -> None:
+        self._reserved -= samples
+        self._memory.give_back(samples)
+
+    def _acquire(self, places: threading.Semaphore) -> None:
+        for _ in range(int(QUERY_S)):
+            if self.abandoned:
+                raise MetricsError("the query was cancelled")
+            if places in self._held:
+                return
+            if places.acquire(timeout=1):
+                self._held.append(places)
+                return
+        raise RegionUnavailable("the store is overloaded: the query timed out behind other slow queries")
+
+    def _read(self, tenant: str, selection: Selection) -> SeriesSet:
         if self.abandoned:
             raise MetricsError("the query was cancelled")
         future = asyncio.run_coroutine_threadsafe(self._select(tenant, selection), self.loop)
@@ -99,10 +146,6 @@ class _Query:
         raise RegionUnavailable("timed out reading samples from the regions")
 
     async def _select(self, tenant: str, selection: Selection) -> SeriesSet:
-        try:
-            samples = await self._router.select(tenant, selection)
-        except TooManySamples:
-            self.demote()
-            raise
+        samples = await self._router.select(tenant, selection)
         await self._coverage.recheck(tenant, selection.start)
         return samples

@@ -15,6 +15,7 @@ from plasmacloud.client import Client, ClientError
 from plasmacloud.flaredb.errors import NoSuchTenant, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node.peers import SelectedKeys, StoreCall
+from plasmacloud.flaredb.node.query_memory import QueryMemory
 from plasmacloud.flaredb.node.region_store import COMMIT_S, RegionStore
 from plasmacloud.flaredb.records import TENANTS, Region, Tenant, store_of
 from plasmacloud.flaredb.sites.changes import RegionChanges
@@ -48,6 +49,7 @@ class RegionRouter:
     def __init__(self, client: Client, store: RegionStore) -> None:
         self.links = store.links
         self.client = client
+        self.query_memory = QueryMemory()
         self._store = store
         self._leaders: dict[int, int] = {}
 

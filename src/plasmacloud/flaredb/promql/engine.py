@@ -1,5 +1,7 @@
 """Evaluation of a parsed PromQL expression: selectors, ranges, subqueries and dispatch. All calls block."""
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any, Final
 
 import numpy as np
@@ -14,10 +16,18 @@ from plasmacloud.flaredb.promql.operators import binary
 from plasmacloud.flaredb.promql.reader import SampleSource, SelectorReader
 from plasmacloud.flaredb.promql.replicas import deduplicated
 from plasmacloud.flaredb.promql.syntax import duration_ms, parse
-from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, VectorParts, check_size, single, without_name
+from plasmacloud.flaredb.promql.vectors import (
+    MAX_SAMPLES,
+    SparseParts,
+    Vector,
+    VectorParts,
+    check_size,
+    single,
+    without_name,
+)
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.native import Array
-from plasmacloud.flaredb.storage.samples import SeriesSet, offsets_of
+from plasmacloud.flaredb.storage.samples import SeriesSet
 
 LOOKBACK_MS: Final = 300_000
 MAX_POINTS: Final = 5_000_000
@@ -47,18 +57,37 @@ class Evaluation:
 
     def run(self, query: str | tree.Node) -> QueryResult:
         """Evaluate a query. Failures raise `MetricsError`."""
+        with self._parsed(query) as node:
+            if tree.type_of(node) is tree.ValueType.VECTOR:
+                parts = VectorParts(len(self._steps), MAX_SAMPLES)
+                for some, part in self._in_slices(node, self._steps):
+                    parts.add(some.start, part)
+                return parts.joined().finished()
+            if tree.type_of(node) is tree.ValueType.MATRIX:
+                return self._range_vector(node)
+            found: QueryResult = self._evaluate(node, self._steps)
+            return found
+
+    def run_range(self, query: str) -> SeriesSet:
+        """Evaluate a range query. The result's histogram references point into the context."""
+        parts = SparseParts(MAX_POINTS)
+        with self._parsed(query) as node:
+            if tree.type_of(node) is tree.ValueType.VECTOR:
+                for some, part in self._in_slices(node, self._steps):
+                    parts.add(self._steps[some], part.finished())
+            elif tree.type_of(node) is tree.ValueType.SCALAR:
+                parts.add(self._steps, single(self._evaluate(node, self._steps)))
+            else:
+                raise BadData("a range query must evaluate to a scalar or an instant vector")
+        return parts.joined()[0]
+
+    @contextlib.contextmanager
+    def _parsed(self, query: str | tree.Node) -> Iterator[tree.Node]:
         node = tree.bare(parse(query) if isinstance(query, str) else query)
         try:
             self._source = self._source.ignoring(tree.label_names(node))
             with np.errstate(all="ignore"):
-                if tree.type_of(node) is tree.ValueType.VECTOR:
-                    return self._in_slices(node, self._steps).finished()
-                found: QueryResult = (
-                    self._range_vector(node)
-                    if tree.type_of(node) is tree.ValueType.MATRIX
-                    else self._evaluate(node, self._steps)
-                )
-                return found
+                yield node
         except RecursionError:
             raise BadData("the query is nested too deeply") from None
 
@@ -79,9 +108,9 @@ class Evaluation:
         keys = [without_name(key) if drop else key for key, drop in zip(found.keys, nameless, strict=True)]
         return found._replace(keys=keys, histograms=[*map(encode_histogram, self.context.histograms)])
 
-    def _in_slices(self, node: tree.Node, steps: Array) -> Vector:
+    def _in_slices(self, node: tree.Node, steps: Array) -> Iterator[tuple[slice, Vector]]:
         """Evaluate an instant vector, for fewer steps at a time if its intermediate results would be too large."""
-        parts, at, size, context = VectorParts(len(steps), MAX_SAMPLES), 0, len(steps), self.context
+        at, size, context = 0, len(steps), self.context
         while at < len(steps):
             held, first = self._held, len(context.histograms)
             try:
@@ -91,9 +120,8 @@ class Evaluation:
                     raise
                 self._held, size, context.histograms[first:] = held, -(-size // 4), []
             else:
-                parts.add(at, context.keep_only(found, first))
+                yield slice(at, at + size), context.keep_only(found, first)
                 at += size
-        return parts.joined()
 
     def _evaluate(self, node: tree.Node, steps: Array) -> Any:
         self.context.check_time()
@@ -162,6 +190,7 @@ class Evaluation:
             found = reader.evaluate(ends, parameter, SLICE_CELLS if len(steps) > 1 else MAX_SAMPLES)
         else:
             series, nameless = self._subquery(node, ends, width)
+            self._source.reserve(len(series.keys) * len(steps))
             found = range_functions.over_windows(self.context, name, series, ends, width, parameter, stored=False)
             found = found._replace(nameless=nameless).only(found.present)
         return found if name in _KEEP_NAME else found.computed(found.values)
@@ -170,11 +199,11 @@ class Evaluation:
         step = self._duration(node.step) if node.step else _SUBQUERY_STEP_MS
         first, last = (int(ends[0]) - width) // step + 1, int(ends[-1]) // step
         check_size(4, last - first)
-        inner = np.arange(first, last + 1) * step
-        found = self._in_slices(node.expr, inner)
-        times = np.broadcast_to(inner, found.values.shape)[found.present]
-        series = SeriesSet(found.keys, offsets_of(found.present.sum(axis=1)), times, found.values[found.present])
-        return series, found.nameless
+        self._source.reserve(4 * max(0, last - first))
+        inner, parts = np.arange(first, last + 1) * step, SparseParts(MAX_SAMPLES)
+        for some, part in self._in_slices(node.expr, inner):
+            parts.add(inner[some], part)
+        return parts.joined()
 
     def _duration(self, node: tree.Duration, *, signed: bool = False) -> int:
         found = duration_ms(node, self._step_ms, int(self._steps[-1] - self._steps[0]), signed=signed)

@@ -34,7 +34,8 @@ MAX_KEYS: Final = 5 * MAX_SAMPLES
 class SampleSource(NamedTuple):
     """A tenant's data as a query sees it. Before ``floor_ms``, only the ``tiers`` have data; the finest comes first.
 
-    ``latest_floor_ms`` returns a later floor if samples have expired since the query began.
+    ``latest_floor_ms`` returns a later floor if samples have expired since the query began. ``reserve`` waits until
+    the query may allocate a matrix with this many cells.
     """
 
     select: Callable[[Selection], SeriesSet]
@@ -42,6 +43,7 @@ class SampleSource(NamedTuple):
     floor_ms: int = 0
     tiers: Sequence[RollupTier] = ()
     latest_floor_ms: Callable[[], int] = lambda: 0
+    reserve: Callable[[int], None] = lambda _: None
 
     def stored_keys(self, selection: Selection) -> list[bytes]:
         """Return the keys of the selected series, including those that have survived only in rollups."""
@@ -70,11 +72,12 @@ class SelectorReader:
     ) -> None:
         self._context, self._source, self._name, self._width = context, source, name, width
         self._selector = [[*matchers]]
-        self._most = self._load = 0
+        self._most = self._load = self._steps = self._most_cells = 0
 
     def evaluate(self, ends: Array, parameter: Array, most_cells: int) -> Vector:
         """Return the result at all steps. More than ``most_cells`` series times steps raise `TooManySamples`."""
         source, parts = self._source, VectorParts(len(ends), most_cells)
+        self._steps, self._most_cells = len(ends), most_cells
         raw_from = int(ends.searchsorted(source.floor_ms + self._width - 1)) if source.floor_ms and source.tiers else 0
         if raw_from < len(ends):
             self._slices(None, ends, parameter, raw_from, parts)
@@ -137,6 +140,7 @@ class SelectorReader:
                 self._selector, first - width + 1, last, 0, every=windows[0], width=windows[1], keys=keys
             )
             samples = deduplicated(self._read(self._source.select, selection), self._source.replica_labels)
+            self._reserve(samples)
             return over_windows(self._context, self._name, samples, ends, width, parameter)
         every, seam = tier.every_ms, tier.seam_ms(self._source.floor_ms)
         start = first - rollups.widened(self._name, width, every) - every
@@ -144,6 +148,7 @@ class SelectorReader:
 
         def load(kind: str) -> SeriesSet:
             found = self._read(tier.select, of_kind(rolled, kind))
+            self._source.reserve(len(found.keys) * len(ends))
             if found.keys:
                 self._context.inform(f"older results are computed from rollups at intervals of {every / 60_000:g}m")
             return found._replace(keys=[*map(without_kind, found.keys)])
@@ -153,6 +158,11 @@ class SelectorReader:
         return rollups.over_rollups(
             self._context, self._name, series, ends, width, parameter, every_ms=every, seam_ms=seam
         )
+
+    def _reserve(self, samples: SeriesSet) -> None:
+        if (cells := len(samples.keys) * self._steps) > self._most_cells:
+            raise TooManySamples(self._most_cells)
+        self._source.reserve(cells)
 
     def _read(self, select: Callable[[Selection], SeriesSet], selection: Selection) -> SeriesSet:
         try:

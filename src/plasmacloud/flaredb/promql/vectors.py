@@ -9,6 +9,7 @@ import numpy as np
 from plasmacloud.flaredb.errors import MetricsError, TooManySamples
 from plasmacloud.flaredb.labels import NAME, describe, projection
 from plasmacloud.flaredb.storage.native import Array
+from plasmacloud.flaredb.storage.samples import FOREVER, SampleRun, SeriesSet, TimeSpan, gather
 
 MAX_SAMPLES: Final = 20_000_000
 without_name: Final = projection([NAME, "__type__", "__unit__"], keep=False)
@@ -63,7 +64,7 @@ class Vector(NamedTuple):
     def finished(self) -> "Vector":
         """Return the final result, with the marked metric names dropped."""
         keys = [without_name(key) if drop else key for key, drop in zip(self.keys, self.nameless.tolist(), strict=True)]
-        return self.relabelled(keys)
+        return self._replace(nameless=np.zeros_like(self.nameless)).relabelled(keys)
 
 
 class VectorParts:
@@ -100,6 +101,32 @@ class VectorParts:
         for _, part in self._parts[len(self._numbered) :]:
             names = zip(part.keys, part.nameless.tolist(), strict=True)
             self._numbered.append([rows.setdefault(each, len(rows)) for each in names])
+
+
+class SparseParts:
+    """Series that are collected from vectors for consecutive steps. Only the present cells take memory."""
+
+    def __init__(self, most_samples: int) -> None:
+        self._most_samples, self._samples = most_samples, 0
+        self._rows: dict[tuple[bytes, bool], int] = {}
+        self._runs: list[SampleRun] = []
+
+    def add(self, steps: Array, part: Vector) -> None:
+        """Add a vector at these steps. Raises `TooManySamples` if the whole would have too many samples."""
+        counts = np.count_nonzero(part.present, axis=1)
+        self._samples += int(counts.sum())
+        if self._samples > self._most_samples:
+            raise TooManySamples(self._most_samples)
+        names = zip(part.keys, part.nameless.tolist(), strict=True)
+        rows = np.array([self._rows.setdefault(each, len(self._rows)) for each in names], np.int32)
+        times = np.broadcast_to(steps, part.present.shape)[part.present]
+        self._runs.append(SampleRun(rows.repeat(counts), times, part.values[part.present].astype(float, copy=False)))
+
+    def joined(self) -> tuple[SeriesSet, Array]:
+        """Return the series, and which of them lose their metric name in the final result."""
+        series = gather([], self._runs, np.arange(len(self._rows), dtype=np.int32), TimeSpan(-FOREVER))
+        nameless = np.array([each for _, each in self._rows], bool)
+        return series._replace(keys=[key for key, _ in self._rows]), nameless
 
 
 def new_vector(keys: list[bytes], steps: int) -> Vector:

@@ -7,7 +7,7 @@ that ``for`` timers survive a change of the leader.
 import asyncio
 import functools
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -46,6 +46,8 @@ class RuleServices(NamedTuple):
     feed: SeriesFeed
     notify: Callable[[list[Notice]], None]
     inherited: Mapping[bytes, int]
+    input_of: Callable[[RuleGroup], Awaitable[str]]
+    """Returns the tenant that a group's expressions read."""
 
 
 @dataclass
@@ -138,7 +140,11 @@ class GroupTask:
         """Evaluate a rule and record the outcome. Return False if it should be tried again soon."""
         services, began_s, error, complete = self._services, time.monotonic(), "", True
         try:
-            samples, notices = await services.querier.run(services.tenant, functools.partial(self._work, state, at_ms))
+            rule = state.rule
+            evaluate = functools.partial(_instant, query=rule.expr, at_ms=at_ms - self.group.offset_ms)
+            found = await services.querier.run(await services.input_of(self.group), evaluate)
+            work = functools.partial(self._work, state, rule, found, at_ms)
+            samples, notices = await services.querier.run(services.tenant, work)
             try:
                 await services.feed.write(services.tenant, state.source, samples, at_ms - self.group.offset_ms)
             finally:  # Alerts must go out even if their series cannot be written.
@@ -158,11 +164,10 @@ class GroupTask:
         return complete
 
     def _work(
-        self, state: RuleState, at_ms: int, source: SampleSource
+        self, state: RuleState, rule: MetricRule, found: dict[bytes, Value], at_ms: int, source: SampleSource
     ) -> tuple[dict[bytes, float | bytes], list[Notice]]:
-        """Return a rule's samples and notices. This runs on a worker thread."""
-        rule, group, alerts = state.rule, self.group, state.alerts
-        found = _instant(source, rule.expr, at_ms - group.offset_ms)
+        """Return the samples and notices for a rule's result. This runs on a worker thread."""
+        group, alerts = self.group, state.alerts
         if alerts is None:
             samples = {
                 make_key(read_key(key) | rule.labels | {NAME: rule.name}): encode_histogram(value)

@@ -20,12 +20,13 @@ from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.old_formats import take_active_alerts
-from plasmacloud.flaredb.records import DEFAULT_TENANT, RULES
+from plasmacloud.flaredb.records import DEFAULT_TENANT, HEALTH_TENANT, RULES
 from plasmacloud.flaredb.rules import reports
 from plasmacloud.flaredb.rules.alerts import Notice
 from plasmacloud.flaredb.rules.group_task import GroupTask, RuleServices
 from plasmacloud.flaredb.rules.notifier import AlertQueue
 from plasmacloud.flaredb.rules.rule_file import RuleGroup, read_rules
+from plasmacloud.flaredb.storage.samples import FOREVER
 
 _MAX_PROBLEMS: Final = 10
 
@@ -70,7 +71,7 @@ class RuleRunner:
         self._own = read_rules(own) if own else []
         self._queues = [*map(AlertQueue, receivers)]
         self._tenants: dict[str, _TenantRules] = {}
-        self._loaded = False
+        self._loaded = self._has_own_samples = False
 
     async def run(self) -> None:
         """Evaluate rules and deliver alerts until cancelled."""
@@ -192,7 +193,15 @@ class RuleRunner:
     async def _services(self, name: str) -> RuleServices:
         inherited = await take_active_alerts(self._client, name)
         querier = Querier(self._router, quick=2, slow=2, most=math.inf)
-        return RuleServices(name, querier, SeriesFeed(self._writer), functools.partial(self._notify, name), inherited)
+        notify, input_of = functools.partial(self._notify, name), functools.partial(self._input_of, name)
+        return RuleServices(name, querier, SeriesFeed(self._writer), notify, inherited, input_of)
+
+    async def _input_of(self, name: str, group: RuleGroup) -> str:
+        """Return the tenant that a group reads. After an upgrade, the platform's alerts wait for the first scrape."""
+        if not any(group is each for each in self._own) or not self._router.has_regions(HEALTH_TENANT):
+            return name
+        self._has_own_samples = self._has_own_samples or await self._router.has_samples(HEALTH_TENANT, [[]], 0, FOREVER)
+        return HEALTH_TENANT if self._has_own_samples else name
 
     def _notify(self, tenant: str, notices: list[Notice]) -> None:
         for queue in self._queues:

@@ -11,6 +11,7 @@ import msgspec
 from plasmacloud.flaredb.errors import MetricsError, TooManySamples
 from plasmacloud.flaredb.labels import LabelMatcher, describe
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, halves
+from plasmacloud.flaredb.own_metrics import NOT_OF_A_PLATFORM
 from plasmacloud.flaredb.records import DEFAULT_TENANT, Tenant
 from plasmacloud.flaredb.remote import MetricsRemote
 from plasmacloud.flaredb.sites.destination import Destination
@@ -70,7 +71,7 @@ def comparable(
     """Select what both sites should have: not what is about to expire, nor what each records about its machines."""
     retentions = [each.retention_ms for each in (tenant, destination.site) if each and each.retention_ms]
     monitors = DEFAULT_TENANT in (tenant.name, destination.account.tenant)
-    everything = [LabelMatcher("job", "!=", "plasma")] if monitors else []
+    everything = [*NOT_OF_A_PLATFORM] if monitors else []
     start = max(0, now_ms - min(retentions) + _HOUR_MS) if retentions else 0
     return Selection(selectors or [everything], start, end, PAGE_SAMPLES)
 

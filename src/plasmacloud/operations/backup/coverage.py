@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from plasmacloud.flaredb.records import USAGE_TENANT
+from plasmacloud.flaredb.records import HEALTH_TENANT, USAGE_TENANT
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, Defects, Report
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.origins import RESTORE_PREFIX
@@ -56,12 +56,12 @@ def unstarted_copies(inventory: Inventory) -> list[str]:
 def sources_of(inventory: Inventory, buckets: Mapping[str, int], tenants: Iterable[str]) -> dict[str, int]:
     """Return the creation time in nanoseconds (0 if unknown) of each source, by a name such as ``vms/web1``.
 
-    The tenant behind the usage graphs is no source: the platform creates it by itself, and its samples expire.
+    The tenants behind the usage graphs and alerts are no sources: the platform creates them, and their samples expire.
     """
     return {
         **{f"vms/{name}": created_ns for name, created_ns in sorted(vms_with_disks(inventory).items())},
         **{f"buckets/{name}": created_ns for name, created_ns in sorted(buckets.items())},
-        **{f"metrics/{name}": 0 for name in sorted(tenants) if name != USAGE_TENANT},
+        **{f"metrics/{name}": 0 for name in sorted(tenants) if name not in (HEALTH_TENANT, USAGE_TENANT)},
     }
 
 
