@@ -215,6 +215,16 @@ def test_a_stale_checksum_does_not_undo_a_flushed_write(replicas, in_sync):
     assert bool(replicas.primary.checksums.uncertain) == in_sync
 
 
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_a_rebooted_secondary_replaces_a_torn_block_only_if_the_primary_has_rebooted_too(replicas, has_rebooted):
+    assert not write(replicas.group, 0, b"acknowledged, but not flushed")
+    flip(replicas.paths[0], SECTOR)
+    replicas.restart(0, 1, rebooted=[1])
+    with mock.patch.object(volume_checksums, "boot_id", str if has_rebooted else volume_checksums.boot_id):
+        replicas.compare(1)()
+    assert (replicas.intact(), replicas.primary.damage.repaired_chunks) == ([has_rebooted] * 2, 0)
+
+
 @pytest.mark.parametrize("suffixes", [[".crc"], [".changes"], [".crc", ".changes"]], ids=" ".join)
 def test_files_that_are_older_than_their_volume_are_discarded(replicas, suffixes):
     replicas.primary.grow(2 * REGION_BYTES)
