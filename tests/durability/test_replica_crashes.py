@@ -1,12 +1,18 @@
 """What a guest's NBD request or a replication step has confirmed survives a power cut of every replica."""
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from disk_rig import SIZE, DiskServer, first_bytes, open_files
+from disk_rig import DISK, SIZE, DiskServer, first_bytes, open_files
+from replica_rig import flip, write
 
 from plasmacloud.base.boot_id import boot_id
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.model.scrubs import ScrubSubject
 from plasmacloud.vmc.storage.builtin.decisions.state import Adopt
+from plasmacloud.vmc.storage.builtin.scrub.checksummer import checksum_volume
+from plasmacloud.vmc.storage.builtin.scrub.disk_scrub import scrub_volume
 
 
 @pytest.mark.parametrize("mode", ["flush", "fua", "write-through"])
@@ -87,3 +93,26 @@ def test_a_server_that_stops_also_syncs_the_writes_of_its_killed_predecessor(cra
         asyncio.run(start_and_stop())
         crashes.acknowledge("a...")
     crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_a_crashed_primary_reads_for_no_backup_scrub_or_checksum_before_its_secondary_is_linked(tmp_path):
+    files = open_files(tmp_path)
+    files.create("", SIZE)
+    files.group.checkpoint()
+    files.write_note(shared=True)
+    write(files.group, 0, b"a")
+    flip(files.group.volumes[""].path, 0)
+
+    async def restart():
+        async with DiskServer(tmp_path) as server:
+            server.disk.pool = Mock(term_of=AsyncMock(return_value=1))
+            with pytest.raises(PlasmaError, match="is not served by this server now"):
+                await server.disk.capture()
+            with pytest.raises(OSError, match="have not been compared"):
+                await anext(scrub_volume(server.disk, ScrubSubject("disk", DISK), 0))
+            assert not list(checksum_volume(server.files.group.volumes[""], server.disk))
+            server.files.write_note(shared=False)
+            (await server.disk.capture()).close()
+            assert list(checksum_volume(server.files.group.volumes[""], server.disk))
+
+    asyncio.run(restart())
