@@ -28,7 +28,7 @@ DISK = "web-01234567"
 def open_files(directory):
     """Return the disk's files as a server finds them when it starts."""
     with contextlib.closing(PoolDirectory(directory)) as pool:
-        return DiskFiles(pool, pool.notes().get(DISK, METADATA), pool.volumes().get(DISK, {}), lambda *_: None)
+        return DiskFiles(pool, pool.read_metadata().get(DISK, METADATA), pool.volumes().get(DISK, {}), lambda *_: None)
 
 
 def first_bytes(path):
@@ -47,7 +47,7 @@ class DiskServer:
         )
         self.pool.files.shared = shared
         self.disk = Disk(self.pool, *self.pool.files.recover_disk(DISK, METADATA.vm, METADATA.uuid))
-        self.files, self.path = self.disk.copy.files, self.pool.files.path(DISK)
+        self.files, self.path = self.disk.replica.files, self.pool.files.path(DISK)
 
     async def __aenter__(self):
         return self
@@ -75,7 +75,7 @@ class DiskServer:
     async def replicate_to(self, secondary, epoch=1):
         await secondary.do(OpenIncoming(epoch, SIZE, keep_usable=True))
         await self.do(Attach(epoch, secondary.name, str(secondary.address)))
-        mirror = self.disk.copy.mirrors[secondary.name]
+        mirror = self.disk.replica.mirrors[secondary.name]
         await wait_until_async(lambda: mirror.state is MirrorState.READY, explain=mirror.status)
 
 

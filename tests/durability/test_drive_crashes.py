@@ -78,12 +78,12 @@ def test_a_volume_on_a_new_drive_survives_with_its_serial_number(crashes):
     with crashes.recording():
         server = server_with_volume(crashes.root, "a")
         server.volume.sync()
-        server.files.write_note(generation=1)
-        crashes.acknowledge(("a...", server.files.notes.serial))
+        server.files.write_metadata(generation=1)
+        crashes.acknowledge(("a...", server.files.metadata.serial))
 
     def recover():
         files = open_files(crashes.root / "home")
-        return (first_bytes(server.volume.path), files.notes.serial) if files.notes.generation else None
+        return (first_bytes(server.volume.path), files.metadata.serial) if files.metadata.generation else None
 
     crashes.verify(recover)
 
@@ -127,7 +127,7 @@ def test_a_staged_resync_leaves_the_old_disk_or_the_new_one(crashes, drive, name
 
 def test_a_drive_that_returns_with_older_data_loses_its_change_log_permanently(crashes):
     server = server_with_volume(crashes.root, "a")
-    server.files.write_note(shared=True, serial=server.files.notes.serial + 1)
+    server.files.write_metadata(shared=True, serial=server.files.metadata.serial + 1)
     log = server.volume.path.with_suffix(".changes")
     (crashes.root / "a").rename(crashes.root / "away")
     files = open_files(crashes.root / "home")

@@ -34,8 +34,8 @@ def test_a_system_disk_without_direct_io_blocks_starts(tmp_path, monkeypatch):
 def test_a_server_whose_shared_lock_was_revoked_writes_no_metadata(tmp_path):
     with contextlib.closing(PoolDirectory(tmp_path, open_lock(tmp_path))) as pool:
         with pytest.raises(OSError, match="injected"):
-            pool.write_notes("web-01234567", DiskMetadata(vm="web", uuid="01234567"))
-        assert not pool.notes()
+            pool.write_metadata("web-01234567", DiskMetadata(vm="web", uuid="01234567"))
+        assert not pool.read_metadata()
 
 
 @pytest.mark.parametrize("limit_of_other_phase", ["_SYNCS", "_MAX_BYTES"])

@@ -126,8 +126,8 @@ def test_a_failed_sync_fails_all_later_flushes_and_is_recorded(run):
         with pytest.raises(Failed):
             await guest.flush()
         assert primary.disk.state().lost_generation == 1
-        await wait_until_async(lambda: primary.files.notes.failed)
-        assert primary.pool.files.notes()[DISK].unflushed == ("", 1)
+        await wait_until_async(lambda: primary.files.metadata.failed)
+        assert primary.pool.files.read_metadata()[DISK].unflushed == ("", 1)
 
     run(test)
 
@@ -161,7 +161,7 @@ def test_a_restarted_server_reopens_an_export_only_if_nothing_can_have_supersede
     async def main():
         async with DiskServer(tmp_path) as server:
             await server.serve()
-            await server.files.note(**doubt)
+            await server.files.update_metadata(**doubt)
         async with DiskServer(tmp_path) as restarted:
             await restarted.disk.reopen()
             assert bool(restarted.pool.exports) == (not doubt)

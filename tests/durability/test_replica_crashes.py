@@ -51,7 +51,7 @@ def test_a_new_secondary_counts_as_complete_only_when_its_data_is_durable(crashe
 
     def recover():
         files = open_files(crashes.root)
-        return first_bytes(files.group.volumes[""].path) if files.sizes and not files.notes.partial else None
+        return first_bytes(files.group.volumes[""].path) if files.sizes and not files.metadata.partial else None
 
     asyncio.run(record())
     crashes.verify(recover)
@@ -72,8 +72,8 @@ def test_the_metadata_says_that_nothing_is_unflushed_only_when_that_is_true(cras
         return server
 
     def recover():
-        notes = open_files(crashes.root / server.name).notes
-        return "may have lost writes" if notes.unflushed or notes.boot_id else first_bytes(server.path)
+        metadata = open_files(crashes.root / server.name).metadata
+        return "may have lost writes" if metadata.unflushed or metadata.boot_id else first_bytes(server.path)
 
     server = asyncio.run(record())
     crashes.verify(recover)
@@ -83,11 +83,11 @@ def test_a_server_that_stops_also_syncs_the_writes_of_its_killed_predecessor(cra
     async def start_and_stop():
         async with DiskServer(crashes.root) as server:
             await server.disk.stop()
-            assert not server.files.notes.unflushed
+            assert not server.files.metadata.unflushed
 
     files = open_files(crashes.root)
     volume = files.create("", SIZE)
-    files.write_note(unflushed=(boot_id(), 1))
+    files.write_metadata(unflushed=(boot_id(), 1))
     with crashes.recording("...."):
         volume.write(0, 1, b"a")
         asyncio.run(start_and_stop())
@@ -99,7 +99,7 @@ def test_a_crashed_primary_reads_for_no_backup_scrub_or_checksum_before_its_seco
     files = open_files(tmp_path)
     files.create("", SIZE)
     files.group.checkpoint()
-    files.write_note(shared=True)
+    files.write_metadata(shared=True)
     write(files.group, 0, b"a")
     flip(files.group.volumes[""].path, 0)
 
@@ -111,7 +111,7 @@ def test_a_crashed_primary_reads_for_no_backup_scrub_or_checksum_before_its_seco
             with pytest.raises(OSError, match="have not been compared"):
                 await anext(scrub_volume(server.disk, ScrubSubject("disk", DISK), 0))
             assert not list(checksum_volume(server.files.group.volumes[""], server.disk))
-            server.files.write_note(shared=False)
+            server.files.write_metadata(shared=False)
             (await server.disk.capture()).close()
             assert list(checksum_volume(server.files.group.volumes[""], server.disk))
 

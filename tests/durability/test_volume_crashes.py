@@ -147,26 +147,26 @@ def test_a_new_pool_keeps_its_volumes_its_generation_and_their_deletion(crashes)
         files.create("", SIZE)
         crashes.acknowledge(([""], 0))
         for generation in (1, 2):
-            files.write_note(generation=generation)
+            files.write_metadata(generation=generation)
             crashes.acknowledge(([""], generation))
         files.create("data", SIZE)
         crashes.acknowledge((["", "data"], 2))
         files.remove_volume("data")
         crashes.acknowledge(([""], 2))
-    crashes.verify(lambda: (sorted((files := open_files(directory)).sizes), files.notes.generation))
+    crashes.verify(lambda: (sorted((files := open_files(directory)).sizes), files.metadata.generation))
 
 
 def test_a_disk_that_is_being_deleted_never_has_volumes_without_its_generation(crashes, files):
     files.create("data", SIZE)
-    files.write_note(generation=7)
+    files.write_metadata(generation=7)
     with crashes.recording(7):
         files.remove()
         crashes.acknowledge(0)
 
     def recover():
         files = open_files(crashes.root)
-        assert files.notes.generation or not files.sizes
-        return files.notes.generation
+        assert files.metadata.generation or not files.sizes
+        return files.metadata.generation
 
     crashes.verify(recover)
 

@@ -35,9 +35,11 @@ class Server:
         self.drives = pool.drives
         self.drives.request_of = lambda *_: VolumeRequest(first_drive)
         self.drive = {drive.drive_class: drive for drive in pool.drives.all}
-        notes = DiskMetadata(vm="web", uuid="01234567", tracked=True, unflushed=("this boot", 1))
-        notes = pool.notes().get("web-01234567", notes)
-        self.files = DiskFiles(pool, notes, pool.volumes().get("web-01234567", {}), lambda *it: self.faults.append(it))
+        metadata = DiskMetadata(vm="web", uuid="01234567", tracked=True, unflushed=("this boot", 1))
+        metadata = pool.read_metadata().get("web-01234567", metadata)
+        self.files = DiskFiles(
+            pool, metadata, pool.volumes().get("web-01234567", {}), lambda *it: self.faults.append(it)
+        )
 
     def check(self):
         asyncio.run(self.manager.check())

@@ -111,7 +111,7 @@ class Replicas(contextlib.ExitStack):
             self.files[index] = DiskFiles(
                 old.directory, METADATA, old.sizes, lambda fault, _: self.faults.append(fault)
             )
-            self.files[index].write_note(boot_id="earlier" if index in rebooted else "")
+            self.files[index].write_metadata(boot_id="earlier" if index in rebooted else "")
         self._choose_primary()
 
     def compare(self, *indexes):

@@ -47,7 +47,7 @@ def test_states_agree_if_the_root_volume_appears_while_they_are_read(tmp_path, m
 
         def read_then_create():
             state = original()
-            disk.copy.files.create(ROOT, 1 << 20)
+            disk.replica.files.create(ROOT, 1 << 20)
             return state
 
         monkeypatch.setattr(disk, read, read_then_create)

@@ -119,7 +119,7 @@ def test_an_unmounted_drive_is_not_written_and_its_volume_returns_as_after_a_pow
     server.check()
     assert server.files.reattach("")
     assert server.volume.read(0, SIZE) == DATA
-    assert server.files.notes.unflushed == ("", 1)
+    assert server.files.metadata.unflushed == ("", 1)
 
 
 @pytest.mark.parametrize("drive", ["home", "a"])
@@ -127,50 +127,50 @@ def test_a_new_replica_has_a_serial_number_from_its_first_write(tmp_path, drive)
     files = Server(tmp_path, drive).files
     for _ in ("the first replica", "its successor"):
         files.create("", SIZE)
-        files.write_note(generation=1)
-        assert Server(tmp_path).files.notes.serial == files.notes.serial > 1
+        files.write_metadata(generation=1)
+        assert Server(tmp_path).files.metadata.serial == files.metadata.serial > 1
         files.remove()
 
 
 @pytest.mark.parametrize("drive", [None, "home", "a"])
 def test_a_replica_without_a_serial_number_gets_one_with_its_history(tmp_path, drive):
     server = Server(tmp_path, drive or "home")
-    server.files.write_note(serial=0)  # as from an earlier release, or after a loss of the metadata
+    server.files.write_metadata(serial=0)  # as from an earlier release, or after a loss of the metadata
     server.fill()
     if drive is None:
         server.drives.all = ()
-    server.files.write_note(marks=(("mark", 1),))
-    assert Server(tmp_path).files.notes.serial == server.files.notes.serial > 0
+    server.files.write_metadata(marks=(("mark", 1),))
+    assert Server(tmp_path).files.metadata.serial == server.files.metadata.serial > 0
 
 
 def test_a_drive_that_has_gone_back_in_time_is_noticed(tmp_path):
     files = Server(tmp_path).fill().files
-    files.write_note(marks=(("mark", 1),), shared=True)
+    files.write_metadata(marks=(("mark", 1),), shared=True)
     files.write_serial(1)
     shutil.copytree(tmp_path / "a", tmp_path / "older")
     files.write_serial(2)
-    assert Server(tmp_path).files.notes.serial == 2
+    assert Server(tmp_path).files.metadata.serial == 2
     shutil.rmtree(tmp_path / "a")
     running = Server(tmp_path)
     (tmp_path / "older").rename(tmp_path / "a")
-    assert Server(tmp_path).files.notes.serial == 1
+    assert Server(tmp_path).files.metadata.serial == 1
     assert running.files.reattach("")
-    assert running.files.notes.suspect
+    assert running.files.metadata.suspect
 
 
 @pytest.mark.parametrize("copied", ["during the move", "after the move"])
 def test_a_drive_that_goes_back_to_the_arrival_of_a_volume_is_noticed(tmp_path, copied):
     server = Server(tmp_path).fill()
-    server.files.write_note(marks=(("mark", 1),))
+    server.files.write_metadata(marks=(("mark", 1),))
     server.files.write_serial(5)
     server.move("b", lambda _: shutil.copytree(tmp_path / "b", tmp_path / "during the move", dirs_exist_ok=True))
     shutil.copytree(tmp_path / "b", tmp_path / "after the move")
     server.files.create("data", 4096)
-    assert Server(tmp_path).files.notes.serial == 5, "a volume that has just arrived is current"
+    assert Server(tmp_path).files.metadata.serial == 5, "a volume that has just arrived is current"
     server.files.write_serial(6)
     shutil.rmtree(tmp_path / "b")
     (tmp_path / copied).rename(tmp_path / "b")
-    assert 0 < Server(tmp_path).files.notes.serial < 6
+    assert 0 < Server(tmp_path).files.metadata.serial < 6
 
 
 def intercept(monkeypatch, function, drive, replacement):

@@ -25,7 +25,7 @@ def test_volumes_are_listed_and_removed_with_their_own_disk(vms):
         expected = {}
         for number, (vm, volumes) in enumerate(vms):
             disk = disk_name(vm, f"{number:08x}")
-            pool.write_notes(disk, DiskMetadata(vm=vm, uuid=f"{number:08x}"))
+            pool.write_metadata(disk, DiskMetadata(vm=vm, uuid=f"{number:08x}"))
             expected[disk] = {volume: len(volume) for volume in ("", *volumes)}
             for volume in expected[disk]:
                 for suffix in (".raw", ".changes", ".aside-1"):
@@ -33,7 +33,7 @@ def test_volumes_are_listed_and_removed_with_their_own_disk(vms):
 
         for disk in list(expected):
             assert pool.volumes() == expected
-            assert pool.notes().keys() == expected.keys()
+            assert pool.read_metadata().keys() == expected.keys()
             pool.remove(disk)
             del expected[disk]
         assert not list(Path(folder, "disks").iterdir())

@@ -193,8 +193,8 @@ def test_a_damaged_image_leaves_nothing_behind(qemu, files):
 
 def test_disk_metadata_is_replaced_in_place(files):
     for generation in (9, 10, 12345678):
-        files.write_notes("vm-1", DiskMetadata(vm="vm", uuid="1", generation=generation))
-        assert files.notes() == {"vm-1": DiskMetadata(vm="vm", uuid="1", generation=generation)}
+        files.write_metadata("vm-1", DiskMetadata(vm="vm", uuid="1", generation=generation))
+        assert files.read_metadata() == {"vm-1": DiskMetadata(vm="vm", uuid="1", generation=generation)}
         assert files.path("vm-1").with_suffix(".json").stat().st_size == 512
 
 
@@ -206,15 +206,15 @@ def test_a_metadata_write_to_a_full_drive_leaves_no_file(files, monkeypatch):
 
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(OSError, match="No space left"):
-        files.write_notes("vm-1", DiskMetadata(vm="vm", uuid="1", generation=1))
-    assert files.notes() == {}
+        files.write_metadata("vm-1", DiskMetadata(vm="vm", uuid="1", generation=1))
+    assert files.read_metadata() == {}
     assert list(files.path("vm-1").parent.iterdir()) == []
 
 
 def test_corrupt_disk_metadata_raises_a_storage_error(files):
     files.path("vm-1").with_suffix(".json").write_text("?")
     with pytest.raises(StorageError, match=r"vm-1\.json"):
-        files.notes()
+        files.read_metadata()
 
 
 def test_a_second_server_cannot_use_the_same_directory(files, monkeypatch):

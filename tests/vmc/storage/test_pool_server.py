@@ -101,8 +101,8 @@ def test_a_directory_of_an_older_release_is_served_as_it_was(store, tmp_path):
             pool.process.kill()
             await pool.client.delete(COPIES, prefix=True)
             (tmp_path / "pool" / "server").unlink()
-            notes = {"vm": "web", "uuid": UUID, "generation": 3}
-            pool.disk("web").with_suffix(".json").write_text(json.dumps(notes).ljust(512))
+            metadata = {"vm": "web", "uuid": UUID, "generation": 3}
+            pool.disk("web").with_suffix(".json").write_text(json.dumps(metadata).ljust(512))
             pool.process.start()
             await wait_until_async(lambda: is_open(pool.address, export.name), explain=pool.log)
             await pool.owner("web", 4, "h2")

@@ -26,11 +26,11 @@ class Server:
         self.client = AsyncMock(get=AsyncMock(return_value=SimpleNamespace(first=None)))
         self.serials = serials.Serials(self.client, "a", self.disks)
 
-    def add(self, vm, **notes):
-        notes = DiskMetadata(vm=vm, uuid="01234567", **notes)
-        disk = Disk(Pool(files=self.directory, qemu=None, changed=lambda _: None), notes)
+    def add(self, vm, **metadata):
+        metadata = DiskMetadata(vm=vm, uuid="01234567", **metadata)
+        disk = Disk(Pool(files=self.directory, qemu=None, changed=lambda _: None), metadata)
         for volume in ("", "data"):
-            disk.copy.files.create(volume, 4096)
+            disk.replica.files.create(volume, 4096)
         self.disks[disk.name] = disk
         return disk
 
@@ -58,7 +58,7 @@ def test_a_hung_replica_does_not_hold_up_the_numbers_of_the_others(server, monke
         hung, healthy = server.add("db", marks=MARKS), server.add("web", marks=MARKS)
         hung.run = AsyncMock(side_effect=never_return)
         for at_s in (1, 2):
-            before = healthy.file_status().notes.serial
+            before = healthy.file_status().metadata.serial
             modify(healthy, "", at_s)
             await wait_until_async(lambda before=before: is_reported_above(healthy, before))
         assert hung.run.call_count == 1, "further calls would each block a thread"
@@ -87,7 +87,7 @@ def test_a_number_that_could_not_be_recorded_is_given_later_without_a_further_wr
     async def main():
         disk = server.add("web")
         before = await server.advance(disk)
-        await disk.copy.files.note(marks=MARKS)
+        await disk.replica.files.update_metadata(marks=MARKS)
         assert await server.advance(disk) > before
 
     asyncio.run(main())

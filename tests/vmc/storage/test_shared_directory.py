@@ -70,15 +70,15 @@ def test_a_guest_does_not_resume_on_a_disk_that_lost_cached_writes(store, tmp_pa
             await pool.spec("web")
             await pool.owner("web", 1)
             await pool.proof("web", 1)
-            notes, boot = pool.disk("web").with_suffix(".json"), Path("/proc/sys/kernel/random/boot_id").read_text()
+            metadata, boot = pool.disk("web").with_suffix(".json"), Path("/proc/sys/kernel/random/boot_id").read_text()
             pool.process.kill()
-            notes.write_text(notes.read_text().replace(boot.strip(), "an earlier boot"))
+            metadata.write_text(metadata.read_text().replace(boot.strip(), "an earlier boot"))
             pool.process.start()
             told = await pool.proof("web", 2)
             assert (told.name, told.writes_lost) == ("", True)
             await pool.owner("web", 3)
             assert (await pool.proof("web", 3)).name
             assert pool.process.stop(DEADLINE_S) == 0
-            assert json.loads(notes.read_text())["unflushed"] is None, "after a clean stop the machine may restart"
+            assert json.loads(metadata.read_text())["unflushed"] is None, "after a clean stop the machine may restart"
 
     asyncio.run(main())

@@ -75,7 +75,7 @@ def test_after_an_overflow_the_old_replica_is_given_up_only_if_the_new_one_fits(
 def test_a_resync_in_place_may_overwrite_but_not_allocate_within_the_reserve(tmp_path, set_free):
     with Replicas(tmp_path) as replicas:
         for files in replicas.files[1:]:
-            files.write_note(partial=True)
+            files.write_metadata(partial=True)
         replicas.volumes[1].write(0, 3, b"old")
         replicas.volumes[2].write(0, CHUNK_BYTES, None)
         set_free(RESERVE)
@@ -88,7 +88,7 @@ def test_a_resync_in_place_may_overwrite_but_not_allocate_within_the_reserve(tmp
 @pytest.mark.parametrize("state", ["new", "finished", "outdated"])
 def test_only_a_new_and_unfinished_replica_gives_way(tmp_path, state):
     with Replicas(tmp_path, 2) as replicas:
-        replicas.files[1].write_note(partial=True)
+        replicas.files[1].write_metadata(partial=True)
         if state == "outdated":
             replicas.files[1].group.checkpoint()
         link = replicas.link(1, in_sync=False)
@@ -102,7 +102,7 @@ def test_only_a_new_and_unfinished_replica_gives_way(tmp_path, state):
 
 def test_a_new_replica_that_would_not_fit_takes_no_space(tmp_path, set_free):
     with Replicas(tmp_path, 2) as replicas:
-        replicas.files[1].write_note(partial=True)
+        replicas.files[1].write_metadata(partial=True)
         volume, receiver = replicas.volumes[1], replicas.listener.exports["1"]
         volume.write(0, SIZE, None)
         set_free(RESERVE + CHUNK_BYTES)
@@ -168,7 +168,7 @@ def test_at_the_floor_a_guest_may_overwrite_but_not_allocate(tmp_path, drive):
 def test_a_secondary_accepts_writes_down_to_half_of_the_floor(tmp_path, drive):
     with Replicas(tmp_path, 2) as replicas:
         volume, receiver = replicas.volumes[1], replicas.listener.exports["1"]
-        replicas.files[1].write_note(partial=False)
+        replicas.files[1].write_metadata(partial=False)
         (volume.path.parents[1] / health.FLOOR_MARKER).touch()
         volume.write(0, SIZE, None)
         drive(0.6)

@@ -68,7 +68,7 @@ def test_a_replica_that_loads_late_is_checked_before_it_gets_a_new_serial_number
             await serials.advance()
             assert serials.unchecked == json.loads((await client.get(SERIALS + "a")).first.value) == {disk.name: 7}
 
-            files = FileStatus(notes=DiskMetadata(vm=WEB.vm, uuid=WEB.uuid, serial=serial))
+            files = FileStatus(metadata=DiskMetadata(vm=WEB.vm, uuid=WEB.uuid, serial=serial))
             disk.update(Endpoint(), DiskReport(files=files, basis=StepBasis("loaded")))
             await serials.advance()
             assert (disk.run.await_args_list[0].args == (Disk.distrust, 7)) == is_distrusted

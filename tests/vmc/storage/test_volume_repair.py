@@ -67,7 +67,7 @@ def test_a_replica_that_may_lack_a_write_supplies_only_data_that_matches_a_check
     assert not write(replicas.group, 0, b"newer")
     replicas.link(1, in_sync=secondary == "rebooted").identical = False
     if secondary == "rebooted":
-        replicas.files[1].notes = msgspec.structs.replace(replicas.files[1].notes, boot_id="earlier")
+        replicas.files[1].metadata = msgspec.structs.replace(replicas.files[1].metadata, boot_id="earlier")
     sectors.add(replicas.paths[0], 0)
     sectors.add(replicas.paths[0], CHUNK_BYTES)
     assert replicas.primary.read(CHUNK_BYTES, BLOCK) == DATA[CHUNK_BYTES:][:BLOCK]

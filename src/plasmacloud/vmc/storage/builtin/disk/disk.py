@@ -48,16 +48,16 @@ class Disk:
 
     is_ready = True
 
-    def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int] | None = None) -> None:
+    def __init__(self, pool: Pool, metadata: DiskMetadata, sizes: Mapping[str, int] | None = None) -> None:
         self.lock = asyncio.Lock()
         self.incarnation = secrets.token_hex(8)
-        self.copy = Replica(pool, notes, sizes or {})
-        self._files = self.copy.files
+        self.replica = Replica(pool, metadata, sizes or {})
+        self._files = self.replica.files
         self.name = self._files.name
-        self._vm = notes.vm
-        self._uuid = notes.uuid
+        self._vm = metadata.vm
+        self._uuid = metadata.uuid
         self.pool = pool
-        self._tasks = VolumeTasks(pool, self.copy, functools.partial(pool.changed, notes.vm))
+        self._tasks = VolumeTasks(pool, self.replica, functools.partial(pool.changed, metadata.vm))
         self._exports: dict[int, DiskExport] = {}  # by generation
         self._opened_ns = 0
         self._closed = 0
@@ -72,7 +72,7 @@ class Disk:
         """Return the state on which `steps.next_step` decides."""
         return DiskState(
             exists=ROOT in self._files.group.volumes,
-            generation=self._files.notes.generation,
+            generation=self._files.metadata.generation,
             open=frozenset(self._exports),
             lost_generation=self._lost_generation(),
             opened_ns=self._opened_ns,
@@ -84,20 +84,22 @@ class Disk:
         )
 
     def replica_state(self) -> ReplicaState:
-        return self._tasks.add_to(self.copy.state())
+        return self._tasks.add_to(self.replica.state())
 
     @property
     def is_blank(self) -> bool:
         """Whether this server has nothing of the disk: no file, no metadata and no step in progress."""
-        notes = self._files.notes
-        is_busy = self.lock.locked() or self._making is not None or self._exports or self.copy.mirrors
+        metadata = self._files.metadata
+        is_busy = self.lock.locked() or self._making is not None or self._exports or self.replica.mirrors
         has_volumes = self._files.sizes or self._files.linked
-        return not (is_busy or has_volumes or notes.epoch or notes.generation or notes.marks or notes.suspect)
+        return not (
+            is_busy or has_volumes or metadata.epoch or metadata.generation or metadata.marks or metadata.suspect
+        )
 
     @property
     def may_settle(self) -> bool:
         """Whether reads may resolve doubtful blocks. An export opens only when all in-sync secondaries are linked."""
-        return any(not export.closed for export in self._exports.values()) or not self.copy.awaits_comparison
+        return any(not export.closed for export in self._exports.values()) or not self.replica.awaits_comparison
 
     def volumes(self) -> dict[str, Path]:
         """Return the files of the volumes by name."""
@@ -106,24 +108,24 @@ class Disk:
     def file_status(self) -> FileStatus:
         files = self._files
         return FileStatus(
-            notes=files.notes,
+            metadata=files.metadata,
             linked=files.linked,
             definition=files.definition,
             has_history=bool(files.history),
             has_unsaved_record=files.has_unsaved_record,
-            lacks_space=self.copy.lacks_space,
+            lacks_space=self.replica.lacks_space,
         )
 
     def mirrors(self) -> dict[str, MirrorStatus]:
-        return {name: mirror.status() for name, mirror in self.copy.mirrors.items()}
+        return {name: mirror.status() for name, mirror in self.replica.mirrors.items()}
 
     def exports(self) -> list[DiskExport]:
         """Return the exports to guests and to the primary."""
-        return [*self._exports.values(), *self.copy.receivers()]
+        return [*self._exports.values(), *self.replica.receivers()]
 
     def damage(self) -> list[DataDamage]:
         """Return the unrepaired damage. A secondary reports none, because its primary may have a good copy."""
-        volumes = {} if self._files.notes.copied else self._files.group.volumes
+        volumes = {} if self._files.metadata.copied else self._files.group.volumes
         summaries = (volume.damage.summary(ScrubSubject("disk", self.name, name)) for name, volume in volumes.items())
         return [summary for summary in summaries if summary is not None]
 
@@ -149,21 +151,21 @@ class Disk:
     async def committed(self, incarnation: str, before: Copies | None, copies: Copies) -> None:
         """Note a commit of this primary, unless it was chosen for an earlier incarnation, whose term has ended."""
         if incarnation == self.incarnation:
-            self.copy.committed(before, copies)
+            self.replica.committed(before, copies)
 
     async def distrust(self, serial: int) -> None:
-        await self.copy.distrust(serial)
+        await self.replica.distrust(serial)
 
     def _lost_generation(self) -> int:
-        boot, generation = self._files.notes.unflushed or (boot_id(), 0)
-        return 0 if boot == boot_id() and not self.copy.lost_writes else generation
+        boot, generation = self._files.metadata.unflushed or (boot_id(), 0)
+        return 0 if boot == boot_id() and not self.replica.lost_writes else generation
 
     async def do(self, step: Step, generation: int) -> None:
         """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""
         try:
             match step:
                 case steps.Note(seen):
-                    await self._files.note(generation=seen, unopened=True)
+                    await self._files.update_metadata(generation=seen, unopened=True)
                 case steps.Close(generations, rest):
                     await self._close(generations)
                     if rest:
@@ -181,12 +183,12 @@ class Disk:
                     await self._tasks.start(step)
                 case Adopt():
                     await self._tasks.abandon()
-                    await self.copy.do(step)
+                    await self.replica.do(step)
                     self._closed, self._closed_ns = step.generation, time.time_ns()
                 case steps.Write() | Commit() | AmendSpec():
                     raise AssertionError("records are written by the server")
                 case _:
-                    await self.copy.do(step)
+                    await self.replica.do(step)
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)
 
@@ -197,11 +199,11 @@ class Disk:
         that another server may have taken over stays closed until the store has been read.
         """
         async with self.lock:
-            notes = self._files.notes
-            was_open = notes.generation and not notes.unopened
-            if was_open and not notes.shared and not self._lost_generation() and self.state().exists:
+            metadata = self._files.metadata
+            was_open = metadata.generation and not metadata.unopened
+            if was_open and not metadata.shared and not self._lost_generation() and self.state().exists:
                 try:
-                    await self._open(notes.generation)
+                    await self._open(metadata.generation)
                 except OSError as error:
                     log.warning("cannot reopen the NBD export of a disk", disk=self.name, problem=str(error))
 
@@ -221,7 +223,7 @@ class Disk:
         if term is None or state.was_secondary or state.suspect or state.task or ROOT not in state.sizes:
             raise refusal
         try:
-            await self._files.note()
+            await self._files.update_metadata()
             moment = await in_thread(self._files.group.capture, list(state.sizes), label, parse_checkpoint(since))
         except (OSError, KeyError) as error:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
@@ -236,7 +238,7 @@ class Disk:
 
     async def checkpoint(self) -> None:
         """Record a checkpoint if a secondary would know it, so that its next resync is small."""
-        if any(mirror.state is MirrorState.READY for mirror in self.copy.mirrors.values()):
+        if any(mirror.state is MirrorState.READY for mirror in self.replica.mirrors.values()):
             with contextlib.suppress(OSError):  # The replica has been told of the fault.
                 await in_thread(self._files.group.checkpoint, only_if_written=True)
 
@@ -244,11 +246,11 @@ class Disk:
         """Close and sync the disk, so that its guest need not restart if this machine reboots. Raises ``OSError``."""
         self.disconnect_hosts()
         await self._leave()
-        await self.copy.stop()
-        if self._files.notes.unflushed and not self._lost_generation() and self.state().exists:
+        await self.replica.stop()
+        if self._files.metadata.unflushed and not self._lost_generation() and self.state().exists:
             await in_thread(self._files.group.sync)
             await in_thread(self._files.group.close)
-            await self._files.note(unflushed=None)
+            await self._files.update_metadata(unflushed=None)
         if self._files.has_unsaved_record:
             await in_thread(self._files.save_record)
 
@@ -263,14 +265,14 @@ class Disk:
         self._problem_of = generation
         self._retry_at = time.monotonic() + RETRY_S
         if isinstance(error, OSError):
-            self.copy.cannot_write()
+            self.replica.cannot_write()
         if before != (self._problem, generation):  # Log it once, not on every retry.
             log.warning("cannot serve a disk", disk=self.name, generation=generation, problem=self._problem)
 
     async def _open(self, generation: int) -> None:
-        assert generation == self._files.notes.generation, "an export is opened for the highest generation only"
+        assert generation == self._files.metadata.generation, "an export is opened for the highest generation only"
         assert not self._exports, "only one generation may be open"
-        await self.copy.use_again()  # This guest starts from what the files hold now.
+        await self.replica.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
         shared = self.pool.files.shared
         await in_thread(self._prepare, None if shared else (boot_id(), generation))
@@ -284,7 +286,7 @@ class Disk:
         self._problem = ""
 
     def _prepare(self, unflushed: tuple[str, int] | None) -> None:
-        self._files.write_note(unflushed=unflushed, unopened=False)
+        self._files.write_metadata(unflushed=unflushed, unopened=False)
         self._files.notice_missing()
         for volume in self._files.group.volumes.values():
             volume.file()
@@ -306,7 +308,7 @@ class Disk:
         """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
         self.disconnect_hosts()
         await self._leave()
-        await self.copy.remove_mirrors()
+        await self.replica.remove_mirrors()
         await self._close(generations)
         if reconnects:
             log.info("reconnecting the replicas of a disk after a network interruption", disk=self.name)
@@ -331,7 +333,7 @@ class Disk:
 
     async def _remove(self) -> None:
         await self._leave()
-        await self.copy.remove_mirrors()
+        await self.replica.remove_mirrors()
         await in_thread(self._files.remove)
-        self.copy.forget_faults()
+        self.replica.forget_faults()
         log.info("deleted a replica of a disk", disk=self.name)

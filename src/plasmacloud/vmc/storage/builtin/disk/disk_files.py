@@ -32,7 +32,7 @@ _LOST_BOOT = "lost"
 class FileStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The attributes of a disk's `DiskFiles`."""
 
-    notes: DiskMetadata
+    metadata: DiskMetadata
     linked: Mapping[str, Path] = {}
     definition: VmDefinition | None = None
     has_history: bool = False
@@ -49,12 +49,12 @@ class DiskFiles:
     def __init__(
         self,
         directory: PoolDirectory,
-        notes: DiskMetadata,
+        metadata: DiskMetadata,
         sizes: Mapping[str, int],
         on_fault: Callable[[Fault, OSError], None],
     ) -> None:
-        self.name = disk_name(notes.vm, notes.uuid)
-        self.notes = notes
+        self.name = disk_name(metadata.vm, metadata.uuid)
+        self.metadata = metadata
         self.directory = directory
         self.linked = directory.linked.pop(self.name, {})
         """The files of the volumes on further drives, available or not. The dictionary is replaced, never changed."""
@@ -63,41 +63,41 @@ class DiskFiles:
         self._stamping = threading.Lock()  # keeps a new file from missing a serial number; taken before `_writing`
         self.group = VolumeGroup(on_fault)
         self.staged = StagedResync(self.group, directory.path(self.name).with_suffix(".staged"))
-        self.record = directory.read_beside(self.name, ".history", Copies) if notes.marks else None
+        self.record = directory.read_beside(self.name, ".history", Copies) if metadata.marks else None
         """The last record with which this replica was in sync."""
-        self.history = spliced(self.record.history if self.record else (), notes.marks)
-        self.definition = directory.read_beside(self.name, ".vm", VmDefinition) if notes.marks else None
+        self.history = spliced(self.record.history if self.record else (), metadata.marks)
+        self.definition = directory.read_beside(self.name, ".vm", VmDefinition) if metadata.marks else None
         self._saved_record = self.record
         self._writing = threading.RLock()
         self._saving = threading.RLock()  # for the other two files, which a fence does not wait for; taken first
-        if not (sizes or self.linked or notes.serial):
-            self.notes = msgspec.structs.replace(notes, serial=_first_serial())
+        if not (sizes or self.linked or metadata.serial):
+            self.metadata = msgspec.structs.replace(metadata, serial=_first_serial())
         for volume, size_bytes in sizes.items():
             self.group.add(volume, directory.path(self.name, volume), size_bytes)
             if volume in self.linked:
-                self.notes = msgspec.structs.replace(self.notes, serial=self._serial_of(volume))
+                self.metadata = msgspec.structs.replace(self.metadata, serial=self._serial_of(volume))
 
     @property
     def sizes(self) -> dict[str, int]:
         return {name: volume.size_bytes for name, volume in self.group.volumes.items()}
 
-    async def note(self, **changes: object) -> None:
+    async def update_metadata(self, **changes: object) -> None:
         """Change the metadata durably."""
-        await in_thread(self.write_note, **changes)
+        await in_thread(self.write_metadata, **changes)
 
-    def write_note(self, **changes: object) -> None:
+    def write_metadata(self, **changes: object) -> None:
         with self._writing:
-            if not self.notes.tracked:
+            if not self.metadata.tracked:
                 self.staged.discard()
                 for volume in self.group.volumes.values():
                     volume.forget_changes()
-            notes = msgspec.structs.replace(self.notes, tracked=True, **changes)
-            if notes.marks and not notes.serial:
+            metadata = msgspec.structs.replace(self.metadata, tracked=True, **changes)
+            if metadata.marks and not metadata.serial:
                 # A volume on a further drive counts as 1 until `write_serial` has reached that drive.
-                notes = msgspec.structs.replace(notes, serial=1 if self._drives.all else _first_serial())
-            if notes != self.notes:
-                self.group.activity.call(self.directory.write_notes, self.name, notes)
-                self.notes = notes
+                metadata = msgspec.structs.replace(metadata, serial=1 if self._drives.all else _first_serial())
+            if metadata != self.metadata:
+                self.group.activity.call(self.directory.write_metadata, self.name, metadata)
+                self.metadata = metadata
 
     def write_serial(self, serial: int) -> None:
         """Record a serial number on each drive of the replica, because each may go back in time by itself."""
@@ -107,8 +107,8 @@ class DiskFiles:
             for target in self.linked.values():
                 _stamp(target, serial)
             with self._writing:
-                if self.notes.marks:  # Otherwise the replica may have been removed.
-                    self.write_note(serial=serial)
+                if self.metadata.marks:  # Otherwise the replica may have been removed.
+                    self.write_metadata(serial=serial)
 
     def write_history(self, record: Copies | None, **changes: object) -> None:
         """Change the metadata durably, and note that the replica has the history and volumes of ``record``, if given.
@@ -116,7 +116,7 @@ class DiskFiles:
         Unless the volumes have changed, this writes one sector, and leaves the rest to a later `save_record`.
         """
         if record is None:
-            self.write_note(**changes)
+            self.write_metadata(**changes)
             return
         if self.record is None or self.record.contents != record.contents:
             with self._saving:
@@ -128,7 +128,7 @@ class DiskFiles:
                     # A full pool must still serve disks and delete volumes. No record is better than a wrong one.
                     self.directory.path(self.name).with_suffix(".history").unlink(missing_ok=True)
                 self.record = record
-        self.write_note(marks=record.history[-_MARKS_IN_METADATA:], **changes)
+        self.write_metadata(marks=record.history[-_MARKS_IN_METADATA:], **changes)
         self.record, self.history = record, record.history
 
     @property
@@ -249,7 +249,7 @@ class DiskFiles:
             self.history = ()
             self.linked = {}
             self.record = self._saved_record = self.definition = None
-            self.notes = DiskMetadata(vm=self.notes.vm, uuid=self.notes.uuid, serial=_first_serial())
+            self.metadata = DiskMetadata(vm=self.metadata.vm, uuid=self.metadata.uuid, serial=_first_serial())
 
     # -- volumes on further drives ----------------------------------------------------------------------------------
 
@@ -262,7 +262,7 @@ class DiskFiles:
         """Make a finished draft the volume's file. On a further drive, it gets the replica's serial number first."""
         with self._stamping:
             if draft.file != draft.entry:
-                _stamp(draft.file, self.notes.serial)
+                _stamp(draft.file, self.metadata.serial)
             try:
                 self._drives.links.publish(draft, self.directory.path(self.name, volume))
             finally:
@@ -313,12 +313,12 @@ class DiskFiles:
         with self.group.lock:
             if volume not in self.unavailable:
                 return False
-            unflushed = self.notes.unflushed and ("", self.notes.unflushed[1])
-            self.write_note(unflushed=unflushed, boot_id=self.notes.boot_id and _LOST_BOOT)
-            if self.notes.shared and self._serial_of(volume) < self.notes.serial:
+            unflushed = self.metadata.unflushed and ("", self.metadata.unflushed[1])
+            self.write_metadata(unflushed=unflushed, boot_id=self.metadata.boot_id and _LOST_BOOT)
+            if self.metadata.shared and self._serial_of(volume) < self.metadata.serial:
                 path.with_suffix(".changes").unlink(missing_ok=True)
                 self.directory.sync()
-                self.write_note(suspect=True)
+                self.write_metadata(suspect=True)
             self.group.add(volume, path, path.stat().st_size)
         return True
 
@@ -328,7 +328,7 @@ class DiskFiles:
             serial = int(self.linked[volume].with_name(_SERIAL).read_bytes())
         except (OSError, ValueError):
             serial = 0  # The drive may have gone back to a time when the file was still a draft.
-        return min(self.notes.serial, max(1, serial))  # A replica with the number 0 would not be checked.
+        return min(self.metadata.serial, max(1, serial))  # A replica with the number 0 would not be checked.
 
 
 def _first_serial() -> int:

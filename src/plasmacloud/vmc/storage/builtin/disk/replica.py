@@ -51,16 +51,16 @@ log = get_logger("pool")
 class Replica:
     """The local replica of a disk, whose existing volumes have these ``sizes``."""
 
-    def __init__(self, pool: Pool, notes: DiskMetadata, sizes: Mapping[str, int]) -> None:
-        self.files = DiskFiles(pool.files, notes, sizes, self._on_fault)
+    def __init__(self, pool: Pool, metadata: DiskMetadata, sizes: Mapping[str, int]) -> None:
+        self.files = DiskFiles(pool.files, metadata, sizes, self._on_fault)
         self.mirrors: dict[str, Mirror] = {}
         self.lost_writes = False
         """A sync has failed, so writes that a guest has not flushed may be gone."""
         self._pool = pool
-        self._changed = functools.partial(pool.changed, notes.vm)
+        self._changed = functools.partial(pool.changed, metadata.vm)
         self._loop = asyncio.get_running_loop()
         self._incoming: dict[int, Receiver] = {}
-        self._failed = notes.failed
+        self._failed = metadata.failed
         self._cannot_write = False
         self._hangs = False
         self.lacks_space = False
@@ -75,18 +75,18 @@ class Replica:
 
     def state(self) -> ReplicaState:
         """Return the state on which `steps.next_step` decides, without that of the volumes' tasks."""
-        notes, now = self.files.notes, time.monotonic()
+        metadata, now = self.files.metadata, time.monotonic()
         return ReplicaState(
             sizes=self.files.sizes,
             has_unavailable_volumes=bool(self.files.unavailable),
             incoming=frozenset(self._incoming),
-            epoch=notes.epoch,
-            was_secondary=notes.copied,
-            intact=notes.boot_id in ("", boot_id()),
+            epoch=metadata.epoch,
+            was_secondary=metadata.copied,
+            intact=metadata.boot_id in ("", boot_id()),
             failed=self._failed,
-            partial=notes.partial,
+            partial=metadata.partial,
             ailing=self._cannot_write or self._hangs,
-            shared=notes.shared,
+            shared=metadata.shared,
             term=self._term,
             mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in self.mirrors.items()},
             fresh=self._fresh,
@@ -94,7 +94,7 @@ class Replica:
             pausing=now < self._again_at,
             history=self.files.history,
             record=self.files.record,
-            suspect=notes.suspect,
+            suspect=metadata.suspect,
         )
 
     def receivers(self) -> list[Receiver]:
@@ -170,7 +170,7 @@ class Replica:
         if not any(volume.checksums.uncertain for volume in self.files.group.volumes.values()):
             return False
         is_connecting = any(mirror.state is MirrorState.CONNECTING for mirror in self.mirrors.values())
-        return self.files.notes.shared and (is_connecting or len(self.mirrors) < max(1, self._synced))
+        return self.files.metadata.shared and (is_connecting or len(self.mirrors) < max(1, self._synced))
 
     def _on_fault(self, fault: Fault, error: OSError) -> None:
         """Note a fault of the local disk. This runs in the thread that met it, before a client learns of it."""
@@ -188,10 +188,10 @@ class Replica:
             self._loop.call_soon_threadsafe(self._changed)
 
     def _note_failure(self) -> None:
-        unflushed = self.files.notes.unflushed
+        unflushed = self.files.metadata.unflushed
         lost = {"unflushed": ("", unflushed[1])} if self.lost_writes and unflushed else {}  # as after a power cut
         try:
-            self.files.write_note(failed=True, **lost)
+            self.files.write_metadata(failed=True, **lost)
         except OSError as error:
             log.error("the failure of a replica cannot be recorded beside it", disk=self.files.name, error=str(error))
 
@@ -199,9 +199,9 @@ class Replica:
         """Note that the files are older than their reported ``serial``. Only a resync or a promotion ends this."""
         self._failed = True
         try:
-            await self.files.note(suspect=True, failed=True, shared=True, serial=serial)
+            await self.files.update_metadata(suspect=True, failed=True, shared=True, serial=serial)
         except OSError:
-            self.files.notes = replace(self.files.notes, suspect=True, failed=True, shared=True, serial=serial)
+            self.files.metadata = replace(self.files.metadata, suspect=True, failed=True, shared=True, serial=serial)
 
     def cannot_write(self) -> None:
         """Note that a step has failed on the local disk, which is a reason to let another replica take over."""
@@ -240,7 +240,7 @@ class Replica:
     ) -> Awaitable[None]:
         match step:
             case Share(shared):
-                return self.files.note(shared=shared)
+                return self.files.update_metadata(shared=shared)
             case SaveHistory(record):
                 return in_thread(self.files.write_history, record)
             case OpenIncoming():
@@ -276,12 +276,12 @@ class Replica:
         await self.remove_mirrors()
         await self._close_incoming(frozenset(self._incoming))
         await in_thread(self.files.group.close)
-        if self.files.notes.boot_id == boot_id() and not self._failed:
-            await self.files.note(boot_id="")
+        if self.files.metadata.boot_id == boot_id() and not self._failed:
+            await self.files.update_metadata(boot_id="")
 
     async def _attach(self, step: Attach) -> None:
         self._fresh = {name: epoch for name, epoch in self._fresh.items() if name != step.replica}
-        await self.files.note()  # discards the change logs that release 0.2.0 has made invalid
+        await self.files.update_metadata()  # discards the change logs that release 0.2.0 has made invalid
         if not self.mirrors:
             self._cannot_write = False  # Nothing has diverged, and the next write will tell.
             await self.use_again()
@@ -314,10 +314,10 @@ class Replica:
 
     def _check(self) -> None:
         """Complete an interrupted resync, and sync. A failed sync marks the replica as failed."""
-        self.files.write_note()
+        self.files.write_metadata()
         self.files.notice_missing()
         if self.files.unavailable and self.files.staged.is_sealed():
-            self.files.write_note(partial=True)  # The resync can be completed on only some of the volumes.
+            self.files.write_metadata(partial=True)  # The resync can be completed on only some of the volumes.
         with contextlib.suppress(OSError):
             self.files.group.sync()
         if not self._failed:
@@ -345,21 +345,21 @@ class Replica:
         await in_thread(self._check)
         if step.in_sync and (self._failed or ROOT not in files.sizes or files.unavailable - unavailable):
             return  # It now leaves the in-sync set.
-        notes, exists = files.notes, ROOT in files.sizes and not files.unavailable
-        intact = notes.boot_id in ("", boot_id())
+        metadata, exists = files.metadata, ROOT in files.sizes and not files.unavailable
+        intact = metadata.boot_id in ("", boot_id())
         if self._failed:
             await in_thread(files.group.reset)
             await in_thread(files.staged.recover)
-        staged = step.keep_usable and exists and not notes.partial
+        staged = step.keep_usable and exists and not metadata.partial
         staged = staged and not await in_thread(files.staged.choose_in_place)
-        await files.note(
+        await files.update_metadata(
             epoch=step.epoch,
-            boot_id=notes.boot_id if step.in_sync and not intact else boot_id(),
+            boot_id=metadata.boot_id if step.in_sync and not intact else boot_id(),
             copied=True,
             shared=True,
             unflushed=None,
             failed=False,
-            suspect=notes.suspect or self._failed,
+            suspect=metadata.suspect or self._failed,
             partial=not (step.in_sync or staged),
         )
         self.forget_faults()
@@ -382,7 +382,7 @@ class Replica:
 
     def _resynced(self) -> None:
         self.files.discard_unavailable()
-        self.files.write_note(partial=False, suspect=False, boot_id=boot_id())
+        self.files.write_metadata(partial=False, suspect=False, boot_id=boot_id())
 
     def _captured(self, label: str, moment: Moment) -> None:
         self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, moment)

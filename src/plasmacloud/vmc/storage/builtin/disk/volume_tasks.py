@@ -74,7 +74,7 @@ class VolumeTasks:
     async def _execute(self, step: VolumeStep, run: _Run) -> None:
         group = self._files.group
         try:
-            await self._files.note()
+            await self._files.update_metadata()
             match step:
                 case MakeVolume():
                     await self._make(step, run)

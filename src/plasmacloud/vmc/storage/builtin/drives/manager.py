@@ -184,11 +184,11 @@ class DriveManager:
 
 
 async def _reattach(disk: Disk, volume: str) -> bool:
-    return await in_thread(disk.copy.files.reattach, volume)
+    return await in_thread(disk.replica.files.reattach, volume)
 
 
 async def _leave_failed_drives(disk: Disk) -> None:
-    await in_thread(disk.copy.files.leave_failed_drives)
+    await in_thread(disk.replica.files.leave_failed_drives)
 
 
 def _status(drive: Drive, volumes: dict[str, tuple[str, ...]]) -> DriveStatus:

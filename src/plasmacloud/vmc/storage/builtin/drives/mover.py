@@ -124,7 +124,7 @@ class Mover:
 
 
 def _move_volume(disk: Disk, name: str, folder: Path | None) -> AsyncGenerator[int, None]:
-    move, files = Move(disk.pool.files.drives.links, folder, disk.pool.limit), disk.copy.files
+    move, files = Move(disk.pool.files.drives.links, folder, disk.pool.limit), disk.replica.files
 
     def work() -> None:
         if (volume := files.group.volumes.get(name)) is not None:

@@ -45,7 +45,7 @@ _VOLUME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _DISK = re.compile(r".+-[0-9a-f]{8}")
 _FILE = re.compile(r"(.+?)\.(?:raw|new|log|changes|crc|sums|staged?|(?:json|history|vm)(?:\.new)?|aside-\d+)")
 _UNTRUSTED = "cannot read the metadata of a replica, so it is not trusted"
-_NOTES_BYTES = 512
+_METADATA_BYTES = 512
 _ENDING_S = 3.0
 """How long to wait for the lock. The child processes of a killed server exit within this time."""
 
@@ -112,7 +112,7 @@ class PoolDirectory:
         self.images = self.directory / "images"
         self._disks = self.directory / "disks"
         self.unreadable: dict[str, str] = {}
-        """By disk: why `notes` could not read its metadata, until that is replaced."""
+        """By disk: why `read_metadata` could not read its metadata, until that is replaced."""
         self.drives = DriveSet(self.directory)
         self.linked: dict[str, dict[str, Path]] = {}
         """The volume files that `volumes` last found on further drives, indexed by disk and volume name."""
@@ -219,7 +219,7 @@ class PoolDirectory:
         """Return whether the disk exists and is complete."""
         return self.path(disk).exists()
 
-    def notes(self, *, skip_unreadable: bool = False) -> dict[str, DiskMetadata]:
+    def read_metadata(self, *, skip_unreadable: bool = False) -> dict[str, DiskMetadata]:
         """Return the metadata of all disks by name.
 
         Raises `StorageError` if a file is unreadable. With ``skip_unreadable``, it is listed in `unreadable` instead.
@@ -238,14 +238,16 @@ class PoolDirectory:
                 ) from error
         return found
 
-    def usable_notes(self) -> dict[str, DiskMetadata]:
-        """Like `notes`, but replace unreadable metadata from the replica's history, or else leave its disk out."""
-        notes = self.notes(skip_unreadable=True)
+    def usable_metadata(self) -> dict[str, DiskMetadata]:
+        """Like `read_metadata`, but replace unreadable metadata from the replica's history, or omit its disk."""
+        metadata = self.read_metadata(skip_unreadable=True)
         for disk, problem in self.unreadable.items():
             log.error(_UNTRUSTED, disk=disk, error=problem)
             if _NAME.fullmatch(disk) and (record := self.read_beside(disk, ".history", Copies)):
-                notes[disk] = DiskMetadata.replacement(record.original_name or record.vm, record.uuid, record.history)
-        return notes
+                metadata[disk] = DiskMetadata.replacement(
+                    record.original_name or record.vm, record.uuid, record.history
+                )
+        return metadata
 
     def recover_disk(self, disk: str, vm: str, uuid: str) -> tuple[DiskMetadata, dict[str, int]]:
         """Delete one disk's unfinished files, and return its metadata and its volumes' sizes. Raises ``OSError``."""
@@ -253,27 +255,27 @@ class PoolDirectory:
             if file.suffix == ".new":
                 file.unlink()
         try:
-            notes = msgspec.json.decode(self.path(disk).with_suffix(".json").read_bytes(), type=DiskMetadata)
+            metadata = msgspec.json.decode(self.path(disk).with_suffix(".json").read_bytes(), type=DiskMetadata)
         except FileNotFoundError:
-            notes = DiskMetadata(vm=vm, uuid=uuid)
+            metadata = DiskMetadata(vm=vm, uuid=uuid)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             log.error(_UNTRUSTED, disk=disk, error=str(error))
             self.unreadable[disk], record = str(error), self.read_beside(disk, ".history", Copies)
-            notes = DiskMetadata.replacement(vm, uuid, record.history if record else ())
-        return notes, self.volumes(disk).get(disk, {})
+            metadata = DiskMetadata.replacement(vm, uuid, record.history if record else ())
+        return metadata, self.volumes(disk).get(disk, {})
 
     def _files_of(self, disk: str) -> list[Path]:
         names = {file: _FILE.fullmatch(file.name) for file in self._disks.glob(f"{disk}[@.]*")}
         return [file for file, name in names.items() if name and self._disk_and_volume(name[1])[0] == disk]
 
-    def write_notes(self, disk: str, notes: DiskMetadata) -> None:
+    def write_metadata(self, disk: str, metadata: DiskMetadata) -> None:
         """Write a disk's metadata durably. Raises ``OSError``.
 
         The file is one sector and is overwritten in place, so that a failover also works on a full file system.
         """
         self.check_lock()
-        data = (msgspec.json.encode(notes) + b"\n").ljust(_NOTES_BYTES)
-        assert len(data) == _NOTES_BYTES
+        data = (msgspec.json.encode(metadata) + b"\n").ljust(_METADATA_BYTES)
+        assert len(data) == _METADATA_BYTES
         path = self.path(disk).with_suffix(".json")
         if disk in self.unreadable or not path.exists():
             self.write_beside(disk, ".json", data)

@@ -28,7 +28,7 @@ class DiskPeers:
         self._excused_at: dict[str, float] = {}
         self._host_cut_off_since: float | None = None
 
-    def observe(self, copies: Copies, copy: ReplicaState, view: PoolView, now: float) -> None:
+    def observe(self, copies: Copies, replica: ReplicaState, view: PoolView, now: float) -> None:
         """Note the current record."""
         if copies.joining and self._resync != (resync := (copies.joining, copies.joined_in(copies.joining))):
             self._resync = resync
@@ -38,9 +38,9 @@ class DiskPeers:
         self._once_complete = (self._once_complete.intersection(copies.holders) - view.failing) | {*copies.complete}
         missing = set(copies.holders) - members(copies) - copies.diverged.keys()
         self._missing_since = {name: self._missing_since.get(name, now) for name in missing}
-        self.partners = frozenset(self._partners(copies, copy, view)) - {view.name}
+        self.partners = frozenset(self._partners(copies, replica, view)) - {view.name}
 
-    def _partners(self, copies: Copies, copy: ReplicaState, view: PoolView) -> Collection[str]:
+    def _partners(self, copies: Copies, replica: ReplicaState, view: PoolView) -> Collection[str]:
         if copies.server != view.name:
             return copies.complete
         candidates: list[str] = []
@@ -49,7 +49,7 @@ class DiskPeers:
             if usable < view.wanted or name in copies.holders:
                 candidates.append(name)
                 is_reachable = name in view.linked or name in view.unprobed
-                is_eligible = not (name in copy.avoided or name in view.poorly_connected)
+                is_eligible = not (name in replica.avoided or name in view.poorly_connected)
                 usable += name in copies.complete or (is_reachable and is_eligible)
         return (*secondaries(copies), *candidates)
 

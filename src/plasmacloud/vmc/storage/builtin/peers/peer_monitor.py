@@ -74,13 +74,15 @@ class PeerMonitor:
             well_connected=well_connected,
         )
 
-    def for_disk(self, vm: Vm, disk: DiskHandle, copy: ReplicaState, view: PoolView, placement: Placement) -> PoolView:
+    def for_disk(
+        self, vm: Vm, disk: DiskHandle, replica: ReplicaState, view: PoolView, placement: Placement
+    ) -> PoolView:
         """Add what concerns one disk to the view, and request the probes that the disk needs."""
         copies, peers, now = vm.copies, self.peers, time.monotonic()
         if copies is None or copies.deleted:
             return view
         memory = self._by_disk.get(disk.name) or self._by_disk.setdefault(disk.name, DiskPeers(copies))
-        memory.observe(copies, copy, view, now)
+        memory.observe(copies, replica, view, now)
         if not memory.partners <= self._needed_at.keys():
             self._changed()
         self._needed_at.update(dict.fromkeys(memory.partners, now))
@@ -110,9 +112,9 @@ class PeerMonitor:
 
 def _break_off(disk: Disk, server: str, created_at: float) -> None:
     """Break the mirror that was judged, unless another one has replaced it."""
-    if (mirror := disk.copy.mirrors.get(server)) is not None and mirror.created_at == created_at:
-        disk.copy.break_off(server)
+    if (mirror := disk.replica.mirrors.get(server)) is not None and mirror.created_at == created_at:
+        disk.replica.break_off(server)
 
 
 def _forgive(disk: Disk, server: str) -> None:
-    disk.copy.forgive(server)
+    disk.replica.forgive(server)

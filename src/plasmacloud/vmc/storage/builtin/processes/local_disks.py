@@ -22,9 +22,9 @@ class LocalDisks:
         self.disks: dict[str, Disk] = {}
         self._pool, self._silent = pool, silent
 
-    def add(self, name: str, notes: DiskMetadata, sizes: Mapping[str, int]) -> None:
+    def add(self, name: str, metadata: DiskMetadata, sizes: Mapping[str, int]) -> None:
         """Add a disk. Raises `ConfigError` for an invalid name."""
-        self.disks[name] = Disk(self._pool, notes, sizes)
+        self.disks[name] = Disk(self._pool, metadata, sizes)
 
     def remove(self, name: str) -> None:
         """Forget a blank disk."""
@@ -46,10 +46,10 @@ class LocalDisks:
             await asyncio.sleep(hangs.TICK_S)
             silent = self._silent()
             for disk in self.disks.values():
-                disk.copy.watch_for_hangs(silent)
-                disk.copy.watch_space()
+                disk.replica.watch_for_hangs(silent)
+                disk.replica.watch_space()
                 if tick % round(_FLUSH_S / hangs.TICK_S) == 0:
-                    disk.copy.tend_in_background()
+                    disk.replica.tend_in_background()
 
     async def _record_checkpoints(self) -> None:
         while True:

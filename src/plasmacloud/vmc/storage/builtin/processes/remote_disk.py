@@ -35,7 +35,7 @@ class RemoteDisk:
         self.lock = asyncio.Lock()
         self.loaded = asyncio.Event()
         """It is set at the first report."""
-        self.report = DiskReport(files=FileStatus(notes=DiskMetadata(vm=vm, uuid=uuid)))
+        self.report = DiskReport(files=FileStatus(metadata=DiskMetadata(vm=vm, uuid=uuid)))
         self.is_stalled = False
         """Whether the disk has been without a responsive worker for so long that it counts as hung."""
         self.expected_clients = 0

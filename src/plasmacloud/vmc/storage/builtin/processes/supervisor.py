@@ -173,7 +173,7 @@ class Supervisor:
         errors = ErrorThrottle(f"load the disk {disk.name}")
         while not worker.closed.is_set():
             try:
-                await worker.call(Worker.load, disk.name, disk.file_status().notes)
+                await worker.call(Worker.load, disk.name, disk.file_status().metadata)
             except Exception as error:  # noqa: BLE001 - the worker logs internal errors, such as a lack of threads
                 errors.failed(str(error))
                 await asyncio.sleep(_RETRY_S)
@@ -187,4 +187,4 @@ class Supervisor:
             disk.update(worker, report)
             self._unloaded_s.pop(name, None)
             if has_changed:
-                self._pool.changed(report.files.notes.vm)
+                self._pool.changed(report.files.metadata.vm)

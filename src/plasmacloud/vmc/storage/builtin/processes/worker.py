@@ -132,7 +132,7 @@ class Worker:
         """Load a disk as a starting server does. ``previous`` is the metadata that its last worker has reported."""
         self._local.add(name, *await in_thread(self._files.recover_disk, name, previous.vm, previous.uuid))
         disk = self._local.disks[name]
-        if previous.shared and 0 < disk.copy.files.notes.serial < previous.serial:
+        if previous.shared and 0 < disk.replica.files.metadata.serial < previous.serial:
             log.error("the files of a replica are older than they were before its worker ended", disk=name)
             await disk.distrust(previous.serial)
         await disk.reopen()
@@ -161,7 +161,7 @@ class Worker:
 
     def _changed(self, vm: str) -> None:
         for name, report in self._reports.items():
-            if report.files.notes.vm == vm:  # The caller may be halfway through a change.
+            if report.files.metadata.vm == vm:  # The caller may be halfway through a change.
                 asyncio.get_running_loop().call_soon(self._report, name)
 
     def _report(self, name: str) -> None:

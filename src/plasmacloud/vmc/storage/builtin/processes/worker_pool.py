@@ -39,12 +39,12 @@ class WorkerPool:
         share_limits(pool, spawner.memory)
         reserve.reclaim_elsewhere = self._reclaim_from_thread
 
-    def add(self, name: str, notes: DiskMetadata, _sizes: Mapping[str, int]) -> None:
+    def add(self, name: str, metadata: DiskMetadata, _sizes: Mapping[str, int]) -> None:
         """Give a disk to the worker with the fewest, which reads its files itself. Raises `ConfigError`."""
         self._files.path(name)  # This validates the name.
         self._files.unreadable.pop(name, None)
         self.share_view()
-        self.disks[name] = RemoteDisk(name, notes.vm, notes.uuid)
+        self.disks[name] = RemoteDisk(name, metadata.vm, metadata.uuid)
         self._by_disk[name] = min(self._supervisors, key=lambda each: len(each.disks))
         self._by_disk[name].add(self.disks[name])
 

@@ -44,8 +44,8 @@ class Checksummer:
 
     def _find_volumes(self) -> None:
         for disk in self._disks.values():
-            files = disk.copy.files
-            for volume in files.group.volumes.values() if files.notes.tracked and not files.notes.failed else ():
+            files = disk.replica.files
+            for volume in files.group.volumes.values() if files.metadata.tracked and not files.metadata.failed else ():
                 if volume.is_open and volume.checksums.pending and volume not in self._jobs:
                     self._jobs[volume] = checksum_volume(volume, disk)
 

@@ -42,26 +42,26 @@ async def count_secondaries(disk: Disk, volume: str) -> int:
 async def discard_invalid_checksums(disk: Disk, volume: str) -> None:
     """Discard the checksums that release 0.2.0 has made invalid. The caller holds the lock of the disk's handle."""
     _find(disk, volume)
-    await disk.copy.files.note()
+    await disk.replica.files.update_metadata()
 
 
 async def scrub_volume(disk: Disk, subject: ScrubSubject, region: int) -> AsyncGenerator[WalkProgress, None]:
-    group, volume = disk.copy.files.group, _find(disk, subject.volume)
+    group, volume = disk.replica.files.group, _find(disk, subject.volume)
     links = _identical_links(disk, volume)
     await in_thread(volume.file)
     if volume.checksums.uncertain and not (disk.may_settle and len(links) == len(group.links(volume))):
         raise OSError("its replicas have not been compared since a crash")
     async for progress in follow_walk(subject, walk_volume(group, volume, links, region), volume.damage, region):
         yield progress._replace(secondaries=len(links))
-    if not (disk.state().open or disk.copy.mirrors or disk.replica_state().incoming):
+    if not (disk.state().open or disk.replica.mirrors or disk.replica_state().incoming):
         await in_thread(group.close)
 
 
 def _find(disk: Disk, name: str) -> Volume:
-    if (volume := disk.copy.files.group.volumes.get(name)) is None:
+    if (volume := disk.replica.files.group.volumes.get(name)) is None:
         raise FileNotFoundError
     return volume
 
 
 def _identical_links(disk: Disk, volume: Volume) -> list[Link]:
-    return [link for link in disk.copy.files.group.links(volume) if link.identical]
+    return [link for link in disk.replica.files.group.links(volume) if link.identical]

@@ -95,10 +95,10 @@ class Definitions:
             self._reported.remove(name)
         for name, disk in orphans.items():
             files, record = disk.file_status(), disk.replica_state().record
-            if name in self._reported or files.definition is None or record is None or files.notes.partial:
+            if name in self._reported or files.definition is None or record is None or files.metadata.partial:
                 continue
             orphan = Orphan(
-                server=self._server, definition=files.definition, copies=record, generation=files.notes.generation
+                server=self._server, definition=files.definition, copies=record, generation=files.metadata.generation
             )
             await self._client.put(prefix + name, msgspec.json.encode(orphan))
             self._reported.add(name)
@@ -106,8 +106,8 @@ class Definitions:
 
 
 async def _save_record(disk: Disk) -> None:
-    await in_thread(disk.copy.files.save_record)
+    await in_thread(disk.replica.files.save_record)
 
 
 async def _save_definition(disk: Disk, definition: VmDefinition) -> None:
-    await in_thread(disk.copy.files.save_definition, definition)
+    await in_thread(disk.replica.files.save_definition, definition)

@@ -97,7 +97,7 @@ class Serials:
             del self._stamping[name]
 
     def _local(self) -> dict[str, int]:
-        serials = {name: disk.file_status().notes.serial for name, disk in self._disks.items() if not disk.is_blank}
+        serials = {name: disk.file_status().metadata.serial for name, disk in self._disks.items() if not disk.is_blank}
         return {name: serial for name, serial in serials.items() if serial}
 
 
@@ -106,9 +106,9 @@ async def _stamp(disk: Disk, serial: int, stamped_ns: int) -> int:
 
     The latest time alone would hide the writes to other volumes after the clock was set back.
     """
-    paths, files = disk.volumes().values(), disk.copy.files
+    paths, files = disk.volumes().values(), disk.replica.files
     modified_ns = await in_thread(lambda: sum(path.stat().st_mtime_ns for path in paths))
-    if modified_ns == stamped_ns or files.notes.serial >= serial:  # It may have been recreated meanwhile.
+    if modified_ns == stamped_ns or files.metadata.serial >= serial:  # It may have been recreated meanwhile.
         return stamped_ns
     await in_thread(files.write_serial, serial)
-    return modified_ns if files.notes.serial == serial else stamped_ns
+    return modified_ns if files.metadata.serial == serial else stamped_ns

@@ -197,8 +197,8 @@ class PoolServer:
         await self._drives.check()
         volumes = files.volumes()
         # Primaries cost more than secondaries, so each worker should get its share of both.
-        for name, notes in sorted(files.usable_notes().items(), key=lambda item: item[1].copied):
-            self._disk_set.add(name, notes, volumes.pop(name, {}))
+        for name, metadata in sorted(files.usable_metadata().items(), key=lambda item: item[1].copied):
+            self._disk_set.add(name, metadata, volumes.pop(name, {}))
         self._unclaimed = volumes
         try:
             await self._disk_set.reopen()
@@ -321,7 +321,7 @@ class PoolServer:
 
     def _forget_foreign_disks(self) -> None:
         for name, disk in list(self.disks.items()):
-            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.file_status().notes.vm})):
+            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.file_status().metadata.vm})):
                 self._disk_set.remove(name)
                 self._quarantine.forget(name)
                 self._monitor.forget(name)
@@ -429,10 +429,10 @@ class PoolServer:
             return None
         if vm.disk not in self.disks:
             try:
-                notes = DiskMetadata(vm=vm.original_name or vm.name, uuid=vm.uuid)
+                metadata = DiskMetadata(vm=vm.original_name or vm.name, uuid=vm.uuid)
                 if vm.disk in self._pool.files.unreadable:
-                    notes = DiskMetadata.replacement(notes.vm, notes.uuid)
-                self._disk_set.add(vm.disk, notes, self._unclaimed.pop(vm.disk, {}))
+                    metadata = DiskMetadata.replacement(metadata.vm, metadata.uuid)
+                self._disk_set.add(vm.disk, metadata, self._unclaimed.pop(vm.disk, {}))
             except ConfigError:
                 return None
         return self.disks[vm.disk]
@@ -444,15 +444,17 @@ class PoolServer:
         return self._choose_step(vm, disk)
 
     def _choose_step(self, vm: Vm, disk: DiskHandle) -> Step | None:
-        copies, (state, copy) = vm.copies, read_states(disk)
+        copies, (state, replica) = vm.copies, read_states(disk)
         view = msgspec.structs.replace(self._pool_view, incarnation=disk.incarnation)
         is_member = copies is not None and self._server in members(copies)
-        if copies is not None and not is_member and self._server not in copies.holders and not copy.epoch:
-            return next_step(vm, state, copy, view)
+        if copies is not None and not is_member and self._server not in copies.holders and not replica.epoch:
+            return next_step(vm, state, replica, view)
         wanted = self._placement.wanted(vm.name)
         serves = copies is not None and copies.server == self._server
         is_short = copies is not None and len(copies.complete) < wanted
-        needs_order = copies is None or (serves and (is_short or vm.disk == self._moving or copy.ailing or copy.failed))
+        needs_order = copies is None or (
+            serves and (is_short or vm.disk == self._moving or replica.ailing or replica.failed)
+        )
         view = msgspec.structs.replace(
             view,
             wanted=wanted,
@@ -463,14 +465,14 @@ class PoolServer:
             may_move=vm.disk == self._moving,
             guest_is_idle=self._placement.is_still(vm.name) or time.monotonic() > self._moves_at,
         )
-        view = self._monitor.for_disk(vm, disk, copy, view, self._placement)
-        if is_member and copies is not None and copies.epoch >= copy.epoch:
+        view = self._monitor.for_disk(vm, disk, replica, view, self._placement)
+        if is_member and copies is not None and copies.epoch >= replica.epoch:
             self._quarantine.exempt(disk.name)
-        elif copies is not None and is_surplus(copies, copy, view) and not self._may_get_back(copies):
-            is_due = self._quarantine.has_ended(disk.name, view.store_id, copy.epoch, time.monotonic())
+        elif copies is not None and is_surplus(copies, replica, view) and not self._may_get_back(copies):
+            is_due = self._quarantine.has_ended(disk.name, view.store_id, replica.epoch, time.monotonic())
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
             view = msgspec.structs.replace(view, may_discard=is_due or is_full)
-        return next_step(vm, state, copy, view)
+        return next_step(vm, state, replica, view)
 
     def _may_get_back(self, copies: Copies) -> bool:
         """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
