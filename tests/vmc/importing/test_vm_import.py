@@ -205,6 +205,15 @@ def test_a_truncated_layer_is_refused_although_another_layer_is_larger(tmp_path,
         DiskData(inspect_disk(FileRange(top.name, top), tmp_path))
 
 
+@pytest.mark.parametrize("options", ["extended_l2=on", "preallocation=metadata"])
+def test_a_qcow2_file_counts_as_truncated_only_if_it_lacks_allocated_data(disks, tmp_path, options):
+    qemu_img("convert", "-f", "raw", "-O", "qcow2", "-o", options, disks[1], image := tmp_path / "a.qcow2")
+    assert DiskData(inspect_disk(FileRange(image.name, image), None)).size_bytes == len(DATA)
+    os.truncate(image, image.stat().st_size - 512)
+    with pytest.raises(SourceError, match="ends too early"):
+        DiskData(inspect_disk(FileRange(image.name, image), None))
+
+
 @pytest.mark.parametrize("short", ["a-s001.vmdk", "b-s001.vmdk"])
 def test_a_truncated_extent_is_refused_although_another_extent_is_larger(tmp_path, short):
     raw, disk = tmp_path / "content.raw", tmp_path / "a.vmdk"

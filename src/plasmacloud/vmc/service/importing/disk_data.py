@@ -41,6 +41,7 @@ class _Mapping(msgspec.Struct):
     start: int
     length: int
     zero: bool
+    data: bool  # An unwritten subcluster has an offset, but no data.
     offset: int | None = None
     depth: int = 0  # the layer that has the data
 
@@ -127,7 +128,12 @@ class DiskData:
         for mapping in mappings if self._files.options["driver"] != "raw" else ():
             name, path, member_bytes = self._files.file_at(mapping.depth, mapping.start)
             end = member_bytes or sizes.get(path)
-            if mapping.offset is not None and end is not None and mapping.offset + mapping.length > end:
+            if (
+                mapping.data
+                and mapping.offset is not None
+                and end is not None
+                and mapping.offset + mapping.length > end
+            ):
                 return f"the disk {name} ends too early"
         return ""
 
