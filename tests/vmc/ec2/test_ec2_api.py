@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import concurrent.futures
+from unittest import mock
 
 import msgspec
 import pytest
@@ -22,6 +23,7 @@ from ec2_requests import (
     tagged,
 )
 
+from plasmacloud.base.release_levels import LevelError
 from plasmacloud.client import Client
 from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
@@ -33,7 +35,7 @@ from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.ec2 import call as calls
-from plasmacloud.vmc.ec2 import images, jobs
+from plasmacloud.vmc.ec2 import images, jobs, termination_protection
 from plasmacloud.vmc.ec2.authentication import read_key
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
@@ -465,3 +467,18 @@ def test_an_ipv6_rule_of_the_topology_survives_other_edits_and_can_be_revoked(cl
         ec2.modify_security_group_rules(GroupId=group, SecurityGroupRules=[edit])
     ec2.revoke_security_group_ingress(GroupId=group, SecurityGroupRuleIds=[rule_id])
     assert stored() == ("vrrp from 10.0.0.0/8",)
+
+
+@pytest.mark.parametrize("upgraded", [True, False])
+def test_termination_protection_is_the_vm_setting_once_the_level_allows_it(cloud, project, ec2, monkeypatch, upgraded):
+    cloud.do(lambda client: client.put(LEVEL_KEY, "5"))
+    if not upgraded:
+        monkeypatch.setattr(termination_protection, "require", mock.AsyncMock(side_effect=LevelError("too early")))
+    instance = run(ec2, DisableApiTermination=True)
+    assert [spec.deletion_protection for spec in specs(cloud, project).values()] == [upgraded]
+    attribute = ec2.describe_instance_attribute(InstanceId=instance, Attribute="disableApiTermination")
+    assert attribute["DisableApiTermination"] == {"Value": True}
+    with refused("OperationNotPermitted", "protected"):
+        ec2.terminate_instances(InstanceIds=[instance])
+    ec2.modify_instance_attribute(InstanceId=instance, DisableApiTermination={"Value": False})
+    ec2.terminate_instances(InstanceIds=[instance])

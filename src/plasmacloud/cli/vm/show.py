@@ -205,6 +205,7 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("only on", ", ".join(spec.hosts)),
         ("prefers", ", ".join(spec.prefer_hosts)),
         ("on drain", "live migration only" if spec.require_live_migration else ""),
+        ("deletion", "protected" if spec.deletion_protection else ""),
         ("on restart", ", ".join(needs_restart(vm))),
         ("tags", ", ".join(spec.tags)),
     ]

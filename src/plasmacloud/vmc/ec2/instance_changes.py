@@ -17,6 +17,7 @@ from plasmacloud.vmc.ec2.launch import decode_user_data
 from plasmacloud.vmc.ec2.query import Document, Off, Parameters, parse_parameters
 from plasmacloud.vmc.ec2.retained_volumes import kept_disks, retire
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
+from plasmacloud.vmc.ec2.termination_protection import is_protected, set_protection
 from plasmacloud.vmc.ec2.view import Instance, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE, attachment_of
 from plasmacloud.vmc.model import records
@@ -166,7 +167,7 @@ async def terminate_instances(call: Call, asked: TerminateInstances) -> Document
 def _refuse_data_loss(call: Call, instance: Instance) -> None:
     """Refuse to delete what would outlive the instance in EC2, but cannot here."""
     view = call.view
-    if view.record(instance.id).protected:
+    if is_protected(call, instance):
         raise Ec2Error("OperationNotPermitted", f"{instance.id} is protected; set DisableApiTermination to false first")
     kept = [name for name, snapshot in view.snapshots.items() if snapshot.instance is instance and snapshot.stored]
     if kept:
@@ -217,7 +218,7 @@ async def modify_instance_attribute(call: Call, asked: ModifyInstanceAttribute) 
             call.client, name, cloud_init=lambda it: replace(it or CloudInit(user_data=""), user_data=text)
         )
     elif (protection := asked.disable_api_termination) is not None:
-        await call.update(instance.id, lambda record: replace(record, protected=protection.value))
+        await set_protection(call, instance, protected=protection.value)
     elif asked.group_id is not None:
         await call.associate(lambda topology: with_member(topology, name, groups))
     for change in asked.block_device_mapping or ():

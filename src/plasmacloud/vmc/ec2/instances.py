@@ -12,6 +12,7 @@ from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
 from plasmacloud.vmc.ec2.query import Document, Parameters, timestamp
 from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.tags import tag_set
+from plasmacloud.vmc.ec2.termination_protection import is_protected
 from plasmacloud.vmc.ec2.view import USER_SUBNET, Instance, find
 from plasmacloud.vmc.ec2.volumes import ROOT_DEVICE, attachment_of
 from plasmacloud.vmc.model.cloud_init import stored_seed
@@ -255,7 +256,7 @@ async def describe_instance_attribute(call: Call, asked: DescribeInstanceAttribu
     instance = find("instance", call.view.instances, asked.instance_id)
     values = _instance(call, instance) | {
         "disableApiStop": False,
-        "disableApiTermination": call.view.record(instance.id).protected,
+        "disableApiTermination": is_protected(call, instance),
         "instanceInitiatedShutdownBehavior": "stop",
         "userData": None,
     }

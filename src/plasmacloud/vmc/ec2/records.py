@@ -35,7 +35,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     key_name: str = ""
     client_token: str = ""
     launched_with: str = ""  # the first instance of the same request, after which the reservation is named
-    protected: bool = False  # DisableApiTermination
+    protected: bool = False  # see `termination_protection`
     metadata_options: dict[str, str] = {}
 
     device: str = ""  # the device name with which a volume was attached

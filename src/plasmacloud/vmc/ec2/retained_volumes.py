@@ -30,6 +30,7 @@ from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots import operations
 from plasmacloud.vmc.service.vms.actions import may_run
+from plasmacloud.vmc.service.vms.errors import refuse_if_protected
 from plasmacloud.vmc.service.vms.memberships import release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.writes import join_transactions
 
@@ -55,6 +56,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
             break
     else:
         raise vms.Busy(f"{instance.id} is still being powered off", hint="try again")
+    refuse_if_protected(instance.spec)
     kept = kept_disks(call, instance)
     holder = replace(
         instance.spec,
@@ -113,7 +115,7 @@ async def delete_empty_holders(call: Call) -> None:
     view = await call.refresh()
     needed = {snapshot.instance.id for snapshot in view.snapshots.values()}
     for holder in view.holders.values():
-        if not (holder.spec.deleted or holder.id in needed or view.disks_of(holder)):
+        if not (holder.spec.deleted or holder.spec.deletion_protection or holder.id in needed or view.disks_of(holder)):
             await call.client.txn(_rewriting(call, replace(holder.spec, deleted=True)))
 
 

@@ -310,6 +310,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """``agent``, ``tcp:PORT`` or ``tcp:ADDRESS:PORT``. A guest that stops passing it is reset."""
     tags: tuple[str, ...] = ()
     notes: str = ""
+    deletion_protection: bool = False
     rollback: str = ""
     """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
     last_rollback: str = ""

@@ -340,6 +340,14 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         str | None,
         Setting("Notes", "Free text for everyone who can see the VM.", check=_check_notes, metavar="TEXT"),
     ] = None
+    deletion_protection: Annotated[
+        bool | None,
+        Setting(
+            "Deletion protection",
+            "Refuse to delete the VM or its disks, to roll it back, and to restore a backup over it.",
+            see="../vms/manage.md#protect-a-vm-from-deletion",
+        ),
+    ] = None
 
     @property
     def configuration(self) -> "Configuration":

@@ -20,6 +20,7 @@ from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms import NoSuchDevice, VmError, Warn
+from plasmacloud.vmc.service.vms.errors import refuse_if_protected
 from plasmacloud.vmc.tasks.goals import DriveClassGoal, record_request
 
 if TYPE_CHECKING:
@@ -190,13 +191,15 @@ async def _change_disk(
     return await vms.change(client, vm, configuration=changed, warn=warn)
 
 
-async def delete_disk(client: "Client", vm: str, name: str) -> VmSpec:
+async def delete_disk(client: "Client", vm: str, name: str, *, ignore_protection: bool = False) -> VmSpec:
     """Permanently delete a detached disk, once no guest can have it."""
     found = await find_vm(client, vm)
 
     def deleted(spec: VmSpec, owner: Owner | None) -> VmSpec:
         if name not in disks_of(spec):
             raise _no_such_disk(spec, name)
+        if not ignore_protection:
+            refuse_if_protected(spec)
         if disks_of(spec)[name].attached:
             raise VmError(f"the disk {name} is attached", hint=f"run `plasma vm disk detach {vm} {name}` first")
         if owner is not None and (owner.phase in HAS_GUEST or owner.phase is Phase.FENCING):

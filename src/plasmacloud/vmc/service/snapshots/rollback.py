@@ -35,6 +35,7 @@ from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
+from plasmacloud.vmc.service.vms.errors import refuse_if_protected
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
 from plasmacloud.vmc.storage.shared.images.protocol import CheckRollback
 from plasmacloud.vmc.tasks.goals import record_vm_request
@@ -60,6 +61,7 @@ async def request_rollback(
     A running VM needs ``force``, and is powered off first. It starts again afterwards, as any VM does with ``start``.
     """
     spec, _ = await read_spec(client, vm)
+    refuse_if_protected(spec)
     snapshot = await find_snapshot(client, spec, name)
     runs = not await _is_stopped(client, vm)
     if runs and not force:
@@ -82,6 +84,7 @@ async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapsh
             now, revision = await read_spec(client, vm)
             if now.uuid != spec.uuid or now.running:
                 raise vms.Busy(f"{vm} was started or replaced meanwhile, and has not been rolled back")
+            refuse_if_protected(now)
             if await _is_stopped(client, vm):
                 _, copies = await find_copies(client, now)
                 latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)

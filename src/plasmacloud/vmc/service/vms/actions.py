@@ -8,7 +8,7 @@ from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import MAX_SHUTDOWN_TIMEOUT_S, Owner, Phase, VmSpec
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
-from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host
+from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host, refuse_if_protected
 from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, update_spec, write_spec
@@ -108,12 +108,19 @@ def may_run(owner: Owner) -> bool:
     return owner.phase in records.HAS_GUEST or (owner.phase is Phase.FENCING and owner.generation > 1)
 
 
-async def delete(client: "Client", name: str, *, force: bool = False, also: Also = None) -> VmSpec:
-    """Delete a VM, its disk and its `associations`. A running VM requires ``force``. Raises `VmError`."""
+async def delete(
+    client: "Client", name: str, *, force: bool = False, also: Also = None, ignore_protection: bool = False
+) -> VmSpec:
+    """Delete a VM, its disk and its `associations`. A running VM requires ``force``. Raises `VmError`.
+
+    ``ignore_protection`` is for an operation that removes a VM which it has just created.
+    """
     release = Txn()
 
     async def deleted(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
         nonlocal release
+        if not ignore_protection:
+            refuse_if_protected(spec)
         if owner is not None and may_run(owner) and not force:
             raise VmRuns(
                 f"{name} is {owner.phase.value}, and its disk would be deleted with it",

@@ -71,9 +71,10 @@ _NOT_COPIED: Final = (
         "local_disk",
         "origin",
         "former_pools",
+        "deletion_protection",
     ),
 )
-"""The fields of `VmSpec` that describe one VM's history, and which a clone does not inherit."""
+"""The fields of `VmSpec` that a clone does not inherit, most of which describe one VM's history."""
 
 
 async def launch(

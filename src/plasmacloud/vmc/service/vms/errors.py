@@ -8,7 +8,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.common.authorization.projects import project_of, short_name
 
 if TYPE_CHECKING:
-    pass
+    from plasmacloud.vmc.model.records import VmSpec
 
 
 class VmError(PlasmaError):
@@ -102,3 +102,12 @@ def no_such_host(name: str, names: Iterable[str]) -> NoSuchHost:
 def staging_only(name: str) -> VmError:
     """Return the error for a request to use a staging VM."""
     return VmError(f"{name} only holds the copy of an unfinished move between pools", hint="see `plasma task list`")
+
+
+def refuse_if_protected(spec: "VmSpec") -> None:
+    """Raise `VmError` if the VM's data must not be destroyed. The staging copy of a move is never protected."""
+    if spec.deletion_protection and not spec.staging:
+        raise VmError(
+            f"{spec.name} has deletion protection",
+            hint=f"turn it off first: plasma vm set {spec.name} --no-deletion-protection",
+        )
