@@ -7,7 +7,7 @@ from plasmacloud.base.files.free_space import SHARED_COMPUTER, Fullness, Space
 GIB = 1 << 30
 
 
-@pytest.mark.parametrize(("free_gib", "level"), [(151, 0), (149, 1), (41, 1), (39, 2), (1.1, 2), (0.9, 3)])
+@pytest.mark.parametrize(("free_gib", "level"), [(151, 0), (149, 1), (41, 1), (39, 2), (1.2, 2), (1.01, 3)])
 def test_a_filling_drive_passes_all_levels_in_order(monkeypatch, free_gib, level):
     monkeypatch.delenv(SHARED_COMPUTER)
     assert Space(1000 * GIB, int(free_gib * GIB)).level() == level

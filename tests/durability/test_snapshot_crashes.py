@@ -15,6 +15,7 @@ from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
+from plasmacloud.vmc.storage.builtin.snapshots.follower import fetch_volume
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
 from plasmacloud.vmc.storage.shared.images import provisioning, volume_io
 from plasmacloud.vmc.storage.shared.images.importing import _IncomingImage
@@ -34,20 +35,28 @@ def read(path):
     return path.read_bytes() if path.exists() else None
 
 
+async def fetch(path):
+    answers = {"extents.return_value": [(0, len(DATA))], "read_like.return_value": DATA}
+    await fetch_volume(AsyncMock(sizes={"": len(DATA)}, bytes_read=0, **answers), "", path, [], float)
+
+
 async def receive(path):
     writes = [SimpleNamespace(volume="", extents=extents) for extents in ([(0, len(DATA))], [])]
     session = AsyncMock(**{"receive.side_effect": writes, "receive_bytes.return_value": DATA})
     await _receive_volumes({"": path}, {"": len(DATA)}, session)
 
 
-@pytest.mark.parametrize(("drive", "method"), [("home", "copy"), ("home", "reflink"), ("a", "import")])
+@pytest.mark.parametrize(
+    ("drive", "method"), [("home", "copy"), ("home", "reflink"), ("a", "import"), ("home", "fetch")]
+)
 def test_a_snapshot_is_whole_from_its_publication_until_its_removal(crashes, monkeypatch, source, drive, method):
     monkeypatch.setattr(volume_io, "reflink", shutil.copyfile if method == "reflink" else lambda *_: False)
     files = SnapshotFiles(crashes.root / "home", Server(crashes.root, drive).drives)
+    remote = {"import": receive, "fetch": fetch}
     with crashes.recording([]):
         files.begin(SNAPSHOT, DISK)
         path = files.allocate(SNAPSHOT, DISK, {"": len(DATA)})[""]
-        asyncio.run(receive(path) if method == "import" else clone_file(source, path, CopyProgress()))
+        asyncio.run(remote[method](path) if method in remote else clone_file(source, path, CopyProgress()))
         files.publish(SNAPSHOT)
         crashes.acknowledge([(DISK, DATA)])
         files.remove(SNAPSHOT)

@@ -1,4 +1,4 @@
-"""The conditions that every machine checks, whether or not it runs VMs: its roles, its clock and its certificate."""
+"""The conditions that every machine checks, whether or not it runs VMs: its roles, space, clock and certificate."""
 
 import asyncio
 import contextlib
@@ -14,10 +14,12 @@ import msgspec
 
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.files.file_worker import FileWorker
 from plasmacloud.client import Client, ClientError
 from plasmacloud.client.leases import boottime_s
 from plasmacloud.cluster.members import list_machines
 from plasmacloud.cluster.registration import Machine
+from plasmacloud.cluster.space_check import SpaceCheck, role_directories
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.policy import UNRESPONSIVE, RoleState
 from plasmacloud.cluster.supervisor.readiness import ask
@@ -26,6 +28,7 @@ from plasmacloud.control.conditions import Condition, Effect
 
 CLOCK_TOLERANCE_S: Final = 30.0
 _POLL_S: Final = 2.0
+_SPACE_POLL_S: Final = 5.0
 _UNREADY_POLLS: Final = 4
 _FIRST_START_POLLS: Final = 60
 _RESTART_NOTE_POLLS: Final = 150
@@ -110,13 +113,27 @@ class MachineChecks:
         self._machine = machine
         self._local: list[Condition] = []
         self._clock: list[Condition] = []
+        self._space = SpaceCheck()
 
     async def run(self) -> None:
         """Run until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._check_locally())
             tasks.create_task(self._compare_clocks())
-            await publish_conditions(self._client, self._machine.name, "machine", lambda: self._local + self._clock)
+            tasks.create_task(self._check_space())
+            await publish_conditions(
+                self._client, self._machine.name, "machine", lambda: self._local + self._clock + self._space.conditions
+            )
+
+    async def _check_space(self) -> None:
+        def poll() -> None:
+            if (state := read_state(self._machine.run_dir)) is not None:
+                self._space.poll(role_directories(state))
+
+        worker = FileWorker()
+        while True:
+            await asyncio.sleep(_SPACE_POLL_S)
+            await asyncio.wrap_future(worker.submit(poll))
 
     async def _check_locally(self) -> None:
         roles, machine = RoleCheck(), self._machine

@@ -149,7 +149,8 @@ ALERTS: Final = (
     ),
     Alert(
         "PlasmaPoolFull",
-        f"min by (pool) (plasma_vmc_pool_free_bytes) < {10 * 2**30}",
+        f"min by (pool) (plasma_vmc_pool_free_bytes) < {10 * 2**30} "
+        "or max by (pool) (plasma_vmc_drive_space_level) > 0",
         "5m",
         False,
         "pool {{ $labels.pool }} is low on free space",

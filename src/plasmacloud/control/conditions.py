@@ -15,6 +15,8 @@ from plasmacloud.client.types import KeyValue
 
 CONDITIONS: Final = "/plasmacloud/vmc/v1/conditions/"
 """The key prefix. It lies in the range that the VM controller watches."""
+SPACE: Final = "space"
+"""The kind of a condition whose subject is the mount point of a file system that is filling up."""
 
 
 class Effect(StrEnum):

@@ -9,7 +9,7 @@ import random
 import shutil
 import threading
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from drive_rig import DATA, SIZE, Server
@@ -18,6 +18,7 @@ from replica_rig import checksum, write
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.snapshots import new_snapshot_id
+from plasmacloud.vmc.storage.builtin.drives.mover import Mover
 from plasmacloud.vmc.storage.builtin.files import health
 from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
@@ -298,3 +299,25 @@ def test_a_rollback_that_the_store_has_forgotten_waits_for_all_volumes_of_its_sn
         asyncio.run(manager.source("web", f"1:{snapshot_id}"))
     (tmp_path / "unmounted").rename(tmp_path / "b")
     assert asyncio.run(manager.source("web", f"1:{snapshot_id}"))[0].keys() == {"", "data"}
+
+
+@pytest.mark.parametrize(
+    ("source", "target", "moves"), [(16, 90, False), (14, 90, True), (14, 18, False), (3, 9, True)]
+)
+def test_a_volume_leaves_a_nearly_full_drive_only_for_a_clearly_emptier_one(tmp_path, source, target, moves):
+    server = Server(tmp_path).fill()
+    server.drive["b"].drive_class, server.drive["a"].files = "a", {server.volume.path: 1}
+    for name, free_percent in (("a", source), ("b", target)):
+        drive = server.drive[name].health
+        drive.total_bytes, drive.free_bytes = 100, free_percent
+        drive.level = drive.space.level()
+    disk = SimpleNamespace(name="web", volumes=lambda: {"": server.volume.path}, file_status=lambda: server.files)
+    mover = Mover(server.drives, {"web": disk}, None, None)
+    assert (chosen[1] if (chosen := mover._choose()) else None) is (server.drive["b"] if moves else None)
+    assert not mover.stranded
+
+
+def test_a_stored_file_is_moved_as_its_verifier_has_repaired_it(tmp_path):
+    server = Server(tmp_path).fill()
+    server.mover("b").stored_file(server.volume.path, Mock(extents=lambda _: [(0, 6)], read=lambda *_: b"intact"))
+    assert server.volume.path.read_bytes()[:6] == b"intact"

@@ -1,20 +1,29 @@
 """Replica placement: where new and missing replicas go, which disk moves, and what a rebalance does."""
 
+import asyncio
 from collections import Counter
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from plasmacloud.vmc.model.drives import DriveStatus
+from plasmacloud.base.files.free_space import FREE_SHARES, Space
+from plasmacloud.operations.health.advice import advise
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
-from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.replica_status import AUTO_REBALANCE, Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import new_snapshot_id, snapshot_image
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
+from plasmacloud.vmc.service.space_outlook import rebuild_outlook, space_of
+from plasmacloud.vmc.storage.builtin.drives.usage import growth_per_day, with_sample
+from plasmacloud.vmc.storage.builtin.server import rebalancer
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
-from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_rebalance
+from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_rebalance, plan_relief, plan_share
 
 GIB = 1 << 30
 
@@ -309,3 +318,113 @@ def test_a_drive_class_that_cannot_hold_the_disk_is_refused(servers, changes, re
     pool.vm("db", on="ab")
     with pytest.raises(PoolFull, match=refusal):
         judge_capacity(pool.now, [replace(pool.vms["db"].spec, **changes)])
+
+
+class FillingPool(Pool):
+    """Servers of 1000 bytes, whose disks are fully written."""
+
+    def __init__(self, *disks, names="abc"):
+        super().__init__(names)
+        for number, (on, size) in enumerate(disks):
+            self.vm(f"v{number}", on, disk_bytes=size)
+        self.measure()
+
+    def measure(self, **other_bytes):
+        for name in self.servers:
+            held = {disk: self.vms[it.vm].spec.disk_bytes for disk, it in self.copies.items() if name in it.complete}
+            space = Space(1000, max(0, 1000 - sum(held.values()) - other_bytes.get(name, 0)))
+            margins, sizes = {level: space.margin(level) for level in FREE_SHARES}, space._asdict()
+            usage = FileSystemUsage(
+                mount="/srv", level=space.level(), margins=margins, replicas=held, growth_bytes_per_day=10, **sizes
+            )
+            self.server(name, file_systems=(usage,), full=space.level() > 1, **sizes)
+
+    def advice(self):
+        snapshot = Snapshot(inventory=self.now.inventory, disks=self.now.places, moves={}, store=None, now_ns=0)
+        return [f"{it.subject} {it.says}" for it in advise(snapshot, [], []) if it.runbook == "plasmapoolfull"]
+
+
+def test_the_outlook_predicts_a_rebuild_that_lacks_room_and_the_rebuild_says_why():
+    pool = FillingPool(("ab", 300), ("ab", 300), ("bc", 100))
+    assert not rebuild_outlook(pool.now, "ha").without_room
+    assert not pool.advice()
+    pool.measure(c=400)
+    assert pool.advice() == [
+        "VM storage is short of space: without ha, the other servers lack the room to rebuild 1 of its 2 replicas "
+        "(600 B)"
+    ]
+    del pool.servers["a"]
+    assert (pool.best("v0"), pool.best("v1")) == ("bc", "b")
+    lacks = [pool.now.lack_of_room(pool.now.copies_of(name)) for name in ("v0", "v1")]
+    assert lacks == ["", "no other storage server has room for the disk of v1 (300 B)"]
+
+
+def test_the_warning_names_the_drive_and_its_largest_vms():
+    pool = FillingPool(("ab", 100), ("ab", 200), names="ab")
+    pool.measure(a=560)
+    assert pool.advice() == ["ha has a nearly full drive, /srv; 140 B is free; largest VMs: v1 (200 B), v0 (100 B)"]
+
+
+def test_an_outdated_replica_catches_up_on_a_server_that_takes_no_new_ones():
+    pool = FillingPool(("ab", 300), ("a", 1), names="ab")
+    pool.servers["b"] = replace(pool.servers["b"], full=True)
+    pool.put("v0", "a")
+    pool.copies = {disk: replace(it, holders=("a", "b")) for disk, it in pool.copies.items()}
+    assert (pool.best("v0"), pool.best("v1")) == ("ab", "a")
+
+
+def test_the_forecast_follows_the_growth_of_the_last_week():
+    samples = []
+    for half_hour in range(1000):
+        samples = with_sample(samples, half_hour * 1800, max(half_hour, 500))
+    assert (len(samples), growth_per_day(samples)) == (169, 48)
+    assert growth_per_day(with_sample(samples, 0, 0)) is None, "the clock was set back"
+    pool = FillingPool(("ab", 480), names="ab")
+    assert space_of(pool.now, pool.servers.values()).time_left == "50 days"
+
+
+def test_a_nearly_full_server_gives_away_the_smallest_replica_that_is_enough():
+    pool = FillingPool(("ab", 500), ("ab", 100), ("ab", 10))
+    assert plan_relief(pool.now, "default") is None
+    pool.measure(a=260)
+    assert {disk: it.target for disk, it in plan_relief(pool.now, "default").moves.items()} == {"v1-v1": "c"}
+    pool.measure(a=260, c=810)
+    assert plan_relief(pool.now, "default") is None
+
+
+@given(st.lists(st.tuples(st.sampled_from(["ab", "ba", "ac", "cb"]), st.integers(20, 160)), max_size=6), st.data())
+@settings(max_examples=60, deadline=None)
+def test_automatic_moves_come_to_an_end_and_repeat_no_layout(disks, data):
+    pool, layouts = FillingPool(*disks, names="abcd"), []
+    other_bytes = {name: data.draw(st.sampled_from([0, 500, 750])) for name in "abcd"}
+    pool.measure(**other_bytes)
+    while plan := plan_relief(pool.now, "default") or plan_share(pool.now, "default"):
+        assert (layout := [set(it.complete) for it in pool.copies.values()]) not in layouts
+        layouts.append(layout)
+        pool.rebalances = {"default": plan}
+        pool.settle()
+        pool.rebalances = {}
+        pool.measure(**other_bytes)
+
+
+@pytest.mark.parametrize(
+    ("after_s", "is_new_cluster", "starts"), [(None, True, 1), (None, False, 0), (0, True, 0), (600, False, 1)]
+)
+def test_a_new_server_gets_its_share_once_and_only_if_that_is_enabled(monkeypatch, after_s, is_new_cluster, starts):
+    pool, client = FillingPool(*[("ab", 50)] * 6), AsyncMock()
+    client.get.side_effect = lambda key: SimpleNamespace(first=None, kvs=key == AUTO_REBALANCE and is_new_cluster)
+    monkeypatch.setattr(rebalancer, "read_placement", AsyncMock(return_value=pool.now))
+    balancer, counts = rebalancer.Rebalancer(client, "default", after_s), []
+    for now in (0, 500, 2000, 9000):
+        asyncio.run(balancer.step(pool.servers, now))
+        counts.append(client.txn.call_count)
+    assert counts == [0, 0, starts, starts]
+    assert [move.target for move in plan_share(pool.now, "default").moves.values()] == ["c"] * 4
+
+
+def test_a_drain_waits_for_the_snapshots_of_a_replica_that_has_moved():
+    pool = FillingPool(("bc", 1))
+    pool.server("a", uncopied_snapshots=("v0-v0",))
+    assert not pool.now.uncopied_snapshots("ha")
+    pool.drain("ha")
+    assert pool.now.uncopied_snapshots("ha") == ["v0"]

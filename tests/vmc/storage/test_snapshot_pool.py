@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from pool_rig import VOLUME_BYTES, guest, replicated
 
+from plasmacloud.base.files.sparse_files import write_allocates
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.vmc.model.records import (
     OWNERS,
@@ -28,8 +29,12 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots import copies, operations, rollback
 from plasmacloud.vmc.service.vms import VmError
+from plasmacloud.vmc.storage.builtin.snapshots.follower import fetch_volume
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned, lease_of
-from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
+from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.volume_io import FileSource
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -282,6 +287,29 @@ def test_with_reflinks_a_snapshot_takes_no_space_and_a_rollback_without_space_ch
             assert (await operations.read_spec(first.client, "web"))[0].rollback == ""
 
     asyncio.run(main())
+
+
+def test_a_fetched_snapshot_transfers_and_allocates_only_what_differs_from_the_replica(tmp_path, xfs):
+    data = os.urandom(1 << 20)
+    (tmp_path / "source").write_bytes(wanted := b"old" + data[3:8192] + bytes(4096) + data[12288:])
+    (xfs / "live").write_bytes(data)
+
+    async def serve(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):
+            await (session := Session(reader, writer)).receive(ReadSnapshot)
+            await session.serve_volumes(FileSource({"": tmp_path / "source"}))
+
+    async def fetch():
+        async with await asyncio.start_server(serve, "127.0.0.1") as server:
+            place = ImageEndpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+            async with open_volumes(place, ReadSnapshot(id="")) as source:
+                await fetch_volume(source, "", xfs / "copy", [xfs / "missing", xfs / "live"], lambda _: 0)
+                return source.bytes_read
+
+    assert asyncio.run(fetch()) == 65536
+    assert ((xfs / "copy").read_bytes(), (xfs / "live").read_bytes()) == (wanted, data)
+    with (xfs / "live").open("rb") as live:
+        assert [at for at in range(0, len(data), 4096) if not write_allocates(live.fileno(), at, 4096)] == [0, 8192]
 
 
 def test_a_snapshot_waits_a_limited_time_for_requested_disk_changes(store, tmp_path, monkeypatch):

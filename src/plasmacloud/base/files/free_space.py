@@ -53,11 +53,14 @@ class Space(NamedTuple):
         return max(0, self.free_bytes - self.margin(level))
 
     def level(self, previous: Fullness = Fullness.OK) -> Fullness:
-        """Return the level. A ``previous`` one ends only with a tenth more free space, so that reports do not flap."""
+        """Return the level. A ``previous`` one ends only with a tenth more free space, so that reports do not flap.
+
+        The last level is reported a tenth early, because writers stop just short of the floor.
+        """
         reached = (
             level
             for level in FREE_SHARES
-            if self.free_bytes < self.margin(level) * (_HYSTERESIS if level <= previous else 1)
+            if self.free_bytes < self.margin(level) * _HYSTERESIS ** ((level <= previous) + (level is Fullness.FULL))
         )
         return max(reached, default=Fullness.OK)
 

@@ -54,6 +54,9 @@ def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, 
     if rows:
         table(["HOST", "VM", "GOES TO", "WHY"], rows)
         click.echo()
+    for host in outlook.hosts:
+        if host.rebuild is not None:
+            click.echo(safe(f"without {host.name}, {host.rebuild.sentence}"))
     for risk in outlook.others:
         click.echo(safe(f"{risk.machine} runs no VMs, but must not die: {risk.why}"))
     subject = "any one of the hosts may die"

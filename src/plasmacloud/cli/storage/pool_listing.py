@@ -12,6 +12,7 @@ from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaMove
 from plasmacloud.vmc.model.scrubs import describe_scrub
+from plasmacloud.vmc.service.space_outlook import space_of
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
@@ -22,8 +23,9 @@ def pools_plain(placement: Placement) -> list[dict[str, Any]]:
         {
             **msgspec.to_builtins(pool),
             "full": places.is_full(name),
+            **msgspec.to_builtins(space_of(placement, places.active(name).values())),
             "servers": [
-                {**msgspec.to_builtins(each), "promised_bytes": placement.loads(name).promised[each.name]}
+                {**msgspec.to_builtins(each), **msgspec.to_builtins(space_of(placement, [each]))}
                 for each in places.servers.values()
                 if each.pool == name
             ],
@@ -53,6 +55,8 @@ def print_pools(placement: Placement) -> None:
         click.echo()
         servers_rows = [_server_row(placement, server) for _, server in sorted(places.servers.items())]
         table(["SERVER", "POOL", "HOST", "SIZE", "FREE", "PROMISED", "REPLICAS", "STATE"], servers_rows)
+        click.echo()
+        _print_space(placement)
     scrubs = {name: server.scrub for name, server in sorted(places.servers.items()) if server.scrub}
     if any(status.running or status.last or status.damage for status in scrubs.values()):
         click.echo("\nScrubs:")
@@ -61,7 +65,16 @@ def print_pools(placement: Placement) -> None:
     if degraded := [(disk, it) for disk, it in sorted(places.copies.items()) if placement.is_degraded(it)]:
         click.echo("\nDisks that lack an in-sync replica:")
         for disk, copies in degraded:
-            click.echo(safe(f"  {disk}  {places.say(copies)}"))
+            lack = placement.lack_of_room(copies)
+            click.echo(safe(f"  {disk}  {'; '.join(filter(None, (places.say(copies), lack)))}"))
+
+
+def _print_space(placement: Placement) -> None:
+    rows = []
+    for pool in placement.inventory.pools:
+        space = space_of(placement, placement.places.active(pool).values())
+        rows.append([pool, format_size(space.used_bytes), format_size(space.promised_bytes), space.time_left])
+    table(["POOL", "USED", "PROMISED", "FULL IN"], rows)
 
 
 def _server_row(placement: Placement, server: DiskServer) -> list[object]:

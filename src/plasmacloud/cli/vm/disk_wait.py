@@ -18,7 +18,9 @@ class DiskStays(PlasmaError):
     exit_code = ExitCode.INCOMPLETE
 
 
-async def wait_for_disks(cloud: Cloud, which: Callable[[Placement], Iterable[str]], within_s: float) -> Placement:
+async def wait_for_disks(
+    cloud: Cloud, which: Callable[[Placement], Iterable[str]], within_s: float, drained: str = ""
+) -> Placement:
     """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout."""
     reader, said = InventoryReader(), dict[str, str]()
     deadline_s = asyncio.get_running_loop().time() + within_s
@@ -34,6 +36,7 @@ async def wait_for_disks(cloud: Cloud, which: Callable[[Placement], Iterable[str
                 handing_over = vm is not None and vm.export is not None and vm.export.moving
                 if handing_over or moves.is_misplaced(copies) or (moves.is_short(copies) and copies.size_bytes):
                     left.append(safe(copies.vm))
+            left += [f"{safe(vm)} (snapshots)" for vm in moves.uncopied_snapshots(drained)]
             if not left:
                 return moves
             if not await mirror.changed(mirror.revision, deadline_s - asyncio.get_running_loop().time()):
@@ -64,7 +67,9 @@ async def wait_for_drained_disks(cloud: Cloud, host: str, within_s: float) -> li
 
     Raises `WaitTimeout` on timeout.
     """
-    moves = await wait_for_disks(cloud, lambda moves: moves.on_host(host), within_s)
+    moves = await wait_for_disks(cloud, lambda moves: moves.on_host(host), within_s, host)
+    for lack in filter(None, map(moves.lack_of_room, moves.left_by_drain(host))):
+        say(safe(f"a replica stays on {host}: {lack}"))
     return sorted(
         copies.vm
         for copies in moves.on_host(host).values()

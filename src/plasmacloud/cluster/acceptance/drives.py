@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from plasmacloud.cluster.acceptance.messages import DriveSpeed
+from plasmacloud.cluster.space_check import role_directories
 from plasmacloud.cluster.supervisor.machine_state import MachineState
-from plasmacloud.sandbox.network.processes import command_line
 
 _DATA_ROLES: Final = ("pool", "objects", "metrics", "store")
 _CHUNK_BYTES: Final = 16 << 20
@@ -21,13 +21,9 @@ _PHASE_S: Final = 3.0
 
 def data_directories(state: MachineState) -> list[Path]:
     """Return one directory for each file system that the running roles keep data on."""
-    pids = {role.name: role.pid for role in state.roles}
     by_device: dict[int, Path] = {}
-    for role in _DATA_ROLES:
-        for flag, value in pairwise(command_line(pids.get(role, 0))):
-            if flag in ("--data-dir", "--wal-dir", "--drive"):
-                directory = Path(value.partition(":")[2] if flag == "--drive" else value).expanduser()
-                by_device.setdefault(directory.stat().st_dev, directory)
+    for directory in role_directories(state, _DATA_ROLES):
+        by_device.setdefault(directory.stat().st_dev, directory)
     return list(by_device.values())
 
 

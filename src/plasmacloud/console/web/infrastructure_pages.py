@@ -8,6 +8,7 @@ from plasmacloud.console.web.overview_page import pool_table, store_table
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.verdict import Level
 from plasmacloud.vmc.model.scrubs import describe_scrub
+from plasmacloud.vmc.service.space_outlook import space_of
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
@@ -29,6 +30,7 @@ def storage_page(scene: PageContext) -> Page:
             name,
             server.pool,
             server.host,
+            format_size(space_of(placement, [server]).used_bytes),
             format_size(server.free_bytes),
             format_size(placement.loads(server.pool).promised[name]),
             placement.state_of(server),
@@ -47,7 +49,7 @@ def storage_page(scene: PageContext) -> Page:
             "pools": components.panel("Pools", pool_table(scene.snapshot)),
             "servers": components.listing(
                 "Servers",
-                ["server", "pool", "host", "free", "provisioned", "state", "scrub"],
+                ["server", "pool", "host", "used", "free", "provisioned", "state", "scrub"],
                 servers,
                 "No server is online.",
             ),

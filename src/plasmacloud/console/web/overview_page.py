@@ -8,6 +8,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
 from plasmacloud.operations.health.verdict import format_elapsed, judge_vms
+from plasmacloud.vmc.service.space_outlook import space_of
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _SHOWN = 8
@@ -113,13 +114,14 @@ def pool_table(snapshot: Snapshot) -> Markup:
     rows, placement = [], Placement(snapshot.inventory, disks)
     for name in pools:
         servers = sorted(server.name for server in disks.servers.values() if server.pool == name)
-        copies = disks.of(name).values()
+        copies, space = disks.of(name).values(), space_of(placement, disks.active(name).values())
         rows.append(
             [
                 name,
                 "full" if disks.is_full(name) else components.size(placement.free_bytes(name) >> 20),
+                space.time_left,
                 ", ".join(servers),
                 f"{sum(map(disks.is_safe, copies))} of {len(copies)}",
             ]
         )
-    return components.table(["pool", "free", "servers", "replicated disks"], rows, label="Pools")
+    return components.table(["pool", "free", "full in", "servers", "replicated disks"], rows, label="Pools")

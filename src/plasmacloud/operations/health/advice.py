@@ -21,6 +21,7 @@ from plasmacloud.operations.health.links import has_link_fault
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.operations.health.space import space_conditions
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
 from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, after_move, find_move
 from plasmacloud.vmc.controller.replica_gate import hosts_with_disk
@@ -29,6 +30,7 @@ from plasmacloud.vmc.model.records import Phase
 from plasmacloud.vmc.model.replica_status import format_progress
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import join_names, once_placed, vms_without_failover
+from plasmacloud.vmc.service.space_outlook import rebuild_outlook
 from plasmacloud.vmc.service.vm_state import is_too_large, reason_of, state_of
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
@@ -73,6 +75,7 @@ def advise(snapshot: Snapshot, dangers: list[Risk], incidents: list[Incident]) -
         *_of_store(snapshot),
         *_of_room(snapshot.inventory, [danger for danger in dangers if danger.kind is Kind.HOST]),
         *_of_storage(snapshot),
+        *_of_space(snapshot),
         *_of_disks(snapshot, [danger for danger in dangers if danger.kind in (Kind.DISKS, Kind.IMAGES)]),
         *_of_services(snapshot),
         *itertools.islice(_of_required_hosts(snapshot.inventory), _SAID),
@@ -241,6 +244,8 @@ def _of_disks(snapshot: Snapshot, dangers: list[Risk]) -> Iterator[Advice]:
             )
         elif placement.wanted(stuck.vm) == 1:
             says += ": only one replica is configured"
+        elif lack := placement.lack_of_room(stuck):
+            says += f": {lack}"
         elif any(it.full or it.problem for it in snapshot.disks.active(stuck.pool).values() if it.name != stuck.server):
             says += ": the other servers of the pool are full or failing"
         elif len(servers := snapshot.disks.active(stuck.pool)) > 1 and any(it.drives for it in servers.values()):
@@ -293,7 +298,7 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
                 command=look,
                 runbook="failing-disk",
             )
-        elif server.full and server.pool not in full:
+        elif server.full and server.pool not in full and not server.file_systems:
             says = "is full and takes no new replicas: free up space, or rebalance the pool"
             yield Advice(
                 subject=name,
@@ -305,6 +310,20 @@ def _of_storage(snapshot: Snapshot) -> Iterator[Advice]:
     for copies in list(filter(placement.is_degraded, short))[:_SAID]:
         says = f"has fewer than its {placement.wanted(copies.vm)} replicas; its disk is {disks.say(copies)}"
         yield Advice(subject=copies.vm, says=says, command=look, runbook="missing-replica")
+
+
+def _of_space(snapshot: Snapshot) -> Iterator[Advice]:
+    """Yield advice on drives that are filling up, and on the first machine whose replicas could not be rebuilt."""
+    for each in space_conditions(snapshot)[:_SAID]:
+        yield Advice(
+            subject=each.machine, says=each.message, command="plasma pool drive list", runbook="plasmapoolfull"
+        )
+    placement = Placement(snapshot.inventory, snapshot.disks)
+    for machine in sorted(set(placement.machines.values())):
+        if (rebuild := rebuild_outlook(placement, machine)) and rebuild.without_room:
+            says = f"is short of space: without {machine}, {rebuild.sentence}"
+            yield Advice(subject="VM storage", says=says, command="plasma host what-if", runbook="plasmapoolfull")
+            return
 
 
 def _of_store(snapshot: Snapshot) -> Iterator[Advice]:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.control.conditions import SPACE, Condition, Effect
 from plasmacloud.operations.health.drive_conditions import drive_conditions
 from plasmacloud.operations.health.links import find_link_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -14,7 +14,7 @@ from plasmacloud.vmc.model.records import RunState
 
 def _reported(snapshot: Snapshot) -> Iterator[Condition]:
     for conditions in snapshot.inventory.conditions.values():
-        yield from conditions
+        yield from (each for each in conditions if each.kind != SPACE)  # See `space_conditions`.
 
 
 def _failed_devices(snapshot: Snapshot) -> Iterator[Condition]:

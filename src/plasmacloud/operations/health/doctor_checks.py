@@ -196,7 +196,7 @@ def _of_space(facts: DoctorInputs) -> Iterator[Advice]:
             break  # all members hold the same data
     for server in facts.pools:
         is_unknown = server.stands_in_for or (server.backend and not server.total_bytes)
-        if server.free_bytes < LEAST_FREE and not (is_unknown or server.full):
+        if server.free_bytes < LEAST_FREE and not (is_unknown or server.full or server.file_systems):
             says = f"has only {format_size(server.free_bytes)} left for disks of the pool {server.pool}"
             yield Advice(subject=server.name, says=says, command="plasma pool list", runbook="plasmapoolfull")
 

@@ -8,7 +8,7 @@ from plasmacloud.vmc.model.records import DiskServer
 
 
 def drive_conditions(snapshot: Snapshot) -> Iterator[Condition]:
-    """Yield the drives that have failed or are full, and the volumes that cannot move to a suitable drive."""
+    """Yield the drives that have failed, and the volumes that cannot move to a suitable drive."""
     for server in snapshot.disks.servers.values():
         if server.problem:
             continue  # The whole server is reported.
@@ -16,8 +16,6 @@ def drive_conditions(snapshot: Snapshot) -> Iterator[Condition]:
             effect = Effect.NOTE if drive.draining and not drive.files else Effect.WARN
             if drive.problem:
                 yield _condition(server, "drive", drive.path, f"cannot use {drive.path}: {drive.problem}", effect)
-            elif drive.full and not server.full:
-                yield _condition(server, "drive", drive.path, f"has a full drive, {drive.path}", effect)
         for reason in sorted(set(server.stranded.values())):
             message = f"cannot move a disk between its drives: {reason}"
             yield _condition(server, "drive-move", reason, message, Effect.NOTE)

@@ -16,6 +16,7 @@ from plasmacloud.operations.health.incidents import Incident
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
 from plasmacloud.operations.health.snapshot import Snapshot, StoreHealth
+from plasmacloud.operations.health.space import space_conditions
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.service.machine_loss import MachineLosses
 from plasmacloud.vmc.service.protection import Protection, join_names
@@ -181,7 +182,9 @@ def _defects(snapshot: Snapshot) -> Iterator[_Finding]:
 
 
 def _warning_conditions(snapshot: Snapshot) -> list[Condition]:
-    return [each for each in find_conditions(snapshot) if each.effect.includes(Effect.WARN)]
+    return [
+        each for each in (*find_conditions(snapshot), *space_conditions(snapshot)) if each.effect.includes(Effect.WARN)
+    ]
 
 
 def unsafe_services(snapshot: Snapshot) -> dict[str, tuple[bool, str]]:

@@ -23,6 +23,7 @@ from plasmacloud.vmc.api.snapshot_routes import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
 from plasmacloud.vmc.service.vm_state import VM_STATES, is_too_large, state_of
 from plasmacloud.vmc.service.vms import read_inventory
@@ -94,7 +95,12 @@ async def _cluster_metrics(client: Client, actor: Actor, inventory: Inventory) -
         return [_vms_by_state(visible, inventory)]
     what, networks = "1 if the networks can survive the loss of any one host", judge_networks(await read_state(client))
     safe = GaugeMetricFamily("plasma_network_safe", what, networks.safe)
-    return [*plane_metrics(inventory, await simulate_host_loss(client)), safe]
+    what = "Space level of a storage server's file system: 0 ok, 1 nearly full, 2 no new replicas, 3 full"
+    levels = GaugeMetricFamily(_PREFIX + "drive_space_level", what, labels=["pool", "server", "mount"])
+    for server in (await read_replica_status(client)).servers.values():
+        for usage in server.file_systems:
+            levels.add_metric([server.pool, server.name, usage.mount], usage.level)
+    return [*plane_metrics(inventory, await simulate_host_loss(client)), safe, levels]
 
 
 def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:

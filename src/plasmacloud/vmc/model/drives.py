@@ -6,11 +6,14 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.free_space import Fullness
 
 DRIVE_DRAINS: Final = "/plasmacloud/vmc/v1/drive-drains/"
 """The prefix of one empty key for each drive that is to be emptied. Users write it, and the drive's server reads it."""
 ANY_CLASS: Final = "any"
 """What users write for a volume that asks for no class. It is stored as an empty string."""
+MOVE_SLACK: Final = 1.25
+"""An automatic move leaves its target this multiple of the free space at which the data would move away again."""
 _CLASS: Final = re.compile(r"[a-z][a-z0-9-]{0,19}")
 
 
@@ -38,6 +41,27 @@ class DriveStatus(msgspec.Struct, frozen=True, kw_only=True):
     def has_class(self, drive_class: str) -> bool:
         """Return whether the drive satisfies a request for this class, which may be empty."""
         return drive_class in ("", self.drive_class)
+
+
+class FileSystemUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """A file system under one or more working drives of a storage server. The sizes of disks may be minutes old."""
+
+    mount: str
+    level: Fullness = Fullness.OK
+    free_bytes: int
+    total_bytes: int
+    margins: dict[Fullness, int]  # the free space at which each level begins
+    classes: tuple[str, ...] = ("",)  # of its drives that take new data
+    replicas: dict[str, int] = {}  # by disk: the allocated bytes
+    snapshots: dict[str, int] = {}  # by disk: an upper estimate, because snapshots may share blocks
+    growth_bytes_per_day: int | None = None  # over the last week; None during the first hour
+
+    def used_by(self, disk: str, *, snapshots: bool = True) -> int:
+        return self.replicas.get(disk, 0) + snapshots * self.snapshots.get(disk, 0)
+
+    def room(self, level: Fullness, slack: float = 1.0) -> int:
+        """Return how much more fits before the free space falls to ``slack`` times the margin of a level."""
+        return max(0, self.free_bytes - int(slack * self.margins.get(level, 0)))
 
 
 class VolumeMove(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 REBALANCES: Final = PREFIX + "rebalances/"
-"""Each pool's `Rebalance`. Users write it, and the pool's servers delete it when it is finished."""
+"""Each pool's `Rebalance`. A user or the pool writes it, and the pool deletes it when it is finished."""
+AUTO_REBALANCE: Final = PREFIX + "auto-rebalance/all"
+"""Clusters created since release 0.5.0 have this empty key, with which a new server gets its share by default."""
 PREFIXES: Final = (SERVERS, COPIES, REBALANCES)
 """The key prefixes from which a `ReplicaStatus` is built."""
 
@@ -33,6 +35,7 @@ class Rebalance(msgspec.Struct, frozen=True, kw_only=True):
 
     pool: str
     moves: dict[str, ReplicaMove]
+    reason: str = ""  # set if the pool has started it by itself
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.model.disk_history import UNTRACKED, History
-from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove
+from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
 from plasmacloud.vmc.model.scrubs import ScrubStatus
 
 DIRECTORIES = "/plasmacloud/vmc/directories/v1/"
@@ -82,6 +82,8 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     scrub: ScrubStatus | None = None
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work
     drives: tuple[DriveStatus, ...] = ()  # empty if it has only its data directory, without a class
+    file_systems: tuple[FileSystemUsage, ...] = ()  # empty for Ceph, and in release 0.4.0
+    uncopied_snapshots: tuple[str, ...] = ()  # the disks of which it has a snapshot that another replica still lacks
     moving: VolumeMove | None = None
     stranded: dict[str, str] = {}  # by disk: why a volume cannot move to a suitable drive of this server
     backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk

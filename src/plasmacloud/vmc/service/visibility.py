@@ -182,6 +182,15 @@ def _visible_server(
             msgspec.structs.replace(drive, volumes={disk: it for disk, it in drive.volumes.items() if sees_disk(disk)})
             for drive in server.drives
         ),
+        file_systems=tuple(
+            msgspec.structs.replace(
+                usage,
+                replicas={disk: it for disk, it in usage.replicas.items() if sees_disk(disk)},
+                snapshots={disk: it for disk, it in usage.snapshots.items() if sees_disk(disk)},
+            )
+            for usage in server.file_systems
+        ),
+        uncopied_snapshots=tuple(filter(sees_disk, server.uncopied_snapshots)),
         moving=server.moving if server.moving and sees_disk(server.moving.disk) else None,
         stranded={disk: reason for disk, reason in server.stranded.items() if sees_disk(disk)},
         scrub=server.scrub if server.scrub is None or sees_cluster(actor) else _visible_scrub(server.scrub, sees_disk),

@@ -10,7 +10,9 @@ from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.service.hosts import no_such_host
 from plasmacloud.vmc.service.machine_loss import Kind, MachineLosses, Risk
 from plasmacloud.vmc.service.protection import once_placed, read_protections
+from plasmacloud.vmc.service.space_outlook import RebuildOutlook, rebuild_outlook
 from plasmacloud.vmc.service.store_health import StoreHealth
+from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -35,6 +37,7 @@ class HostOutlook(msgspec.Struct, frozen=True, kw_only=True):
     may_die: bool
     vms: list[Destination]
     risks: list[Risk] = []
+    rebuild: RebuildOutlook | None = None
 
 
 class Outlook(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +75,9 @@ def outlook(
 
 def _outlook(losses: MachineLosses, hosts: Iterable[str]) -> Outlook:
     found = [_of_host(losses, name) for name in hosts]
+    if losses.disks is not None:
+        placement = Placement(losses.inventory, losses.disks)
+        found = [msgspec.structs.replace(host, rebuild=rebuild_outlook(placement, host.name)) for host in found]
     needed = any(risk.kind is Kind.STORE for host in found for risk in host.risks)
     alive = any(host.lease is not None for host in losses.inventory.hosts.values())
     return Outlook(

@@ -8,7 +8,17 @@ from plasmacloud.common.tasks.records import OpenTask, new_task
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.model.lifecycle import Cause
 from plasmacloud.vmc.model.records import COPIES, MOVES, SERVERS, Copies, DiskServer, Move
-from plasmacloud.vmc.tasks.goals import DriveClassGoal, Goal, MoveGoal, ResyncGoal, ScrubGoal, VolumeMoveGoal, with_goal
+from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance
+from plasmacloud.vmc.tasks.goals import (
+    DriveClassGoal,
+    Goal,
+    MoveGoal,
+    RebalanceGoal,
+    ResyncGoal,
+    ScrubGoal,
+    VolumeMoveGoal,
+    with_goal,
+)
 from plasmacloud.vmc.tasks.observation import record_at
 
 _KINDS: Final = {
@@ -46,6 +56,11 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
             yield with_goal(task, resync, f"syncing a replica from {copies.server} to {copies.joining}")
     elif key.startswith(SERVERS) and (server := record_at(view, key, DiskServer)):
         yield from _of_server(view, server, known, now_ns)
+    elif key.startswith(REBALANCES) and (plan := record_at(view, key, Rebalance)) and plan.reason:
+        rebalance = RebalanceGoal({disk: it.target for disk, it in plan.moves.items()})
+        if rebalance not in known:
+            task = new_task("rebalance", plan.pool, "pool", origin=CLUSTER, at_ns=now_ns)
+            yield with_goal(task, rebalance, plan.reason)
 
 
 def _of_server(view: View, server: DiskServer, known: Collection[Goal], now_ns: int) -> Iterator[OpenTask]:

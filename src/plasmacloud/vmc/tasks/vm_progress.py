@@ -156,9 +156,11 @@ def observe_drain(view: View, inventory: Inventory, host: str, goal: DrainGoal) 
         text = "; ".join(problems)
         return Observation(text, is_stalled=True) if vms.unsettled else Observation(text, TaskState.FAILED)
     placement = Placement(inventory, replica_status_in(view))
-    disks = list(placement.on_host(host).values()) if drain.disks else []
+    disks = placement.left_by_drain(host)
     if moving := sorted(copies.vm for copies in disks if placement.is_misplaced(copies)):
         return Observation(f"disks still to move: {', '.join(moving)}")
+    if uncopied := placement.uncopied_snapshots(host):
+        return Observation(f"snapshots still to copy: {', '.join(uncopied)}")
     only_here = [
         copies.vm
         for copies in disks
@@ -166,4 +168,5 @@ def observe_drain(view: View, inventory: Inventory, host: str, goal: DrainGoal) 
     ]
     remarks = {"restarted instead of migrated": vms.restarted, "it has the only copy of the disks of": only_here}
     warnings = [f"{remark}: {', '.join(names)}" for remark, names in remarks.items() if names]
+    warnings += filter(None, map(placement.lack_of_room, disks))
     return Observation("; ".join(["drained", *warnings]), TaskState.WARNING if warnings else TaskState.SUCCEEDED)

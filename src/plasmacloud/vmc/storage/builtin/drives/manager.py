@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.base.files.free_space import Fullness
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.drives import DriveStatus, drain_key
 from plasmacloud.vmc.model.records import DiskServer
@@ -25,6 +26,7 @@ from plasmacloud.vmc.storage.shared.disks.drive_classes import offered_classes
 from plasmacloud.vmc.storage.shared.disks.membership import members
 from plasmacloud.vmc.storage.shared.disks.placement import Placement, promised_sizes
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.images.volume_io import Verifier
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
@@ -44,10 +46,11 @@ class DriveManager:
         settings: Sequence[DriveSetting],
         health: DriveHealth,
         disks: Mapping[str, DiskHandle],
+        verifier: Verifier | None = None,
     ) -> None:
         self._server, self._disks = server, disks
         self._drives = drives = pool.files.drives
-        self._mover = Mover(drives, disks, pool.limit)
+        self._mover = Mover(drives, disks, pool.limit, verifier)
         self._placement: Placement | None = None
         self._offered: set[str] = set()
         self._files = drives.links.scan()
@@ -89,11 +92,17 @@ class DriveManager:
             drive.draining = not drive.is_configured or drain_key(self._server, str(drive.path)) in keys
 
     def failing_servers(self, disk: DiskHandle) -> set[str]:
-        """Return the servers, including this one, whose in-sync replica of a disk has a volume on a failed drive."""
+        """Return the servers, including this one, whose in-sync replica of a disk has a volume on a failed drive.
+
+        A primary that refuses its guest for lack of space counts too, but only if a secondary has clearly more.
+        """
         failing = {self._server} if any(map(self._drives.has_failed, disk.file_status().linked.values())) else set()
         if self._placement is not None and (copies := self._placement.places.copies.get(disk.name)):
-            peers = (self._placement.places.servers.get(name) for name in copies.complete if name != self._server)
+            peers = [self._placement.places.servers.get(name) for name in copies.complete if name != self._server]
             failing.update(peer.name for peer in peers if peer and peer.drives and peer.is_failing_for(disk.name))
+            if copies.server == self._server and disk.file_status().lacks_space:
+                roomy = {peer.name for peer in peers if peer and _can_grow(peer, disk.name)}
+                failing.update(set(copies.complete) - roomy if roomy else ())
         return failing
 
     def is_on_full_drive(self, disk: DiskHandle) -> bool:
@@ -181,6 +190,11 @@ class DriveManager:
         copies = self._placement.places.copies.get(disk.name) if self._placement else None
         is_serving = disk.state().open or disk.mirrors()
         return copies is not None and self._server not in (*members(copies), copies.before) and not is_serving
+
+
+def _can_grow(server: DiskServer, disk: str) -> bool:
+    holding = [usage for usage in server.file_systems if disk in usage.replicas]
+    return all(usage.room(Fullness.FULL, 2) for usage in holding) if holding else not server.full
 
 
 async def _reattach(disk: Disk, volume: str) -> bool:

@@ -1,4 +1,4 @@
-"""Finds the files that are on a draining drive or on the wrong class, and moves them one at a time."""
+"""Finds the files that are on a draining or nearly full drive or on the wrong class, and moves them one at a time."""
 
 import asyncio
 import errno
@@ -14,7 +14,9 @@ from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.drives.move import Move
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import similar_files, volume_of_file
 from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
+from plasmacloud.vmc.storage.shared.images.volume_io import Verifier
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
@@ -34,6 +36,7 @@ class _Misplaced(NamedTuple):
     drive_class: str = ""
     disk: str = ""
     volume: str = ""
+    beside: Drive | None = None  # for a snapshot: the drive of its volume
 
 
 class _Failure(NamedTuple):
@@ -45,10 +48,13 @@ class _Failure(NamedTuple):
 class Mover:
     """``moving`` and ``stranded`` are the fields of `DiskServer`."""
 
-    def __init__(self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit) -> None:
+    def __init__(
+        self, drives: DriveSet, disks: Mapping[str, DiskHandle], limit: RateLimit, verifier: Verifier | None
+    ) -> None:
         self.moving: VolumeMove | None = None
         self.stranded: dict[str, str] = {}
         self._drives, self._disks, self._limit = drives, disks, limit
+        self._verifier = verifier
         self._failures: dict[_Misplaced, _Failure] = {}
 
     async def run(self) -> None:
@@ -59,18 +65,31 @@ class Mover:
                 await self._move(*chosen)
 
     def _misplaced(self) -> Iterator[_Misplaced]:
-        in_use = set()
+        """Yield the volumes, largest first, and then the snapshots."""
+        volumes = []
         for disk in self._disks.values():
             for name, path in disk.volumes().items():
                 source = self._drives.holding(disk.file_status().linked.get(name))
                 drive_class = self._drives.request_of(disk.name, name).drive_class
-                in_use.add(source)
-                if (source.draining or not source.has_class(drive_class)) and not source.health.problem:
-                    yield _Misplaced(path, source, drive_class, disk.name, name)
+                volumes.append(_Misplaced(path, source, drive_class, disk.name, name))
+        for file in sorted(volumes, key=lambda it: -it.source.files.get(it.path, 0)):
+            health = file.source.health
+            if (health.level or not file.source.may_keep(file.drive_class)) and not health.problem:
+                yield file
         for source in self._drives.all:
-            # Snapshots go last, because those of a replica that leaves this server need not move.
-            if source.draining and source not in in_use and not source.health.problem:
-                yield from (_Misplaced(path, source) for path in source.files if _is_immutable(path))
+            if (source.draining or source.health.level) and not source.health.problem:
+                yield from self._stored_files(source, {(it.disk, it.volume): it.source for it in volumes})
+
+    def _stored_files(self, source: Drive, drives: Mapping[tuple[str, str], Drive]) -> Iterator[_Misplaced]:
+        """Yield the snapshots that follow their volumes, newest first, so that each shares the blocks of the last."""
+        known = {it.id: (age, it.disk) for age, it in enumerate(reversed(self._drives.snapshots))}
+        # The others wait, because those of a replica that leaves this server need not move.
+        is_emptied = source.draining and source not in drives.values()
+        files = ((*known.get(path.parent.name, (0, "")), path) for path in source.files if _is_immutable(path))
+        for _, disk, path in sorted(files):
+            beside = drives.get((disk, volume_of_file(path)))
+            if is_emptied or beside not in (None, source):
+                yield _Misplaced(path, source, beside=beside)
 
     def _choose(self) -> tuple[_Misplaced, Drive] | None:
         now, chosen, stranded = time.monotonic(), None, {}
@@ -78,16 +97,16 @@ class Mover:
         for file, failure in self._failures.items():
             if (data_bytes := file.source.files.get(file.path)) is None:
                 continue  # It is too new to have been measured.
-            target = self._drives.move_target(file.source, file.drive_class, data_bytes)
+            target = self._drives.move_target(file.source, file.drive_class, data_bytes, file.beside)
+            problem = failure.problem if failure.attempts >= _ATTEMPTS else ""
             if target is None:
                 kind = f"{file.drive_class} drive" if file.drive_class else "drive"
-                stranded[file.disk] = f"no other {kind} is available that has enough free space"
-                continue
-            if failure.attempts >= _ATTEMPTS:
-                stranded[file.disk] = failure.problem
-            if now >= failure.retry_at:
+                problem = f"no other {kind} is available that has enough free space"
+            elif now >= failure.retry_at:
                 chosen = chosen or (file, target)
-        self.stranded = {disk: reason for disk, reason in stranded.items() if disk}
+            if problem and not file.source.may_keep(file.drive_class):
+                stranded[file.disk or f"snapshots on {file.source.path}"] = problem
+        self.stranded = stranded
         return chosen
 
     async def _move(self, file: _Misplaced, target: Drive) -> None:
@@ -120,7 +139,9 @@ class Mover:
         if file.disk:
             return self._disks[file.disk].stream(_move_volume, file.volume, target.folder)
         move = Move(self._drives.links, target.folder, self._limit)
-        return _execute(move, lambda: move.stored_file(file.path))
+        verifier = None if file.path.parent.name == "disks" else self._verifier  # Files set aside have no checksums.
+        similar = similar_files(file.path, self._drives.snapshots)
+        return _execute(move, lambda: move.stored_file(file.path, verifier, similar))
 
 
 def _move_volume(disk: Disk, name: str, folder: Path | None) -> AsyncGenerator[int, None]:

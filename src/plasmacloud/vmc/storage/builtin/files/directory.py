@@ -4,6 +4,8 @@
 
     DIR/lock                      held by the server and by the programs that it starts
     DIR/server                    the server's name in the store
+    DIR/space-floor               see `health.FLOOR_MARKER`
+    DIR/usage-history             hourly samples of the used space, for the forecast
     DIR/images/                   imported images
     DIR/disks/VM-UUID.raw         a disk's root volume, in raw format
     DIR/disks/VM-UUID@NAME.raw    another volume

@@ -28,6 +28,9 @@ class Drive:
         """Whether it should get more data."""
         return not (self.health.problem or self.health.is_full or self.draining)
 
+    def may_keep(self, drive_class: str) -> bool:
+        return self.has_class(drive_class) and not self.draining
+
     def has_class(self, drive_class: str) -> bool:
         return drive_class in ("", self.drive_class)
 

@@ -1,11 +1,13 @@
 """The drives of a storage server, and the choice of a drive for a file. Nothing here does I/O."""
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from plasmacloud.base.files.free_space import Fullness
+from plasmacloud.vmc.model.drives import MOVE_SLACK
+from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.storage.builtin.files.drive import Drive
 from plasmacloud.vmc.storage.builtin.files.links import Links, drive_path
 
@@ -24,6 +26,8 @@ class DriveSet:
         self.links = Links(directory)
         self.all: tuple[Drive, ...] = ()
         """The data directory comes first."""
+        self.snapshots: Sequence[Snapshot] = ()
+        """The records of the pool's snapshots, oldest first."""
         self.request_of: Callable[[str, str], VolumeRequest] = lambda _disk, _volume: VolumeRequest()
 
     def holding(self, target: Path | None) -> Drive:
@@ -49,22 +53,34 @@ class DriveSet:
 
         def rank(drive: Drive) -> tuple[object, ...]:
             is_small = drive.health.free_bytes < request.size_bytes
-            return drive.health.is_full, drive.draining, is_small, drive is not beside, _load(drive, request.size_bytes)
+            load = drive.health.level, _load(drive, request.size_bytes)
+            return drive.health.is_full, drive.draining, is_small, drive is not beside, load
 
         drive = min(self.candidates(request.drive_class), key=rank)
         drive.promised_bytes += request.size_bytes
         return drive.folder
 
-    def move_target(self, source: Drive, drive_class: str, data_bytes: int) -> Drive | None:
-        """Return the drive to which a file should move. Without a class of its own, it prefers that of ``source``."""
+    def move_target(
+        self, source: Drive, drive_class: str, data_bytes: int, beside: Drive | None = None
+    ) -> Drive | None:
+        """Return the drive to which a file should move. It prefers ``beside``, and then the class of ``source``.
+
+        A file that could stay moves only to a drive that remains clearly below the level of ``source``.
+        """
+        level, slack = Fullness.BACKFILLFULL, 1.0
+        if source.health.level and source.may_keep(drive_class):
+            level, slack = min(level, source.health.level), MOVE_SLACK
         targets = [
             drive
             for drive in self.all
-            if drive.is_usable
-            and drive.has_class(drive_class)
-            and drive.health.space.until(Fullness.BACKFILLFULL) > data_bytes
+            if drive.is_usable and drive.has_class(drive_class)
+            if drive.health.free_bytes - data_bytes > slack * drive.health.space.margin(level)
         ]
-        return min(targets, key=lambda it: (it.drive_class != source.drive_class, _load(it, data_bytes)), default=None)
+
+        def rank(drive: Drive) -> tuple[object, ...]:
+            return drive is not beside, drive.drive_class != source.drive_class, _load(drive, data_bytes)
+
+        return min(targets, key=rank, default=None)
 
 
 def _load(drive: Drive, more_bytes: int) -> float:

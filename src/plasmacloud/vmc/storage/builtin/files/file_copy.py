@@ -1,7 +1,7 @@
 """Copies a sparse file that does not change."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared import reserve
@@ -21,13 +21,12 @@ def data_ranges(file: SharedFile, size_bytes: int) -> Iterator[Range]:
     yield from runs(allocated_units(file.fileno(), 0, size_bytes, CHUNK_BYTES), size_bytes)
 
 
-def copy_file(source: SharedFile, target: SharedFile, copied: Callable[[int], object] = int) -> None:
-    """Fill and sync the empty file ``target``. ``copied`` gets the length of each part. Raises ``OSError``."""
+def copy_file(source: SharedFile, target: SharedFile) -> None:
+    """Fill and sync the empty file ``target``. Raises ``OSError``."""
     size_bytes = os.fstat(source.fileno()).st_size
     target.truncate(size_bytes)
     for offset, length in data_ranges(source, size_bytes):
         reserve.require(target.fileno(), length)
         for part in sparse_parts(offset, read_at(source.fileno(), offset, length)):
             write_at(target.fileno(), *part)
-        copied(length)
     os.fsync(target.fileno())

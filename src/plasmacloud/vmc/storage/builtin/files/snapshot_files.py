@@ -16,13 +16,13 @@ import contextlib
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
-from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID
+from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, Snapshot
 from plasmacloud.vmc.storage.builtin.files.checksum_file import SUFFIX
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.file_copy import copy_file
@@ -39,6 +39,19 @@ _VOLUME: Final = re.compile(r"[a-z0-9_.-]*")
 
 def volume_of_file(path: Path) -> str:
     return "" if path.stem == "root" else path.stem.removeprefix("volume-")
+
+
+def volume_path(directory: Path, disk: str, volume: str) -> Path:
+    return directory / "disks" / (f"{disk}@{volume}.raw" if volume else f"{disk}.raw")
+
+
+def similar_files(path: Path, snapshots: Sequence[Snapshot]) -> list[Path]:
+    """Return the paths that a snapshot's volume resembles most: those in later ``snapshots``, and the live volume."""
+    for index, snapshot in enumerate(snapshots):
+        if snapshot.id == path.parent.name:
+            later = (path.parents[1] / it.id / path.name for it in snapshots[index + 1 :] if it.disk == snapshot.disk)
+            return [*later, volume_path(path.parents[2], snapshot.disk, volume_of_file(path))]
+    return []
 
 
 class SnapshotFiles:

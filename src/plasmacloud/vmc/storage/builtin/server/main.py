@@ -32,7 +32,6 @@ from plasmacloud.vmc.storage.builtin.images.server import receiving_images
 from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer, log
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
-from plasmacloud.vmc.storage.shared.disks.placement_rebalance import end_finished_rebalances
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
 
@@ -190,4 +189,4 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             snapshots=server.snapshots,
             stored=server.stored,
         ):
-            await run_until_first_ends(server.run(), end_finished_rebalances(client, config.name), keep_level(client))
+            await run_until_first_ends(server.run(), keep_level(client))

@@ -48,6 +48,7 @@ from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.drives.manager import DriveManager
+from plasmacloud.vmc.storage.builtin.drives.usage import UsageMeter
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
@@ -65,6 +66,7 @@ from plasmacloud.vmc.storage.builtin.scrub.scrubber import Scrubber
 from plasmacloud.vmc.storage.builtin.server.definitions import Definitions
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
 from plasmacloud.vmc.storage.builtin.server.quarantine import Quarantine
+from plasmacloud.vmc.storage.builtin.server.rebalancer import Rebalancer
 from plasmacloud.vmc.storage.builtin.server.registration import Registration
 from plasmacloud.vmc.storage.builtin.server.serials import Serials
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
@@ -138,8 +140,10 @@ class PoolServer:
         self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
         self._disk_set = self._workers or LocalDisks(self._pool, self._silent_servers)
         self.disks: Mapping[str, DiskHandle] = self._disk_set.disks
-        self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks)
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
+        self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks, self.stored)
+        self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
+        self._rebalancer = Rebalancer(client, name, settings.rebalance_after_s)
         self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
         self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(
@@ -151,11 +155,20 @@ class PoolServer:
             self._resyncs,
             self._scrubber.status,
             self._monitor.peers.report,
-            with_drives=self._drives.describe,
+            with_drives=self._describe_drives,
         )
         self._errors = ErrorThrottle("read the store")
         self.snapshots = SnapshotManager(
-            client, name, self._server, files.directory, qemu, tls, self.disks, self.stored, files.drives
+            client,
+            name,
+            self._server,
+            files.directory,
+            qemu,
+            tls,
+            self.disks,
+            self.stored,
+            files.drives,
+            self._pool.limit,
         )
         self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
@@ -212,6 +225,8 @@ class PoolServer:
                 tasks.create_task(Checksummer({}, self.stored, self._pool.checksum_limit).run())
                 tasks.create_task(self._serials.run())
                 tasks.create_task(self._drives.run())
+                tasks.create_task(self._usage.run())
+                tasks.create_task(self._rebalancer.run(self._servers_to_balance))
                 tasks.create_task(self._definitions.run())
                 if files.shared:
                     tasks.create_task(watch_lock(files))
@@ -226,6 +241,15 @@ class PoolServer:
                     log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._serials.advance(), _LOOK_S)
+
+    def _describe_drives(self, server: DiskServer) -> DiskServer:
+        return msgspec.structs.replace(
+            self._drives.describe(server), file_systems=self._usage.report(), uncopied_snapshots=self.snapshots.uncopied
+        )
+
+    def _servers_to_balance(self) -> dict[str, DiskServer]:
+        servers = self._placement.places.active(self._name) if self._registration.leads else {}
+        return {name: server for name, server in servers.items() if not self._placement.is_drained(name)}
 
     def _linked_addresses(self) -> list[str]:
         view = self._pool_view

@@ -3,9 +3,12 @@
 import asyncio
 import collections
 import contextlib
+import errno
 import functools
+import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
@@ -17,19 +20,35 @@ from plasmacloud.client import Client, ClientError, KeyValue, Txn, delete, mod_r
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
-from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, similar_files, volume_path
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
-from plasmacloud.vmc.storage.shared.disks.snapshot_steps import Commit, Fetch, Remove, Step, find_uses, next_step
+from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
+from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
+    Commit,
+    Fetch,
+    Remove,
+    Step,
+    find_uses,
+    is_uncopied,
+    next_step,
+)
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, open_volumes
+from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, RemoteVolumes, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, copy_volume
+from plasmacloud.vmc.storage.shared.images.volume_io import (
+    SYNC_BYTES,
+    split_extents,
+    sync_path,
+)
 
 _LOOK_S: Final = 2.0
 _PAUSE_S: Final = 0.05
 """The least time between two passes, which keeps a burst of changes from starving a failover."""
 _FETCHES_AT_ONCE: Final = 2
+_REST_FACTOR: Final = 10
+"""A copy that has run out of space rests for this multiple of its duration."""
 
 log = get_logger("pool")
 Record = TypeVar("Record", VmSpec, Copies)
@@ -46,7 +65,11 @@ class SnapshotFollower:
         files: SnapshotFiles,
         peers: Peers,
         has_replica: Callable[[str], bool],
+        limit: RateLimit | None = None,
     ) -> None:
+        self.uncopied: tuple[str, ...] = ()
+        self._limit = limit or RateLimit(0)
+        self._urgent: set[str] = set()  # the IDs of the snapshots for which a rollback or a clone waits
         self._client = client
         self._pool = pool
         self._server = server
@@ -58,7 +81,6 @@ class SnapshotFollower:
         self._releases = 0
         self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._fetches = asyncio.Semaphore(_FETCHES_AT_ONCE)
         self._errors: dict[str, ErrorThrottle] = {}
         self._retry_at: dict[str, float] = {}
         self._sweeping: dict[str, asyncio.Task[None]] = {}  # by snapshot ID
@@ -151,17 +173,35 @@ class SnapshotFollower:
         is_idle = True
         uses = find_uses(snapshots, _records(view, VMS, VmSpec), _records(view, COPIES, Copies))
         alive = {key.removeprefix(self._servers) for key in view if key.startswith(self._servers)}
+        self._files.drives.snapshots = snapshots
+        self._urgent = {name for name, it in uses.items() if it.rollback or self._server in it.cloners}
+        uncopied = {it.disk for it in snapshots if self._server in it.holders and is_uncopied(it, uses[it.id], alive)}
+        self.uncopied, missing = tuple(sorted(uncopied)), []
         for snapshot in snapshots:
             volumes = stored[snapshot.id][1] if snapshot.id in stored else None
             if (step := next_step(snapshot, uses[snapshot.id], self._server, volumes, alive)) is not None:
                 is_idle = False
-                self._start(snapshot.id, step, snapshot, view[snapshot.key].mod_revision)
+                if isinstance(step, Fetch) and snapshot.id not in self._urgent:
+                    missing.append(snapshot)
+                else:
+                    self._start(snapshot.id, step, snapshot, view[snapshot.key].mod_revision)
+        if not any(it.joining == self._server and it.server in alive for it in _records(view, COPIES, Copies)):
+            self._fetch_in_turn(missing)  # Replicas get the space and the bandwidth first.
         recorded = {key.rpartition("/")[2] for key in view if key.startswith(SNAPSHOTS)}
         for snapshot_id, (disk, _) in stored.items():
             # The store may have been restored to an earlier time, so the files stay for as long as the disk does.
             if snapshot_id not in recorded and not self._has_replica(disk):
                 self._start(snapshot_id, Remove(), None, 0)
         return is_idle and recorded.issuperset(stored)
+
+    def _fetch_in_turn(self, missing: list[Snapshot]) -> None:
+        """Fetch each disk's snapshots one at a time, newest first, so that each can share the blocks of the last."""
+        busy = {each.disk for each in missing if each.id in self._users}
+        for snapshot in reversed(missing):
+            if snapshot.disk not in busy and len(busy) < _FETCHES_AT_ONCE:
+                self._start(snapshot.id, Fetch(), snapshot, 0)
+                if snapshot.id in self._users:
+                    busy.add(snapshot.disk)
 
     async def _clear_rollbacks(self, view: Mapping[str, KeyValue]) -> None:
         """Remove finished rollback requests from the VMs' specs."""
@@ -183,6 +223,7 @@ class SnapshotFollower:
         task.add_done_callback(lambda _: stack.close())
 
     async def _execute(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, revision: int) -> None:
+        began = time.monotonic()
         try:
             if isinstance(step, Commit) and snapshot is not None:
                 key = snapshot.key
@@ -198,7 +239,8 @@ class SnapshotFollower:
             self._errors.setdefault(snapshot_id, ErrorThrottle(f"replicate the snapshot {snapshot_id}")).failed(
                 str(error)
             )
-            self._retry_at[snapshot_id] = time.monotonic() + _LOOK_S
+            now, is_full = time.monotonic(), isinstance(error, OSError) and error.errno == errno.ENOSPC
+            self._retry_at[snapshot_id] = now + _LOOK_S + (_REST_FACTOR * (now - began) if is_full else 0)
         else:
             if self._retry_at.pop(snapshot_id, None) is not None:
                 self._errors.pop(snapshot_id).succeeded()
@@ -214,14 +256,36 @@ class SnapshotFollower:
                 if source.sizes != snapshot.sizes:
                     raise ImageRefused(f"the files on {place.server} are incomplete")
                 for volume, path in paths.items():
-                    await copy_volume(source, volume, path, CopyProgress())
+                    similar = similar_files(self._files.path(snapshot.id, volume), self._files.drives.snapshots)
+                    await fetch_volume(source, volume, path, similar, rest_s)
+
+        def rest_s(size_bytes: int) -> float:
+            return 0.0 if snapshot.id in self._urgent else self._limit.charge(size_bytes)
 
         if not snapshot.holders:
             raise ImageRefused("no server has it any more")
-        async with self.writing(snapshot.id, snapshot.disk), self._fetches:
-            paths = await asyncio.to_thread(self._files.allocate, snapshot.id, snapshot.disk, snapshot.sizes)
+        async with self.writing(snapshot.id, snapshot.disk):
+            live = {name: volume_path(self._files.directory.parent, snapshot.disk, name) for name in snapshot.sizes}
+            live = await asyncio.to_thread(lambda: {name: path for name, path in live.items() if os.path.lexists(path)})
+            paths = await asyncio.to_thread(self._files.allocate, snapshot.id, snapshot.disk, snapshot.sizes, live)
             await self._peers.fetch(copy, among=snapshot.holders)
         log.info("copied a snapshot from another server", disk=snapshot.disk, snapshot=snapshot.name)
+
+
+async def fetch_volume(
+    source: RemoteVolumes, volume: str, path: Path, similar: Sequence[Path], rest_s: Callable[[int], float]
+) -> None:
+    """Copy a volume durably, transferring only what differs from a similar file. ``rest_s`` gets the bytes received."""
+    copy, unsynced_bytes = await asyncio.to_thread(SharingCopy, path, source.sizes[volume], similar), 0
+    for offset, length in split_extents(await source.extents(volume)):
+        received_before = source.bytes_read
+        data = await source.read_like(volume, offset, await asyncio.to_thread(copy.guess, offset, length))
+        await asyncio.to_thread(copy.complete, offset, data)
+        if (unsynced_bytes := unsynced_bytes + length) >= SYNC_BYTES:
+            await asyncio.to_thread(sync_path, path)
+            unsynced_bytes = 0
+        await asyncio.sleep(rest_s(source.bytes_read - received_before))
+    await asyncio.to_thread(sync_path, path)
 
 
 def _records(view: Mapping[str, KeyValue], prefix: str, kind: type[Record]) -> list[Record]:

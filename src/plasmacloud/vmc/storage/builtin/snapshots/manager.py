@@ -32,6 +32,7 @@ from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.importing import receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
@@ -85,6 +86,7 @@ class SnapshotManager:
         disks: Mapping[str, LocalDisk],
         verifier: Verifier | None = None,
         drives: DriveSet | None = None,
+        limit: RateLimit | None = None,
     ) -> None:
         self._client = client
         self._server = server
@@ -94,9 +96,14 @@ class SnapshotManager:
         self._files = SnapshotFiles(directory, drives)
         self._files.discard_drafts()
         peers = Peers(client, pool, server, tls)
-        self._follower = SnapshotFollower(client, pool, server, self._files, peers, self._has_replica)
+        self._follower = SnapshotFollower(client, pool, server, self._files, peers, self._has_replica, limit)
         self._naming = asyncio.Lock()
         self._keeping: set[asyncio.Task[None]] = set()
+
+    @property
+    def uncopied(self) -> tuple[str, ...]:
+        """See `DiskServer.uncopied_snapshots`."""
+        return self._follower.uncopied
 
     async def run(self) -> None:
         """Fetch and delete snapshots until cancelled. ``disks`` must already have every replica in the directory."""

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable, Mapping
 from itertools import groupby
 from typing import Final
 
+from plasmacloud.base.files.free_space import Fullness
+from plasmacloud.base.units import format_size
 from plasmacloud.base.zones import shares_zone, spread_gain, spread_over_zones
 from plasmacloud.control.zone_records import ZONES
 from plasmacloud.vmc.model import replica_status
@@ -29,6 +31,7 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.replica_status import ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import is_snapshot_of, parse_snapshot_image, was_imported_to
+from plasmacloud.vmc.model.space_ledger import SpaceLedger
 from plasmacloud.vmc.model.storage_records import DEFAULT_OVERCOMMIT, DEFAULT_REPLICAS, MAX_REPLICAS
 from plasmacloud.vmc.storage.shared.disks.drive_classes import can_store, class_capacity, is_suitable, offered_classes
 
@@ -105,6 +108,8 @@ class Placement:
         self.machines = places.machines()
         self._closed = {name for name, host in inventory.hosts.items() if host.closed}
         self._drained = {name for name, host in inventory.hosts.items() if host.drain is not None and host.drain.disks}
+        self._space = SpaceLedger(places.servers)  # `_pool` adds the replicas that are about to be built.
+        self._space_above_reserve = SpaceLedger(places.servers, Fullness.FULL, 2)
         self._pools: dict[str, tuple[dict[str, DiskServer], Loads, dict[str, tuple[str, ...]]]] = {}
 
     def wanted(self, vm_name: str) -> int:
@@ -202,7 +207,30 @@ class Placement:
             return f"failing: {server.problem}"
         if server.stands_in_for:
             return "standby"
-        return "full" if server.full else "drained" if self.is_drained(server.name) else "ok"
+        if server.full or self.is_drained(server.name):
+            return "full" if server.full else "drained"
+        return "nearly full" if any(usage.level for usage in server.file_systems) else "ok"
+
+    def lack_of_room(self, copies: Copies) -> str:
+        """Return why a disk gets no further replica if the reason is space, and otherwise an empty string."""
+        vm, taken = self.inventory.vms.get(copies.vm), set(map(self.machines.get, copies.complete))
+        others = [
+            server
+            for name, server in self.places.active(copies.pool).items()
+            if vm and vm.spec and self.suits(server, vm.spec)
+            if not (server.problem or server.backend or self.is_drained(name) or self.machines[name] in taken)
+            if name not in copies.diverged
+        ]
+        if not others or any(server.name in self.order(copies.vm) for server in others):
+            return ""
+        size = f" ({format_size(size_bytes)})" if (size_bytes := self._space.size(copies)) else ""
+        return f"no other storage server has room for the disk of {copies.vm}{size}"
+
+    def uncopied_snapshots(self, host: str) -> list[str]:
+        """Return the VMs whose snapshots have yet to be copied from a drained host."""
+        servers = (it for name, it in self.places.servers.items() if self.machines[name] == host)
+        disks = {disk for server in servers if self.is_drained(server.name) for disk in server.uncopied_snapshots}
+        return sorted(self.places.copies[disk].vm for disk in disks & self.places.copies.keys())
 
     def on_host(self, host: str) -> Mapping[str, Copies]:
         """Return the disks that have a replica on this host."""
@@ -210,6 +238,10 @@ class Placement:
             name for name, machine in self.machines.items() if machine == host and not self.places.servers[name].backend
         }
         return {disk: copies for disk, copies in self.places.copies.items() if here.intersection(_holders(copies))}
+
+    def left_by_drain(self, host: str) -> list[Copies]:
+        """Return the disks that still have a replica on a host from which they should move."""
+        return list(self.on_host(host).values()) if host in self._drained else []
 
     def copies_of(self, vm_name: str) -> Copies | None:
         """Return the replicas of a VM's disk, or None if the disk has not been created."""
@@ -222,12 +254,27 @@ class Placement:
 
     def accepts(self, server: DiskServer, spec: VmSpec) -> bool:
         """Return whether a server can take a new replica of a VM's disk."""
-        if server.full or server.problem:
+        if server.problem or (server.full and not self._can_catch_up(server, spec)):
             return False
         if can_store(server, self._classes(spec)):
             return True
         copies = self.places.copies.get(spec.disk)  # A replica on the wrong class may still be brought up to date.
-        return bool(copies and server.name in copies.holders) and not any(it.problem or it.full for it in server.drives)
+        if copies is None or server.name not in copies.holders or any(it.problem for it in server.drives):
+            return False
+        return self._can_catch_up(server, spec) or not any(it.full for it in server.drives)
+
+    def _can_catch_up(self, server: DiskServer, spec: VmSpec) -> bool:
+        """Return whether an outdated replica has the space for its resync, which may use more than a new replica."""
+        copies, space = self.places.copies.get(spec.disk), self._space_above_reserve
+        if copies is None or server.name not in copies.holders or not space.held(server.name, copies):
+            return False
+        return space.room(server.name) > 0 and space.fits(server.name, copies, promised_by_class(spec, copies))
+
+    def _has_room(self, server: DiskServer, spec: VmSpec) -> bool:
+        copies = self.places.copies.get(spec.disk)
+        if copies is None or server.name == copies.joining or self._can_catch_up(server, spec):
+            return True
+        return self._space.fits(server.name, copies, promised_by_class(spec, copies))
 
     def suits(self, server: DiskServer, spec: VmSpec) -> bool:
         """Return whether a server has the drives to keep a replica of a VM's disk."""
@@ -274,7 +321,8 @@ class Placement:
             return None
         if move.target in copies.complete:  # Unless this is a surplus replica, a repair has put it there.
             return move if len(copies.complete) > self.wanted(copies.vm) else None
-        return move if self.accepts(target, vm.spec) and self.suits(target, vm.spec) else None
+        is_possible = self.accepts(target, vm.spec) and self.suits(target, vm.spec) and self._has_room(target, vm.spec)
+        return move if is_possible else None
 
     def _pool(self, pool: str) -> tuple[dict[str, DiskServer], Loads, dict[str, tuple[str, ...]]]:
         """Place the pool's missing replicas one after the other, so that disks created together are spread out."""
@@ -289,16 +337,23 @@ class Placement:
                 held = [name for name, server in servers.items() if server.backend] or held  # They share one capacity.
                 size, by_class = promised_bytes(vm.spec, copies), promised_by_class(vm.spec, copies)
                 loads.add(held, size, by_class)
+                self._take_space(vm.name, [copies.joining] if copies and copies.joining else [], by_class)
                 if len(held) < self.wanted(vm.name) and not vm.spec.deleted:
                     lacking.append((copies is None, vm.spec.created_ns, vm.name, held, size, by_class))
         for _, _, name, held, size, by_class in sorted(lacking):
             orders[name] = self._order(self.inventory.vms[name], servers, loads)
             added = [server for server in orders[name] if server not in held][: self.wanted(name) - len(held)]
             loads.add(added, size, by_class)
+            self._take_space(name, added, by_class)
             if held and added:
                 loads.primaries[added[0]] -= 1
         self._pools[pool] = servers, loads, orders
         return self._pools[pool]
+
+    def _take_space(self, vm_name: str, servers: Iterable[str], by_class: Mapping[str, int]) -> None:
+        for server in servers:
+            if copies := self.copies_of(vm_name):
+                self._space.add(server, copies, by_class)
 
     def _order(self, vm: Vm, servers: Mapping[str, DiskServer], loads: Loads) -> tuple[str, ...]:
         spec, copies, host = vm.spec, self.copies_of(vm.name), vm.owner.host if vm.owner else ""
@@ -330,7 +385,7 @@ class Placement:
         if copies is None:
             ranked = self._with_creator_first(vm, free, servers, loads)
             return self._across_zones(self._apart(ranked), short_of_space | unsuitable)
-        free = [name for name in free if name not in copies.diverged]
+        free = [name for name in free if name not in copies.diverged and self._has_room(servers[name], spec)]
         ranked = [*held, *sorted(free, key=lambda name: name != copies.joining)]
         if move := self._move_of(copies):
             ranked = [move.target if name == move.source else name for name in ranked] + [move.source]

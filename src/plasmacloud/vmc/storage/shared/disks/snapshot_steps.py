@@ -105,6 +105,13 @@ def next_step(
     return _commit(snapshot, servers, _without(snapshot.holders, server))
 
 
+def is_uncopied(snapshot: Snapshot, uses: Uses, alive: Collection[str]) -> bool:
+    """Return whether a live replica of the disk has yet to get the snapshot."""
+    if uses.copies is None or snapshot.deleted or was_imported_to(snapshot_image(snapshot.id, ""), snapshot.taker):
+        return False
+    return any(name in alive and name not in snapshot.holders for name in (*uses.copies.complete, uses.copies.joining))
+
+
 def _forget(snapshot: Snapshot, copies: Copies | None, server: str, alive: Collection[str]) -> Commit | None:
     """Leave the record of a deleted snapshot, and delete the record once it waits for no other server.
 

@@ -1,0 +1,105 @@
+"""Measures what each disk takes of a server's file systems, and how fast they fill."""
+
+import asyncio
+import contextlib
+import time
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from plasmacloud.base.files.free_space import FREE_SHARES
+from plasmacloud.vmc.model.drives import FileSystemUsage
+from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.files.drive import Drive
+from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
+from plasmacloud.vmc.storage.builtin.files.health import DriveHealth
+from plasmacloud.vmc.storage.shared.workers import in_thread
+
+_LOOK_S: Final = 1.0
+_SURVEY_S: Final = 300.0
+"""Each survey may change the server's record, so it runs sooner only if the reported free space has changed."""
+_HUNG_S: Final = 30.0
+_HOUR_S, _DAY_S, _WEEK_S = 3600, 86_400, 7 * 86_400
+
+Samples = list[tuple[float, int]]
+"""Wall-clock times, oldest first, each with the bytes in use."""
+
+
+def with_sample(samples: Samples, now_s: float, used_bytes: int) -> Samples:
+    """Return the hourly samples of the last week."""
+    if samples and 0 <= now_s - samples[-1][0] < _HOUR_S:
+        return samples
+    return [*(each for each in samples if _HOUR_S <= now_s - each[0] <= _WEEK_S), (now_s, used_bytes)]
+
+
+def growth_per_day(samples: Samples) -> int | None:
+    if len(samples) < 2:
+        return None
+    return round((samples[-1][1] - samples[0][1]) * _DAY_S / (samples[-1][0] - samples[0][0]))
+
+
+class UsageMeter:
+    """Supplies `DiskServer.file_systems`. The data ``directory`` has this ``health``."""
+
+    def __init__(self, directory: Path, health: DriveHealth, drives: DriveSet, disks: Mapping[str, DiskHandle]) -> None:
+        self._drives, self._disks = drives, disks
+        self._all = drives.all or (Drive(path=directory, drive_class="", health=health, folder=None),)
+        self._file = directory / "usage-history"
+        self._history: dict[str, Samples] = {}  # by mount point
+        self._sizes: dict[tuple[int, bool], Counter[str]] = {}  # by device, for replicas and snapshots: by disk
+
+    def report(self) -> tuple[FileSystemUsage, ...]:
+        working = [drive for drive in self._all if not drive.health.problem]
+        available = [drive for drive in working if not drive.draining] or working
+        return tuple(
+            FileSystemUsage(
+                mount=health.mount,
+                level=health.level,
+                free_bytes=health.rounded_free_bytes,
+                total_bytes=health.total_bytes,
+                margins={level: health.space.margin(level) for level in FREE_SHARES},
+                classes=tuple(sorted({it.drive_class for it in available if it.health.device == device})),
+                replicas=dict(self._sizes.get((device, False), {})),
+                snapshots=dict(self._sizes.get((device, True), {})),
+                growth_bytes_per_day=growth_per_day(self._history.get(health.mount, [])),
+            )
+            for device, health in self._file_systems().items()
+        )
+
+    async def run(self) -> None:
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            self._history = msgspec.json.decode(await in_thread(self._file.read_bytes), type=dict[str, Samples])
+        surveyed, due_at = None, 0.0
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            free = [health.rounded_free_bytes for health in self._file_systems().values()]
+            if free and (free != surveyed or time.monotonic() > due_at):
+                surveyed, due_at = free, time.monotonic() + _SURVEY_S
+                owners = {path: disk.name for disk in self._disks.values() for path in disk.volumes().values()}
+                with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.
+                    await asyncio.wait_for(in_thread(self._survey, owners), _HUNG_S)
+
+    def _file_systems(self) -> dict[int, DriveHealth]:
+        return {it.health.device: it.health for it in self._all if it.health.total_bytes and not it.health.problem}
+
+    def _survey(self, owners: Mapping[Path, str]) -> None:
+        sizes, history = defaultdict[tuple[int, bool], Counter[str]](Counter), {}
+        for path, file in self._drives.links.scan().items():
+            if file == path or not self._drives.has_failed(file):
+                with contextlib.suppress(OSError):
+                    disk = owners.get(path) or (path.parent / "disk").read_text(errors="replace").strip()
+                    status = file.stat()
+                    sizes[status.st_dev, path not in owners][disk] += status.st_blocks * 512
+        for device, health in self._file_systems().items():
+            used_bytes, snapshots = health.total_bytes - health.free_bytes, sizes[device, True]
+            # A shared block counts in each of its files, but all of them cannot take more than is in use.
+            scale = min(1.0, max(0, used_bytes - sizes[device, False].total()) / max(1, snapshots.total()))
+            sizes[device, True] = Counter({disk: int(size * scale) for disk, size in snapshots.items()})
+            history[health.mount] = with_sample(self._history.get(health.mount, []), time.time(), used_bytes)
+        self._sizes = sizes
+        if history != self._history:
+            self._history = history
+            self._file.write_bytes(msgspec.json.encode(history))  # Its loss would only delay the forecast.
