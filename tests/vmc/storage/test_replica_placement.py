@@ -399,7 +399,8 @@ def test_automatic_moves_come_to_an_end_and_repeat_no_layout(disks, data):
     other_bytes = {name: data.draw(st.sampled_from([0, 500, 750])) for name in "abcd"}
     pool.measure(**other_bytes)
     while plan := plan_relief(pool.now, "default") or plan_share(pool.now, "default"):
-        assert (layout := [set(it.complete) for it in pool.copies.values()]) not in layouts
+        layout = [set(it.complete) for it in pool.copies.values()]
+        assert layout not in layouts
         layouts.append(layout)
         pool.rebalances = {"default": plan}
         pool.settle()

@@ -21,8 +21,8 @@ def describe_moves(places: ReplicaStatus, server: DiskServer) -> dict[str, str]:
     """Describe, by disk, the move that a server is carrying out and those that it cannot carry out."""
     vms = {disk: copies.vm for disk, copies in places.copies.items()}
     lines = {
-        disk: f"{server.name} cannot move a disk of {vms.get(disk, disk)} between its drives: {reason}"
-        for disk, reason in server.stranded.items()
+        disk: f"{server.name} cannot move {f'a disk of {vms[disk]}' if disk in vms else disk} between its drives: {why}"
+        for disk, why in server.stranded.items()
     }
     if move := server.moving:
         subject = f"the disk {move.volume or ROOT_DISK} of {vms.get(move.disk, move.disk)}"

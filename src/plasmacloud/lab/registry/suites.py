@@ -10,6 +10,7 @@ import msgspec
 from plasmacloud.lab.engine.fingerprint import difference
 from plasmacloud.lab.engine.suite import Suite
 from plasmacloud.lab.targets.cluster.acceptance.suites import Acceptance, ClusterAcceptance
+from plasmacloud.lab.targets.cluster.filling.suite import ClusterFull
 from plasmacloud.lab.targets.cluster.partial_failures.suite import PartialFailures
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
 from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm, RbdClusterStorm
@@ -91,6 +92,7 @@ _ALL: tuple[Suite, ...] = (
     ClusterAcceptance(),
     PartialFailures(),
     ClusterYear(),
+    ClusterFull(),
     ClusterStorm(),
     RbdClusterStorm(),
     SiteLoss(),

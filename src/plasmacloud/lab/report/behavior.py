@@ -89,6 +89,7 @@ COMPONENTS: Final = (
             "cluster-acceptance",
             "cluster-storm",
             "cluster-year",
+            "cluster-full",
             "partial-failures",
             "disaster-recovery",
             "site-loss",

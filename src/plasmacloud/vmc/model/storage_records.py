@@ -85,7 +85,7 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     file_systems: tuple[FileSystemUsage, ...] = ()  # empty for Ceph, and in release 0.4.0
     uncopied_snapshots: tuple[str, ...] = ()  # the disks of which it has a snapshot that another replica still lacks
     moving: VolumeMove | None = None
-    stranded: dict[str, str] = {}  # by disk: why a volume cannot move to a suitable drive of this server
+    stranded: dict[str, str] = {}  # by disk, or "snapshots on PATH": why it cannot move to another of its drives
     backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk
     # Only release 0.4.0 and API clients read these constants.
     protocol: int = 2

@@ -53,6 +53,17 @@ class ServiceLoad:
                 storm.journal.observations.acknowledged += 1
             await asyncio.sleep(_PAUSE_S)
 
+    async def upload_large(self) -> str:
+        """Upload one object of several megabytes, and return why that failed or an empty string."""
+        number = -next(self._numbers)
+        try:
+            async with self._s3() as s3:
+                await s3.ask("PUT", S3Path(_NAME, str(number)), _body(number))
+        except S3Failed as error:
+            return f"an upload failed with {error.code}: {error}"
+        self._objects.add(number)
+        return ""
+
     async def audit(self, storm: Storm) -> None:
         """Read back what was acknowledged since the last audit, and require that there is something."""
 
@@ -97,4 +108,4 @@ class ServiceLoad:
 
 
 def _body(number: int) -> bytes:
-    return hashlib.shake_128(str(number).encode()).digest(10 ** (2 + number % 4))
+    return hashlib.shake_128(str(number).encode()).digest(4 << 20 if number < 0 else 10 ** (2 + number % 4))
