@@ -15,8 +15,9 @@ from plasmacloud.operations.health.advice import advise
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
+from plasmacloud.vmc.model.migration_settings import AutoRepair
 from plasmacloud.vmc.model.records import Copies, DiskServer, Drain, Owner, Phase, PoolRecord, VmSpec, disk_name
-from plasmacloud.vmc.model.replica_status import AUTO_REBALANCE, Rebalance, ReplicaStatus
+from plasmacloud.vmc.model.replica_status import Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.snapshots import new_snapshot_id, snapshot_image
 from plasmacloud.vmc.service.pool_capacity import PoolFull, judge_capacity
 from plasmacloud.vmc.service.space_outlook import rebuild_outlook, space_of
@@ -408,14 +409,13 @@ def test_automatic_moves_come_to_an_end_and_repeat_no_layout(disks, data):
         pool.measure(**other_bytes)
 
 
-@pytest.mark.parametrize(
-    ("after_s", "is_new_cluster", "starts"), [(None, True, 1), (None, False, 0), (0, True, 0), (600, False, 1)]
-)
-def test_a_new_server_gets_its_share_once_and_only_if_that_is_enabled(monkeypatch, after_s, is_new_cluster, starts):
+@pytest.mark.parametrize(("mode", "starts"), [(AutoRepair.FULL, 1), (AutoRepair.RULES, 0)])
+def test_a_new_server_gets_its_share_once_and_only_if_that_is_enabled(monkeypatch, mode, starts):
     pool, client = FillingPool(*[("ab", 50)] * 6), AsyncMock()
-    client.get.side_effect = lambda key: SimpleNamespace(first=None, kvs=key == AUTO_REBALANCE and is_new_cluster)
+    client.get.return_value = SimpleNamespace(first=None)
+    monkeypatch.setattr(rebalancer, "read_auto_repair", AsyncMock(return_value=mode))
     monkeypatch.setattr(rebalancer, "read_placement", AsyncMock(return_value=pool.now))
-    balancer, counts = rebalancer.Rebalancer(client, "default", after_s), []
+    balancer, counts = rebalancer.Rebalancer(client, "default"), []
     for now in (0, 500, 2000, 9000):
         asyncio.run(balancer.step(pool.servers, now))
         counts.append(client.txn.call_count)

@@ -50,7 +50,7 @@ def show(settings: Settings) -> None:
     "--auto-repair",
     type=click.Choice([mode.value for mode in AutoRepair]),
     help="Migrate VMs automatically. rules restores failover capacity, anti-affinity groups, and required and "
-    "preferred hosts; full also evens out the load.",
+    "preferred hosts; full also evens out the load, and gives a new storage server its share of the disks.",
 )
 @cluster_command
 def change(settings: Settings, bandwidth: int | None, on_host_stop: str | None, auto_repair: str | None = None) -> None:

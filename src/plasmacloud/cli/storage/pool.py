@@ -162,13 +162,6 @@ pool.add_command(scrub)
     help="Most data per second that this server's scrub reads from each copy. 0 means no limit.",
 )
 @click.option(
-    "--rebalance-after",
-    type=_Interval(),
-    metavar="TIME",
-    help="Give a new or returning server its share of the replicas after this time. 0 turns that off.  "
-    "[default: 30m if `plasma cluster init` of 0.5.0 or later has created the cluster, and otherwise 0]",
-)
-@click.option(
     "--scrub-interval",
     type=_Interval(),
     default="30d",
@@ -205,7 +198,6 @@ def serve(
     scrub_interval: float,
     host_data_dir: Path | None = None,
     workers: int = 0,
-    rebalance_after: float | None = None,
 ) -> None:
     """Run a storage server, which creates disks from images and exports them over NBD.
 
@@ -240,7 +232,6 @@ def serve(
             resync_rate=resync_rate,
             scrub_rate=scrub_rate,
             scrub_interval_s=scrub_interval,
-            rebalance_after_s=rebalance_after,
             host_data_dir=host_data_dir,
         ),
     )

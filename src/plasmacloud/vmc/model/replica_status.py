@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 
 REBALANCES: Final = PREFIX + "rebalances/"
 """Each pool's `Rebalance`. A user or the pool writes it, and the pool deletes it when it is finished."""
-AUTO_REBALANCE: Final = PREFIX + "auto-rebalance/all"
-"""Clusters created since release 0.5.0 have this empty key, with which a new server gets its share by default."""
 PREFIXES: Final = (SERVERS, COPIES, REBALANCES)
 """The key prefixes from which a `ReplicaStatus` is built."""
 

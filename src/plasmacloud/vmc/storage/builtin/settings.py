@@ -53,7 +53,5 @@ class PoolSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The limit on the bytes per second that a scrub reads, and separately on those read for new checksums."""
     scrub_interval_s: float = DEFAULT_SCRUB_INTERVAL_S
     """The time from the end of one scrub to the start of the next. 0 turns the schedule off."""
-    rebalance_after_s: float | None = None
-    """How long after a change of the pool's servers they get their shares. 0 is never; see also `AUTO_REBALANCE`."""
     host_data_dir: Path | None = None
     """The data directory of the VM host on this machine, in which the server offers a Unix socket."""

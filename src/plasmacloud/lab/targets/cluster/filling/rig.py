@@ -48,7 +48,8 @@ class FillingRig(DeploymentRig):
             for role in ("store", "pool", "objects", "metrics"):
                 table = server.plan.roles[role]
                 assert isinstance(table, dict)
-                table["data-dir"] = _drive(deployment, name) / role
+                directory = str(_drive(deployment, name) / role)
+                table["data-dir"] = [directory] if role == "objects" else directory
         await self._form_cluster(deployment)
         storm = self._new_state(())
         self._journal.round = self.progress.trial = 1

@@ -11,13 +11,15 @@ import msgspec
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, Txn, delete, missing, mod_revision, put
 from plasmacloud.vmc.model.failover_settings import SUSPENSION_KEY
-from plasmacloud.vmc.model.replica_status import AUTO_REBALANCE, REBALANCES, Rebalance
+from plasmacloud.vmc.model.migration_settings import AutoRepair, read_auto_repair
+from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, DiskServer
 from plasmacloud.vmc.storage.shared.disks.placement_rebalance import plan_relief, plan_share, read_placement
 
 _CHECK_S: Final = 5.0
 _REPLAN_S: Final = 60.0
-_DEFAULT_AFTER_S: Final = 1800.0
+_SETTLE_S: Final = 1800.0
+"""How long the pool must keep its servers before they get their shares."""
 _REST_S: Final = 3600.0
 """How long a disk is left alone after an automatic move, even if that was cancelled."""
 
@@ -25,10 +27,10 @@ log = get_logger("pool")
 
 
 class Rebalancer:
-    """``after_s`` is `PoolSettings.rebalance_after_s`."""
+    """Nearly full drives are always relieved. Shares are evened out only with `AutoRepair.FULL`."""
 
-    def __init__(self, client: Client, pool: str, after_s: float | None) -> None:
-        self._client, self._pool, self._after_s = client, pool, after_s
+    def __init__(self, client: Client, pool: str) -> None:
+        self._client, self._pool = client, pool
         self._key = REBALANCES + pool
         self._members = frozenset[str]()
         self._changed_at: float | None = None  # of the members; None once they have had their rebalance
@@ -56,11 +58,8 @@ class Rebalancer:
                 await self._plan(now, is_share_due=is_share_due)
 
     async def _is_share_due(self, now: float) -> bool:
-        if self._changed_at is None or now < self._changed_at + (self._after_s or _DEFAULT_AFTER_S):
-            return False
-        if not ((await self._client.get(AUTO_REBALANCE)).kvs if self._after_s is None else self._after_s):
-            self._changed_at = None
-        return self._changed_at is not None
+        is_settled = self._changed_at is not None and now >= self._changed_at + _SETTLE_S
+        return is_settled and await read_auto_repair(self._client) is AutoRepair.FULL
 
     async def _plan(self, now: float, *, is_share_due: bool) -> None:
         self._plan_at = now + _REPLAN_S

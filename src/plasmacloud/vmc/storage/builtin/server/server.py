@@ -143,7 +143,7 @@ class PoolServer:
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks, self.stored)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
-        self._rebalancer = Rebalancer(client, name, settings.rebalance_after_s)
+        self._rebalancer = Rebalancer(client, name)
         self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
         self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
         self._registration = Registration(
