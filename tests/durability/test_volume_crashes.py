@@ -218,14 +218,17 @@ def test_known_damage_is_not_taken_for_an_interrupted_write_after_a_power_cut(cr
     crashes.verify(recover)
 
 
-def test_checksums_stay_invalid_after_another_program_has_edited_the_volume(crashes, files):
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_checksums_stay_invalid_after_another_program_has_edited_the_volume(crashes, files, is_closed):
     volume = files.group.volumes[""]
     far = 128 * REGION_BYTES  # Its stamp is not adjacent to the header, so the harness loses each of them separately.
     volume.grow(far + SIZE)
     write(files.group, 0, b"a")
     checksum(volume)
     flip(volume.path, 0)
-    os.utime(volume.path, ns=(0, volume.path.stat().st_mtime_ns + 10**9))
+    if is_closed:
+        files.group.close()
+    os.utime(volume.path, ns=(0, 1 if is_closed else volume.path.stat().st_mtime_ns + 10**9))
     with crashes.recording(b"`"):
         write(open_files(crashes.root).group, far, b"b")
     crashes.verify(lambda: open_files(crashes.root).group.volumes[""].read(0, 1))
