@@ -20,7 +20,7 @@ from plasmacloud.common.tasks.records import TaskRecord
 from plasmacloud.operations.api import status_routes
 from plasmacloud.operations.health.snapshot import SnapshotReader
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove
+from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove, ReplicaStatus
@@ -61,6 +61,7 @@ POOL = PoolRecord(
     **dict.fromkeys(("image_bytes", "min_memory_mib", "default_memory_mib"), SIZES),
 )
 DAMAGE = [DataDamage(subject=ScrubSubject("disk", it), problem=Problem.CHECKSUM, offset=0, chunks=1) for it in DISKS]
+USED = dict.fromkeys(DISKS, 1)
 SERVER = DiskServer(
     name="s1",
     pool="default",
@@ -69,6 +70,8 @@ SERVER = DiskServer(
     resyncs=dict.fromkeys(DISKS, ResyncProgress(to="s2")),
     drives=(DriveStatus(path="/a", volumes=dict.fromkeys(DISKS, ("",))),),
     moving=VolumeMove(disk=DISKS[-1], volume="", target="/b"),
+    file_systems=(FileSystemUsage(mount="/", free_bytes=0, total_bytes=0, margins={}, replicas=USED, snapshots=USED),),
+    uncopied_snapshots=tuple(DISKS),
     stranded=dict.fromkeys(DISKS, ""),
     scrub=ScrubStatus(last=ScrubRun(started_ns=1, skipped=tuple(DISKS)), damage=tuple(DAMAGE)),
 )

@@ -289,3 +289,24 @@ def test_a_primary_that_cannot_read_hands_over_and_returns_once_it_can(store, tm
             assert "internal error" not in primary.log() + secondary.log()
 
     asyncio.run(main())
+
+
+def test_a_primary_at_its_floor_refuses_a_write_and_hands_over_to_a_secondary_with_space(store, tmp_path):
+    if problem := small_disks_problem():
+        pytest.skip(problem)
+
+    async def main(disk: SmallDisk) -> None:
+        async with (
+            replicated(
+                store, tmp_path, lambda pool: start_inside(pool, disk.inside(None)), lambda pool: pool.process.start()
+            ) as (primary, _),
+            NbdClient(primary.address, EXPORT) as guest,
+        ):
+            before = await primary.copies("web", lambda copies: copies.in_sync)
+            await disk.fill()
+            with pytest.raises((Failed, Gone)):
+                await guest.fill(20_000, b"x" * (1 << 20))
+            await primary.copies("web", lambda copies: copies.server == before.replica)
+
+    with contextlib.closing(SmallDisk("primary", tmp_path / "pool", tmp_path)) as disk:
+        asyncio.run(main(disk))

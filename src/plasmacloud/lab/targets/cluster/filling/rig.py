@@ -14,6 +14,7 @@ from plasmacloud.lab.targets.cluster.storm.api import Api, Unavailable
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents
 from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
 from plasmacloud.lab.targets.cluster.storm.deployment_rig import DeploymentRig
+from plasmacloud.lab.targets.cluster.storm.faults.repetition import repeating
 from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.inventory import read_replicas
 from plasmacloud.lab.targets.cluster.storm.operations.vms import launch_vm
@@ -54,7 +55,8 @@ class FillingRig(DeploymentRig):
         storm = self._new_state(())
         self._journal.round = self.progress.trial = 1
         try:
-            await self._run(storm, ServiceLoad(deployment, storm.api))
+            async with repeating(partial(_read_consoles, storm), 0.5):
+                await self._run(storm, ServiceLoad(deployment, storm.api))
             self.workload.rounds = 1
         except (NotApplicable, Unavailable, CloudError) as error:
             self._journal.check("healing/command", str(error))
@@ -112,6 +114,10 @@ class FillingRig(DeploymentRig):
     def _begin(self, activity: str) -> None:
         self.progress.doing = activity
         self._journal.write(activity)
+
+
+async def _read_consoles(storm: Storm) -> None:
+    storm.consoles.read()
 
 
 def _drive(deployment: Deployment, machine: str) -> Path:

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import os
+import time
+import weakref
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -30,6 +32,8 @@ from plasmacloud.vmc.storage.shared.images.volume_io import Verifier
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
+_RETRY_S: Final = 5.0
+"""A deletion usually frees space on all replicas, so a paused guest gets this long to continue on its primary."""
 _METADATA_BYTES: Final = 8 << 20
 """With less free space in its data directory, a server accepts no replica on any drive."""
 
@@ -52,6 +56,7 @@ class DriveManager:
         self._drives = drives = pool.files.drives
         self._mover = Mover(drives, disks, pool.limit, verifier)
         self._placement: Placement | None = None
+        self._all_full_at = weakref.WeakKeyDictionary[DiskHandle, float]()
         self._offered: set[str] = set()
         self._files = drives.links.scan()
         drives.links.recover()
@@ -102,7 +107,10 @@ class DriveManager:
             failing.update(peer.name for peer in peers if peer and peer.drives and peer.is_failing_for(disk.name))
             if copies.server == self._server and disk.file_status().lacks_space:
                 roomy = {peer.name for peer in peers if peer and _can_grow(peer, disk.name)}
-                failing.update(set(copies.complete) - roomy if roomy else ())
+                if not roomy:
+                    self._all_full_at[disk] = time.monotonic()
+                elif time.monotonic() > self._all_full_at.get(disk, -_RETRY_S) + _RETRY_S:
+                    failing.update(set(copies.complete) - roomy)
         return failing
 
     def is_on_full_drive(self, disk: DiskHandle) -> bool:
