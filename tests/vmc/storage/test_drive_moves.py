@@ -8,6 +8,7 @@ import os
 import random
 import shutil
 import threading
+import weakref
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -321,3 +322,11 @@ def test_a_stored_file_is_moved_as_its_verifier_has_repaired_it(tmp_path):
     server = Server(tmp_path).fill()
     server.mover("b").stored_file(server.volume.path, Mock(extents=lambda _: [(0, 6)], read=lambda *_: b"intact"))
     assert server.volume.path.read_bytes()[:6] == b"intact"
+
+
+@pytest.mark.parametrize("action", [lambda it: it.move("b"), lambda it: it.files.remove()], ids=["moved", "deleted"])
+def test_a_volume_closes_its_old_file_so_that_the_space_is_freed(tmp_path, action):
+    volume = (server := Server(tmp_path).fill()).volume
+    old_file = weakref.ref(volume.file())
+    action(server)
+    assert old_file() is None
