@@ -181,6 +181,11 @@ def test_hosts_and_pools_are_listed_and_hosts_managed_through_the_api(plane: Run
     outlook = api.curl("GET", "/v1/hosts/h1/what-if").body
     assert (outlook["may_die"], outlook["hosts"][0]["vms"][0]["to"]) == (True, "h2")
 
+    assert api.curl("PATCH", "/v1/hosts/h2", {"tags": ["fast"]}).body["tags"] == ["fast"]
+    assert api.curl("PATCH", "/v1/hosts/h2", {"tags": ["a b"]}).status == 400
+    api.curl("PATCH", "/v1/vms/web1", {"prefer_hosts": ["tag:fast"]})
+    assert api.curl("GET", "/v1/vms").body[0]["spec"]["prefer_hosts"] == ["tag:fast"]
+
     drained = api.curl("POST", "/v1/hosts/h1/drain", {"reason": "new memory"})
     assert drained == Response(200, {"drained": True, "was_drained": False})
     plane.do(lambda plane: plane.until(lambda now: (owner := now.vms["web1"].owner) is not None and owner.host == "h2"))
