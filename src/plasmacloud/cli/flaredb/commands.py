@@ -220,7 +220,9 @@ def drain(settings: Settings, name: str, *, undo: bool) -> None:
 @click.argument("file", type=FILE)
 @click.option("--tenant", default="default", show_default=True, help="Tenant whose samples to export.")
 @click.option(
-    "--unclaimed", is_flag=True, help="Export the replicas that no tenant refers to, as after the loss of ChainFire."
+    "--unclaimed",
+    is_flag=True,
+    help="Export the replicas that no tenant refers to, as from a cluster without a backup.",
 )
 @cluster_command
 def salvage(settings: Settings, data_dir: Path, file: Path, tenant: str, *, unclaimed: bool) -> None:
