@@ -105,9 +105,8 @@ class ClusterStorm(DeploymentSuite):
             thresholds=self.changed_thresholds(request),
             options={RELEASED: str(request.released.absolute())} if request.released else {},
         )
-        header = ClusterHeader(
-            self.target, 3 if request.nodes == 3 else 4, request.seed, not only or DATA_SERVICES in only, ceph=self.ceph
-        )
+        with_data = not only or not {DATA_SERVICES, "split-regions", "merge-regions"}.isdisjoint(only)
+        header = ClusterHeader(self.target, 3 if request.nodes == 3 else 4, request.seed, with_data, ceph=self.ceph)
         steps = tuple(draw_steps(plan.seed, plan.trials, only, ceph=self.ceph))
         return with_cluster_schedule(plan, ClusterSchedule(header, steps))
 
