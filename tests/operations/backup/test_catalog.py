@@ -2,12 +2,13 @@
 
 import asyncio
 import functools
+import json
 from unittest import mock
 
 import pytest
 
 from plasmacloud.base.errors import ConfigError, StorageError
-from plasmacloud.client import Client
+from plasmacloud.client import Client, Txn
 from plasmacloud.operations.backup.catalog import administration, index, registry
 from plasmacloud.operations.backup.catalog.registry import Destination, Destinations
 from plasmacloud.operations.backup.catalog.vm_backups import find_backups
@@ -19,11 +20,13 @@ from plasmacloud.operations.backup.jobs.machine_table import Machine, MachineTab
 from plasmacloud.operations.backup.jobs.model import TABLE_JOB, TableSettings
 from plasmacloud.operations.backup.jobs.runner import JobRunner
 from plasmacloud.operations.backup.jobs.store import list_jobs, request_run
+from plasmacloud.operations.backup.services.ec2_records import read_ec2_records, restoring_ec2_records
 from plasmacloud.operations.backup.services.restore_operation import Restore
 from plasmacloud.operations.backup.services.restore_plan import LATEST, RestoreRequest
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
 from plasmacloud.operations.maintenance.departure import forget_directories_of
+from plasmacloud.vmc.model.ec2_keys import prefix_of
 from plasmacloud.vmc.model.records import VMS, VmSpec, Volume, encode_record
 from support.store import ChainFire
 
@@ -207,3 +210,16 @@ def test_a_hung_destination_gets_only_one_request(monkeypatch):
 
     monkeypatch.setattr(registry, "_ANSWER_S", 0)
     asyncio.run(main())
+
+
+@with_first_machine
+async def test_a_restore_revives_the_ec2_records_of_a_vm_but_takes_no_volume_from_another(cloud):
+    client, prefix, spec = cloud.client, prefix_of("default"), VmSpec(name="db", uuid=FIRST, image="")
+    for name in ("i-1", "vol-dropped", "vol-moved"):
+        await client.put(prefix + name, json.dumps({"vm": FIRST}))
+    saved = await read_ec2_records(client, spec)
+    await client.put(prefix + "i-1", json.dumps({"vm": FIRST, "ended_s": 1}))
+    await client.put(prefix + "vol-moved", json.dumps({"vm": SECOND}))
+    await client.delete(prefix + "vol-dropped")
+    await client.txn(Txn().then(*await restoring_ec2_records(client, spec, saved)))
+    assert await read_ec2_records(client, spec) == {"i-1": {"vm": FIRST}, "vol-dropped": {"vm": FIRST}}

@@ -35,7 +35,7 @@ from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.vmc.ec2 import call as calls
-from plasmacloud.vmc.ec2 import images, jobs, termination_protection
+from plasmacloud.vmc.ec2 import images, instance_changes, jobs, termination_protection
 from plasmacloud.vmc.ec2.authentication import read_key
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
@@ -482,3 +482,20 @@ def test_termination_protection_is_the_vm_setting_once_the_level_allows_it(cloud
         ec2.terminate_instances(InstanceIds=[instance])
     ec2.modify_instance_attribute(InstanceId=instance, DisableApiTermination={"Value": False})
     ec2.terminate_instances(InstanceIds=[instance])
+
+
+def test_deleting_the_last_volume_during_a_termination_leaves_no_vm(cloud, project, ec2, monkeypatch):
+    db, volume = run(ec2, "db"), ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
+    ec2.stop_instances(InstanceIds=[db])
+    reach(ec2, "stopped", db)
+    ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdf")
+    ec2.detach_volume(VolumeId=volume)
+    retire = instance_changes.retire
+
+    async def retire_after_the_deletion(*arguments):
+        await asyncio.to_thread(ec2.delete_volume, VolumeId=volume)
+        await retire(*arguments)
+
+    monkeypatch.setattr(instance_changes, "retire", retire_after_the_deletion)
+    ec2.terminate_instances(InstanceIds=[db])
+    assert all(spec.deleted for spec in specs(cloud, project).values())

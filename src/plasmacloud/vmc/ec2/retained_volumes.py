@@ -75,6 +75,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
     if not (await call.client.txn(txn)).succeeded:
         raise vms.Busy(f"{instance.id} was changed by another request", hint="try again")
     await release_remaining_followers(call.client, holder)
+    await delete_empty_holders(call)  # Terraform deletes a detached volume and its instance at the same time.
 
 
 @contextlib.asynccontextmanager
