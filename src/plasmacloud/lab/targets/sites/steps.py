@@ -18,6 +18,8 @@ _NEWER, _OUTDATED = 1_000_001, 1_000_002
 
 async def drive_site_loss(rig: SitesRig, services: Sequence[SiteService]) -> None:
     first, second, loads = rig.first, rig.second, [SiteLoad(service) for service in services]
+    for host, role in itertools.product(first.cloud.servers, ("store", "objects", "metrics")):
+        first.cloud.track_writes(host, role)
     rig.progress.doing = "starting both sites"
     await run_all(first.start(), second.start())
     await rig.delay_links()
