@@ -169,7 +169,7 @@ class Ceph:
             )
         text, detail = self._take(output, output_size.value), self._take(status, status_size.value)
         if result < 0:
-            raise CephError(-result, f"run `ceph {prefix}`", detail)
+            raise CephError(-result, f"run `ceph {prefix}`", "" if result == -errno.ETIMEDOUT else detail)
         return json.JSONDecoder().raw_decode(text)[0] if text else None
 
     def wait_for_latest_map(self) -> None:
