@@ -79,7 +79,8 @@ class Store(_State, frozen=True):
 
     @property
     def copies(self) -> Copies:
-        return _decoded(self.record)
+        copies: Copies = _decoded(self.record)
+        return copies
 
 
 _UNREAD = Store(b"", 0, 0, (0, 0))
@@ -275,7 +276,8 @@ def chosen(world: World, number: int, decide: Decide) -> Step | None:
                 linked.append(NAMES[other])
     # The server cannot know which writes its disk holds.
     local = msgspec.structs.replace(world.servers[number], data=NOTHING, unflushed=NOTHING)
-    return _decided(decide, NAMES[number], local, alive, frozenset(linked), world.wanted)
+    step: Step | None = _decided(decide, NAMES[number], local, alive, frozenset(linked), world.wanted)
+    return step
 
 
 @lru_cache(maxsize=200_000)
