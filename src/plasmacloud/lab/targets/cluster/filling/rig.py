@@ -37,20 +37,27 @@ _FILLER_IMAGE: Final = (_FILLER_CODE.ljust(32, b"\0") + _FILLER_PACKET).ljust(51
 """A guest that writes its whole disk once."""
 
 
-class FillingRig(DeploymentRig):
+class SharedDriveDeployment(Deployment):
     """Three machines, each with its store, pool, objects and metrics on one in-memory drive."""
 
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, 3, sys.executable, ("backup",))
+        self.tracked_roles = ()
+        self.machines.drives = {self.pool(name).parent: _DRIVE_BYTES for name in self.names}
+        for name, server in self.servers.items():
+            for role in ("store", "pool", "objects", "metrics"):
+                table, path = server.plan.roles[role], str(self.pool(name).with_name(role))
+                assert isinstance(table, dict)
+                table["data-dir"] = [path] if role == "objects" else path
+
+    def pool(self, name: str) -> Path:
+        return self.directory / name / "drive" / "pool"
+
+
+class FillingRig(DeploymentRig):
     async def drive(self) -> None:
         """Run until the end or the first finding. Raises `WaitTimeout` if no cluster forms."""
-        deployment = Deployment(self._data / "full", 3, sys.executable, ("backup",))
-        deployment.tracked_roles = ()
-        deployment.machines.drives = {_drive(deployment, name): _DRIVE_BYTES for name in deployment.names}
-        for name, server in deployment.servers.items():
-            for role in ("store", "pool", "objects", "metrics"):
-                table = server.plan.roles[role]
-                assert isinstance(table, dict)
-                directory = str(_drive(deployment, name) / role)
-                table["data-dir"] = [directory] if role == "objects" else directory
+        deployment = SharedDriveDeployment(self._data / "full")
         await self._form_cluster(deployment)
         storm = self._new_state(())
         self._journal.round = self.progress.trial = 1
@@ -120,13 +127,8 @@ async def _read_consoles(storm: Storm) -> None:
     storm.consoles.read()
 
 
-def _drive(deployment: Deployment, machine: str) -> Path:
-    return deployment.directory / machine / "drive"
-
-
 def _free_bytes(storm: Storm) -> list[int]:
-    deployment = storm.deployment
-    return [shutil.disk_usage(deployment.machines.visible(_drive(deployment, name))).free for name in deployment.names]
+    return [shutil.disk_usage(storm.deployment.visible_pool(name)).free for name in storm.deployment.names]
 
 
 async def _request(storm: Storm, method: str, path: str, body: object = None) -> None:
