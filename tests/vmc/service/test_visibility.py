@@ -1,6 +1,7 @@
 """Each filter shows a user of two projects the objects of both, and no name from a third project."""
 
 import asyncio
+import contextlib
 from unittest import mock
 from unittest.mock import AsyncMock
 
@@ -17,7 +18,8 @@ from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Topology
 from plasmacloud.common.network_model.visibility import visible_state
 from plasmacloud.common.tasks.records import TaskRecord
-from plasmacloud.operations.api import status_routes
+from plasmacloud.operations.api import examination, status_routes
+from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.snapshot import SnapshotReader
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, FileSystemUsage, VolumeMove
@@ -165,3 +167,19 @@ def test_the_status_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(
     monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
     actors = ADMIN, actor_with(lambda _, project: project != "rival")
     assert ["rival" in repr(asyncio.run(status_routes.get_status.fn(None, each))) for each in actors] == [True, False]
+
+
+def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypatch):
+    cluster = Cluster(1)
+    cluster.launch("web@rival")
+    cluster.settle()
+    watcher = mock.Mock(current=lambda: SnapshotReader().read(cluster.store.view, None, 0, None))
+    finding = Advice(subject="web@rival", says="is older than web.", command="plasma vm show web@rival")
+    monkeypatch.setattr(examination, "follow", lambda _: contextlib.nullcontext(watcher))
+    monkeypatch.setattr(examination, "gather_inputs", AsyncMock())
+    monkeypatch.setattr(examination, "run_checks", lambda _: [finding])
+    monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
+    actors = ADMIN, actor_with(lambda _, project: project != "rival")
+    whole, redacted = (asyncio.run(status_routes.run_doctor.fn(None, mock.Mock(), each)) for each in actors)
+    assert (whole[-1], redacted[-1].says, len(redacted)) == (finding, finding.says, len(whole))
+    assert "rival" not in repr(redacted)

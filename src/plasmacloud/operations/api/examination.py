@@ -2,9 +2,11 @@
 
 from typing import TYPE_CHECKING
 
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.doctor_checks import run_checks
 from plasmacloud.operations.health.doctor_inputs import gather_inputs
+from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot_watcher import follow
 
@@ -13,8 +15,9 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 
-async def examine(client: "Client", tls: "TlsFiles | None") -> list[Advice]:
+async def examine(client: "Client", tls: "TlsFiles | None", actor: Actor = UNRESTRICTED) -> list[Advice]:
     """Return the current advice of `plasma status`, followed by upcoming problems. Raises `ClientError`."""
     async with follow(client) as follower:
-        today = build_overview(follower.current()).advice
-    return [*today, *run_checks(await gather_inputs(client, tls))]
+        snapshot = follower.current()
+    findings = [*build_overview(snapshot).advice, *run_checks(await gather_inputs(client, tls))]
+    return list(HiddenVms.of(snapshot.inventory, actor).redact_advice(findings))

@@ -34,9 +34,9 @@ async def get_status(client: Client, scope: Scope) -> StatusReport:
     opt=needs("cluster.read"),
     tags=["status"],
 )
-async def run_doctor(client: Client, pools: PoolAccess) -> list[Advice]:
+async def run_doctor(client: Client, pools: PoolAccess, scope: Scope) -> list[Advice]:
     """Return the findings of `plasma doctor`, each with the command that fixes or explains it."""
-    return await examine(client, pools.tls)
+    return await examine(client, pools.tls, actor_of(scope))
 
 
 STATUS_ROUTES: Final = (get_status, run_doctor)
