@@ -63,7 +63,9 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     wait_in_page(page, "document.querySelector('#incidents td:last-child').textContent.endsWith(' s')")
     assert page.evaluate("window.opened"), "it was never loaded again"
     page.locator("#incidents a").first.dispatch_event("click")
-    wait_in_page(page, f"({HEADLINE} || '').startsWith('✓ {host} died, 1 of 1 back in ')")
+    wait_in_page(
+        page, f"document.querySelector('#verdict .status')?.textContent.startsWith('✓ {host} died, 1 of 1 back in ')"
+    )
 
     assert run(page, "vm stop b") == "b is stopped: powered off."
     assert json.loads(cloud.plasma("vm", "show", "b", "-o", "json"))["state"] == "stopped"

@@ -53,7 +53,13 @@ def visit(page: Page, url: str) -> None:
 
 def go(page: Page, section: str) -> None:
     page.get_by_role("navigation", name="Pages", exact=True).get_by_role("link", name=section, exact=True).click()
-    expect(page.locator("nav [aria-current]")).to_have_text(section)
+    expect(page.locator("header nav [aria-current]")).to_have_text(section)
+    page.wait_for_load_state()
+
+
+def open_tab(page: Page, name: str) -> None:
+    page.locator(".tabs").get_by_role("link", name=name).click()
+    expect(page.locator(".tabs [aria-current]")).to_have_text(name)
     page.wait_for_load_state()
 
 
@@ -77,7 +83,10 @@ def web(cloud: BrowserCloud, signed_in: Page) -> str:
     command = "plasma vm launch busybox web --cpus 1 --memory 128MiB --network lan --screen"
     expect(dialog.locator("#equivalent")).to_have_text(command)
     assert problems_of(page, "create-vm") == []
+    dialog.get_by_text("More settings").click()
+    expect(dialog.locator("[type=submit]")).to_be_in_viewport(ratio=1)
     submit(dialog, "Created web")
+    open_tab(page, "Console")
     wait_for_shell(page)
     page.goto("about:blank")  # An open terminal and screen would keep using the CPU.
     viewer_steps.add_users(cloud, "web")
@@ -115,24 +124,29 @@ def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
 ) -> None:
     go(page, "VMs")
     expect(row(page, "vms", web).locator(".gauge")).to_contain_text("%")
-    visit(page, f"{cloud.url}/vms/{web}")
+    visit(page, f"{cloud.url}/vms/{web}/console")
     edit_in_vi(page)
+    open_tab(page, "Snapshots")
     submit(open_form(page, "Take snapshot", name="edited", description=HOSTILE), "Took the snapshot edited")
     expect(row(page, "snapshots", "edited")).to_contain_text(HOSTILE)
     assert [each["name"] for each in shown(cloud, "vm", "snapshot", "list", "web")] == ["edited"]
+    assert problems_of(page, "vm-snapshots") == []
 
+    open_tab(page, "Console")
     wait_for_shell(page)
     run(page, r"PS1='before> '; printf '\033[2J\033[H'")  # The terminal keeps its text, so remove the old prompts.
     expect(page.locator(".serial .xterm-rows")).not_to_contain_text("#")
     host = cloud.host_of("web")
     page.evaluate("window.sameDocument = true")
     cloud.power_off(host)
-    expect(page.locator("#moves")).to_contain_text(f"{host} → ")
-    expect(page.locator("#verdict .count")).to_have_text(re.compile(rf"Running on (?!{host}$)"))
+    expect(page.locator("#state")).to_have_text(re.compile(rf"running on (?!{host}$)"))
     wait_for_shell(page)
     run(page, "echo back $((6 * 7))")
     expect_line(page, "back 42")
     assert page.evaluate("window.sameDocument")
+    open_tab(page, "History")
+    expect(page.locator("#moves")).to_contain_text(f"{host} → ")
+    assert problems_of(page, "vm-history") == []
     go(page, "Overview")
     expect(page.locator("#incidents")).to_contain_text(re.compile(rf"{host} died\s*(\d) of \1"))
     assert problems_of(page, "overview-after-failover") == []
@@ -152,10 +166,10 @@ def test_creating_a_vm_never_overwrites_one(cloud: BrowserCloud, idle: str, page
     assert shown(cloud, "vm", "show", idle)["memory_mib"] == 64
 
 
-def test_a_vm_is_edited_backed_up_deleted_and_restored(cloud: BrowserCloud, page: Page) -> None:
+def test_a_vm_is_created_protected_backed_up_deleted_and_restored(cloud: BrowserCloud, page: Page) -> None:
     go(page, "VMs")
     submit(open_form(page, "Create VM", image="ticker", name="clock"), "Created clock")
-    expect(page.locator("#verdict .count")).to_contain_text("Running")
+    expect(page.locator("#state")).to_contain_text("running")
     host = cloud.host_of("clock")
     submit(open_form(page, "Migrate"), "clock is running")
     assert cloud.host_of("clock") != host
@@ -164,10 +178,22 @@ def test_a_vm_is_edited_backed_up_deleted_and_restored(cloud: BrowserCloud, page
     dialog = open_form(page, "Edit", cpus="2")
     expect(dialog.locator("#equivalent")).to_have_text("plasma vm set clock --cpus 2")
     submit(dialog, "Saved clock")
+    submit(open_form(page, "Turn on", notes=HOSTILE), "Saved clock")
+    expect(page.locator(".notes")).to_have_text(HOSTILE)
+    expect(page.get_by_role("button", name="Delete", exact=True)).to_be_disabled()
+    type_command(page, "vm delete clock")
+    page.locator("dialog[open] #retype").fill("clock")
+    refused(page.get_by_role("dialog"), "clock has deletion protection")
+
+    open_tab(page, "Hardware")
     submit(open_form(page, "Add disk", size="2MiB", name="data"), "Added a disk")
     submit(open_form(row(page, "disks", "data"), "Grow", size="4MiB"), "Grew data")
     expect(row(page, "disks", "data")).to_contain_text("4.0 MiB")
+    assert problems_of(page, "vm-hardware") == []
+    open_tab(page, "Backups")
     submit(open_form(page, "Back up"), "Backed up clock")
+    expect(page.get_by_role("button", name="In place")).to_be_disabled()
+    submit(open_form(page, "Edit", deletion_protection=False), "Saved clock")
     dialog = open_form(page.locator(".vm-backups tbody tr"), "In place")
     expect(dialog.locator("#preview")).to_contain_text("replaces these disks of clock: root")
     expect(dialog.locator("#retype:invalid")).to_be_visible()
@@ -191,7 +217,9 @@ def test_a_vm_is_edited_backed_up_deleted_and_restored(cloud: BrowserCloud, page
     page.keyboard.press("Tab")
     expect(dialog.locator("[name=backup] option")).to_have_count(1)
     submit(dialog, "Restored the backup")
-    assert shown(cloud, "vm", "show", "clock")["cpus"] == 2
+    visit(page, cloud.url + "/vms/clock")
+    expect(page.locator("#facts")).to_contain_text("2 vCPUs")
+    expect(page.locator(".notes")).to_have_text(HOSTILE)
     tasks = {(it["kind"], it["user"], it["via"]) for it in shown(cloud, "task", "history", "clock")}
     kinds = ("create", "migrate", "stop", "backup", "delete", "restore")
     assert tasks >= {(kind, ADMIN, "console") for kind in kinds}
@@ -266,12 +294,16 @@ def test_the_header_fits_a_desktop(page: Page) -> None:
     assert len(set(page.locator("header nav a").evaluate_all("links => links.map((link) => link.offsetTop)"))) == 1
 
 
-@pytest.mark.parametrize("path", ["/vms/web", "/hosts/h1", "/account", *(each.path for each in SECTIONS)])
+@pytest.mark.parametrize(
+    "path", ["/vms/web", "/vms/web/console", "/hosts/h1", "/account", *(each.path for each in SECTIONS)]
+)
 def test_every_page_is_accessible_and_fits_the_screen(
     cloud: BrowserCloud, web: str, signed_in: Page, path: str
 ) -> None:
     visit(signed_in, cloud.url + path)
-    if path == "/vms/web":
+    if path == "/vms/web/console":
         wait_for_shell(signed_in)
+    elif path == "/vms/web":
+        expect(signed_in.locator(".chart").last).to_be_in_viewport(ratio=0.99)
     assert problems_of(signed_in, path.strip("/").replace("/", "-") or "overview") == []
     assert cloud.script_errors == []

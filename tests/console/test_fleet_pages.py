@@ -3,7 +3,7 @@
 import re
 
 from msgspec.structs import replace
-from project_scenes import seen_by
+from project_scenes import seen_by, two_projects
 from stories import Story
 
 from plasmacloud.cluster import records as machines
@@ -11,6 +11,7 @@ from plasmacloud.console.server.host_usage import usage_between
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.pages import draw
+from plasmacloud.console.web.vm_tabs import TABS
 from plasmacloud.vmc.host.usage.samples import Sample, UsageReport
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus
@@ -67,3 +68,38 @@ def test_the_creation_form_starts_with_a_real_image_and_a_nic():
     story.cluster.launch("web", segment="bridge:br0")
     assert command("root") == "ubuntu NAME --cpus 1 --network bridge:br0"
     assert command("owner") == "ubuntu NAME --cpus 1 --network lan"
+
+
+def test_the_counts_above_the_list_include_stopped_vms():
+    story = Story()
+    story.run(web=1)
+    for name in ("old", "older"):
+        story.cluster.launch(name, running=False)
+    scene = seen_by(story, "root")
+    assert re.search("3 VMs.*2 stopped.*1 running", draw("/vms", scene).parts["verdict"])
+    assert "and 2 turned off" in draw("/", scene).parts["verdict"]
+
+
+def test_a_stopped_vm_has_no_empty_panels_but_keeps_their_places_for_live_updates():
+    story = Story()
+    story.cluster.launch("web", running=False)
+    stopped = seen_by(story, "root")
+    story.cluster.order("web", running=True, notes="Ask Ann.")
+    story.cluster.settle()
+    running = seen_by(story, "root")
+    for tab in TABS:
+        assert draw(f"/vms/web/{tab}", stopped).parts.keys() == draw(f"/vms/web/{tab}", running).parts.keys()
+    assert {name for name, part in draw("/vms/web", stopped).parts.items() if not part} == {"notes", "usage"}
+    assert all(draw("/vms/web", running).parts.values())
+
+
+def test_deletion_protection_disables_only_the_buttons_that_the_api_would_refuse():
+    story = two_projects()
+    story.cluster.order("db@shop", deletion_protection=True)
+
+    def disabled(vm):
+        html = "".join(draw(f"/vms/{vm}/snapshots", seen_by(story, "root")).parts.values())
+        return re.findall(r' disabled[^>]*data-form="([^"]+)', html)
+
+    assert disabled("db@shop") == ["vm delete", "vm snapshot rollback"]
+    assert disabled("web@shop") == []

@@ -144,6 +144,7 @@ def test_commands_act_in_the_chosen_project(line: str, method: str, path: str, b
         ("plasma status", "/"),
         ("vm list", "/vms"),
         ("vm show web", "/vms/web@shop"),
+        ("vm console web", "/vms/web@shop/console"),
         ("host what-if h1", "/hosts/h1"),
     ],
 )

@@ -68,7 +68,7 @@ def test_every_link_of_every_page_leads_to_a_page() -> None:
 
 
 @pytest.mark.parametrize(
-    "path", ["/nothing", "/vms/nobody", "/vms/", "/incidents/h3-x", "/incidents/h3-1", "/hosts/h9", "//"]
+    "path", ["/nothing", "/vms/nobody", "/vms/", "/vms/db1/x", "/incidents/h3-x", "/incidents/h3-1", "/hosts/h9", "//"]
 )
 def test_an_unknown_path_has_no_page(path: str) -> None:
     assert draw(path, scene(failed_over())) is None
@@ -76,7 +76,8 @@ def test_an_unknown_path_has_no_page(path: str) -> None:
 
 def test_names_logs_and_reasons_are_html_escaped(tmp_path: Path) -> None:
     story = Story()
-    story.run(web=1)
+    story.cluster.launch("web", notes=HOSTILE)
+    story.cluster.settle()
     host = msgspec.structs.replace(story.snapshot().inventory.hosts["h1"].record, name=HOSTILE, qemu=HOSTILE)
     story.cluster.put(f"/plasmacloud/vmc/v1/hosts/{HOSTILE}", host)
     story.cluster.guest_ends("web", HOSTILE)
@@ -86,6 +87,7 @@ def test_names_logs_and_reasons_are_html_escaped(tmp_path: Path) -> None:
         "/hosts",
         "/vms",
         "/vms/web",
+        "/vms/web/history",
         "/incidents",
         "/networks",
         "/objects",

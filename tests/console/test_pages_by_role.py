@@ -8,6 +8,7 @@ import pytest
 from project_scenes import DIRECTORY, seen_by, two_projects
 from stories import Story
 
+from plasmacloud.common.authorization.actor import Actor
 from plasmacloud.console.web.forms.catalog import FORMS
 from plasmacloud.console.web.forms.dialog import render_dialog
 from plasmacloud.console.web.forms.model import Kind
@@ -15,6 +16,11 @@ from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.pages import draw
+from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.operations.backup.jobs.model import JOBS, BackupJob, JobSettings
+from plasmacloud.operations.backup.records import REPORTS, Report
+from plasmacloud.operations.health.advice import Advice
+from support.permissions import denied
 
 STORY = two_projects()
 
@@ -41,7 +47,7 @@ def offered(scene: PageContext) -> set[str]:
 def test_nothing_of_another_project_is_on_any_page_or_in_any_form(user: str) -> None:
     scene = seen_by(STORY, user)
     pages = crawl(scene)
-    assert "of-web-shop" in pages["/vms/web@shop"]
+    assert "of-web-shop" in pages["/vms/web@shop/snapshots"]
     assert "10.7.0.0/24" in pages["/networks"]
     assert "2 of 7" in pages["/projects"]
     dialogs = {
@@ -56,10 +62,30 @@ def test_nothing_of_another_project_is_on_any_page_or_in_any_form(user: str) -> 
     )
 
 
+@pytest.mark.parametrize("host_is_lost", [False, True])
+def test_no_sentence_about_the_cluster_names_a_vm_that_a_policy_hides(host_is_lost: bool) -> None:
+    story, problem = Story(2), "the backup of vms/vault@rival failed"
+    story.run(**{"web@shop": 20, "vault@rival": 20})
+    story.serve_disks("s1", "s2", in_sync=False)
+    story.cluster.put(REPORTS + "h1", Report(machine="h1", folder="/backups", problem=problem))
+    job = BackupJob(name="all", id="1", settings=JobSettings(at="02:30"), created_ns=1, finished_ns=2, problem=problem)
+    story.cluster.put(JOBS + "all", job)
+    if host_is_lost:
+        story.cluster.lose(story.cluster.owner("vault@rival").host)
+        story.cluster.settle(after_s=1)
+    whole = seen_by(story, "root", warnings=(Advice(subject="vault@rival", says="is old", command="plasma doctor"),))
+    with denied("vm.read vault@rival"):
+        scene = visible_context(whole, Actor.of("root", lambda: DIRECTORY), DIRECTORY)
+        pages = crawl(scene)
+    assert [path for path, html in pages.items() if "vault" in html] == []
+    assert all("[hidden VM]" in pages[path] for path in ("/", "/store", "/backups"))
+    assert scene.overview.verdict.level is whole.overview.verdict.level
+
+
 def test_protection_is_judged_on_the_whole_cluster() -> None:
     story = Story(2)
     story.run(**{"web@shop": 20, "vault@rival": 20})
-    assert "web@shop is not protected" in crawl(seen_by(story, "guest"))["/vms/web@shop"]
+    assert "not protected against a host failure" in crawl(seen_by(story, "guest"))["/vms/web@shop"]
 
 
 def test_a_role_in_default_shows_the_cluster_until_there_is_another_project() -> None:

@@ -108,3 +108,9 @@ def test_a_button_fills_the_command_bar_and_the_slash_key_focuses_it(tab, tmp_pa
     typed = tab.evaluate("document.querySelector('.do').textContent")
     tab.evaluate("document.querySelector('.do').click()")
     assert "plasma " + tab.evaluate("document.activeElement.value") == typed
+
+
+def test_times_are_in_the_time_zone_of_the_browser(browser, tmp_path: Path) -> None:
+    with new_page(browser, timezone_id="America/New_York", locale="en-US") as tab:
+        tab.goto(page_file(tmp_path, calm(), "/vms/db1/history").as_uri())  # Its clock is at 00:16:40 UTC in 1970.
+        assert (tab.inner_text("#moves time"), tab.inner_text("#live")) == ("1969-12-31 19:16", "19:16:40 EST")

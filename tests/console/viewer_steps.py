@@ -65,9 +65,9 @@ def _expect_picture(page: Page, host: str) -> None:
 def viewers_share_a_vm_and_follow_it(cloud: BrowserCloud, vm: str) -> None:
     """A second viewer sees the same console, leaves without harm, and the first stays connected through a migration."""
     before = cloud.host_of(vm)
-    with cloud.page(OPERATOR, _path(vm)) as page:
+    with cloud.page(OPERATOR, f"{_path(vm)}/console") as page:
         wait_for_shell(page)
-        with cloud.page(ADMIN, _path(vm)) as other:
+        with cloud.page(ADMIN, f"{_path(vm)}/console") as other:
             wait_for_shell(other)
             run(page, "clear; echo shared $((6 * 7))")
             for each in (page, other):
@@ -91,7 +91,7 @@ def viewers_share_a_vm_and_follow_it(cloud: BrowserCloud, vm: str) -> None:
 
 def consoles_need_the_operator_role(cloud: BrowserCloud, vm: str) -> None:
     """Other projects, viewers, other sites and wall displays are refused, and an open session ends with the role."""
-    with cloud.page(READER, _path(vm)) as page:
+    with cloud.page(READER, f"{_path(vm)}/console") as page:
         expect(page.get_by_text("need the operator role")).to_be_visible()
         reader = _token(page)
     with cloud.page(OUTSIDER, "/vms") as page:
@@ -143,7 +143,7 @@ def _usage(page: Page, url: str) -> dict[str, float]:
 def graphs_show_usage_to_the_project_only(cloud: BrowserCloud, vm: str) -> None:
     """Traffic from the guest reaches /metrics and the graphs, FlareDB keeps it, and other projects see none of it."""
     sent, host = "plasma_vmc_vm_network_sent_bytes_total", cloud.host_of(vm)
-    with cloud.page(ADMIN, _path(vm)) as page:
+    with cloud.page(ADMIN, f"{_path(vm)}/console") as page:
         wait_for_shell(page)
         before = wait_until(lambda: sent in (usage := _usage(page, cloud.url)) and usage, "the VM's counters")
         run(page, "ping -I eth0 -c 200 -i 0.01 -s 1000 -W 1 -q 255.255.255.255")

@@ -98,7 +98,7 @@ def follow_page(
                 told |= changed
                 icon = icon_of(live.scene_for(audience).overview.verdict.level)
                 yield _event("page", {"title": f"{shown.title} · PlasmaCloud", "icon": icon, "parts": changed})
-            version, now = live.version, f"{datetime.now(UTC):%H:%M:%S} UTC"
+            version, now = live.version, datetime.now(UTC).isoformat(timespec="seconds")
             yield _event("tick", {"now": now, "age_ms": round(live.age_s * 1000), "version": VERSION})
             await live.changed(version, _TICK_S)
 

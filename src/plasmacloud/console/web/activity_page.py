@@ -8,7 +8,7 @@ from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.task_pages import history_table
-from plasmacloud.operations.health.verdict import Level, format_elapsed
+from plasmacloud.operations.health.verdict import format_elapsed
 from plasmacloud.vmc.service.tasks import DERIVED_KINDS, Task, find_tasks
 
 _EVENTS = 100
@@ -51,7 +51,7 @@ def activity_page(scene: PageContext) -> Page:
     running = len(found) + len(recorded)
     drills: list[list[Child]] = [
         [
-            components.moment(each.at_ns, now.now_ns),
+            components.moment(each.at_ns),
             each.machine,
             each.problem or f"✓ VMs back in {format_elapsed(each.took_ns)}",
         ]
@@ -59,14 +59,13 @@ def activity_page(scene: PageContext) -> Page:
     ]
     said = {0: "No tasks are running", 1: "1 task is running"}.get(running, f"{running} tasks are running")
     no_drill = ["None yet. On a machine that the cluster can lose, run ", el("code", "plasma lab drill host-death")]
-    no_task = "Starts, migrations, backups and other long operations appear here while they run."
     return Page(
         title="Activity",
         at="/activity",
         said=said,
         top={
-            "verdict": components.banner(Level.PASS, said, None),
-            "tasks": components.listing("Running", ["task", "progress", components.ACTIONS], tasks, no_task),
+            "verdict": components.heading("Activity", said),
+            "tasks": components.listing("Running", ["task", "progress", components.ACTIONS], tasks),
             "tools": components.panel("History", paging.search_box(scene, "Search by task, object, user or result")),
             "history": history_table(scene),
         },

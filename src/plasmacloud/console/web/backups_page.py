@@ -1,12 +1,13 @@
 """The backups page: the last scheduled backup of each VM, and the forms that take and restore backups."""
 
 from plasmacloud.base.markup import Child, Markup, el
-from plasmacloud.console.web import components, paging
+from plasmacloud.console.web import components, paging, vm_tabs
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
 from plasmacloud.operations.backup.jobs.model import BackupJob, jobs_in
+from plasmacloud.operations.health.verdict import Level
 
 
 def backups_page(scene: PageContext) -> Page:
@@ -24,13 +25,15 @@ def backups_page(scene: PageContext) -> Page:
         last_ns = last_verified_ns(f"vms/{name}", created[name], now.backups)
         marks = {"overdue": el("b", "! overdue", class_="warn"), "recent": el("b", "✓ recent", class_="pass")}
         return [
-            components.link("vms", name),
-            components.moment(last_ns, now.now_ns) if last_ns else "never",
+            vm_tabs.tab_link(name, "backups", name),
+            components.moment(last_ns) if last_ns else "never",
             marks.get(status(name), status(name)),
             actions(button(scene, "vm backup create", vm=name), button(scene, "vm backup restore", vm=name)),
         ]
 
-    said = f"VMs without a recent scheduled backup: {len(uncovered):,} of {len(created):,}"
+    covered = sum(status(name) == "recent" for name in created)
+    said = f"{covered:,} of {len(created):,} VMs have a recent scheduled backup"
+    summary = components.status(Level.WARN if uncovered else Level.PASS, said) if created else None
     restore = actions(
         button(scene, "vm backup restore", "Restore a deleted VM"), button(scene, "backup job put", "Add a job")
     )
@@ -39,9 +42,10 @@ def backups_page(scene: PageContext) -> Page:
         at="/backups",
         said=said,
         top={
-            "verdict": components.heading("Backups", f"{said}. A VM's page lists all its backups."),
+            "verdict": components.heading("Backups", summary),
+            "actions": restore,
             "jobs": _jobs(scene) if scene.sees_cluster else Markup(),
-            "tools": el("div", paging.search_box(scene, "Search VMs"), restore, class_="tools"),
+            "tools": components.panel("VMs", paging.search_box(scene, "Search VMs")),
             "backups": paging.paged_table(
                 scene,
                 "Backups",
@@ -68,8 +72,8 @@ def _jobs(scene: PageContext) -> Markup:
             ", ".join(settings.projects) or "all",
             ", ".join(settings.tags) or "any",
             ", ".join(settings.exclude_disks) or "none",
-            components.moment(job.finished_ns, scene.snapshot.now_ns) if job.finished_ns else "never",
-            job.describe(scene.snapshot.now_ns),
+            components.moment(job.finished_ns) if job.finished_ns else "never",
+            scene.hidden.redact(job.describe(scene.snapshot.now_ns)),
             actions(
                 button(scene, "backup job run", job=job.name),
                 None if job.table else button(scene, "backup job put", "Edit", **values),
@@ -88,4 +92,4 @@ def _jobs(scene: PageContext) -> Markup:
         "state",
         components.ACTIONS,
     ]
-    return components.listing("Jobs", head, [row(job) for job in jobs_in(scene.view)], "There are no backup jobs.")
+    return components.listing("Jobs", head, [row(job) for job in jobs_in(scene.view)])

@@ -1,6 +1,6 @@
 """HTML components shared by several pages: the status banner, clocks, command buttons, the host map and advice."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import quote
@@ -12,10 +12,21 @@ from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.incidents import Incident, steps
 from plasmacloud.operations.health.overview import Block, HostLine
-from plasmacloud.operations.health.verdict import Figure, Level, format_elapsed
+from plasmacloud.operations.health.verdict import Figure, Level, Verdict, format_elapsed
 from plasmacloud.vmc.controller.placement import CPUS_SHARED
 
 _DAY_NS: Final = 86_400 * 10**9
+_STATES: Final = {
+    **dict.fromkeys(("running", "ready"), ("●", "pass")),
+    **dict.fromkeys(("stopped", "drained"), ("○", "off")),
+    "paused": ("‖", "warn"),
+    "unhealthy": ("!", "warn"),
+    **dict.fromkeys(
+        ("failed", "waiting", "io-error", "unresponsive", "unreadable", "unreachable", "lost", "dead"), ("✕", "fail")
+    ),
+}
+"""The icon and colour of each state. All others are transitions."""
+LOCK: Final = el("span", class_="lock", role="img", aria_label="deletion protection", title="Deletion protection")
 ACTIONS: Final = hidden("actions")
 """The heading of a column of buttons."""
 
@@ -70,37 +81,59 @@ def running_clock(since_ns: int, now_ns: int) -> Markup:
     return el("time", format_elapsed(took_ns), role="timer", data_ms=took_ns // 1_000_000)
 
 
-def moment(at_ns: int, now_ns: int) -> Markup:
-    """Render a UTC timestamp: the time if it is less than a day old, or else the date."""
-    at = datetime.fromtimestamp(at_ns / 1e9, UTC)
-    text = f"{at:%H:%M:%S}" if now_ns - at_ns < _DAY_NS else f"{at.day} {at:%b}"
-    return el("time", text, datetime=at.isoformat(timespec="seconds"), title=f"{at:%Y-%m-%d %H:%M:%S} UTC")
+def moment(at_ns: int, now_ns: int | None = None) -> Markup:
+    """Render a date and time, which the browser makes local. Within a day before ``now_ns``, the date is left out."""
+    at, is_recent = datetime.fromtimestamp(at_ns / 1e9, UTC), now_ns is not None and now_ns - at_ns < _DAY_NS
+    text = f"{at:%H:%M:%S} UTC" if is_recent else f"{at:%Y-%m-%d %H:%M} UTC"
+    return el("time", text, datetime=at.isoformat(timespec="seconds"), data_recent=is_recent)
 
 
 def banner(level: Level, headline: Child, count: Child, *below: Child) -> Markup:
-    """Render the status banner at the top of a page."""
+    """Render the large verdict of the overview."""
     sign = el("span", level.sign, aria_hidden="true")
     counted = el("p", count, class_="count") if count else None
     say = el("div", el("h1", sign, " ", headline, class_="two"), counted, class_="say")
     return el("section", say, below, class_=f"verdict {level.value}")
 
 
-def heading(title: str, summary: Child) -> Markup:
-    """Render the top of a page that has no status."""
-    return el("section", el("h1", title), el("p", summary, class_="soft"), class_="heading")
+def heading(title: str, summary: Child, *below: Child) -> Markup:
+    """Render the title of any page but the overview, with a summary beside it."""
+    return el("section", el("div", el("h1", title), el("p", summary), class_="title"), below, class_="heading")
+
+
+def status(level: Level, text: Child) -> Markup:
+    """Render a finding with the symbol and the colour of its level."""
+    return el("b", f"{level.sign} ", text, class_=f"status {level.value}")
+
+
+def check(text: str, *, holds: bool) -> Markup:
+    """Render ordinary text after a symbol that tells whether a requirement is met."""
+    return el("span", status(Level.PASS if holds else Level.WARN, None), text)
+
+
+def state(name: str, text: str = "") -> Markup:
+    """Render the state of a VM or host with its icon and colour. ``text`` replaces the state's name."""
+    icon, colour = _STATES.get(name, ("◐", "busy"))
+    return el("span", el("i", icon, aria_hidden="true"), text or name, class_=f"state {colour}")
 
 
 def verdict(scene: PageContext, running: Incident | None) -> Markup:
     """Render the cluster's verdict with its reason and first remedy or, during a failover, its steps."""
     found, advice, now_ns = scene.overview.verdict, scene.overview.advice, scene.overview.now_ns
     headline = [found.headline, [" ", running_clock(found.since_ns, now_ns), " ago"] if found.since_ns else None]
-    count = [f"{found.up} of {found.wanted} ", el("small", "VMs up")]
+    count = vms_up(found, len(scene.snapshot.inventory.vms))
     if running is not None:
         more = el("p", link("incidents", running.id, "Per-VM details"), class_="more") if running.detected_ns else None
         return banner(found.level, headline, count, step_list(running, now_ns), more, figures(found.figures))
     cure = command(scene, advice[0].command) if advice and advice[0].cures and found.level is not Level.PASS else None
     why = el("p", el("span", f"{_sentence_case(found.why)}."), cure, class_="why") if found.why else None
     return banner(found.level, headline, count, why, figures(found.figures))
+
+
+def vms_up(found: Verdict, total: int) -> Child:
+    """Render how many of the VMs that should run do, and how many of the ``total`` are not meant to run."""
+    others = el("span", f"and {total - found.wanted:,} turned off") if total > found.wanted else None
+    return [f"{found.up:,} of {found.wanted:,} ", el("small", "VMs up"), others]
 
 
 def _sentence_case(text: str) -> str:
@@ -178,7 +211,7 @@ def _block(block: Block, memory_mib: int) -> Markup:
 def advice_list(scene: PageContext, found: tuple[Advice, ...], nothing: str) -> Markup:
     """Render each piece of advice with its command, or ``nothing`` if there is none."""
     if not found:
-        return el("p", nothing, class_="soft")
+        return el("p", nothing, class_="soft") if nothing else Markup()
     return el("ul", (_advice(scene, each) for each in found), class_="list")
 
 
@@ -195,7 +228,7 @@ def _advice(scene: PageContext, advice: Advice) -> Markup:
 
 def event_list(found: Iterable[TimedEvent], now_ns: int) -> Markup:
     items = [el("li", moment(each.at_ns, now_ns), el("span", _named(each), f" {each.what}")) for each in found]
-    return el("ol", items, class_="log") if items else el("p", "No events yet.", class_="soft")
+    return el("ol", items, class_="log") if items else Markup()
 
 
 def _named(happening: TimedEvent) -> Child:
@@ -223,9 +256,17 @@ def _checkbox(name: str, **attributes: object) -> Markup:
 
 
 def panel(title: str, *children: Child) -> Markup:
-    return join([el("h2", title), children])
+    """Render content below a title. A panel without content is left out."""
+    content = join(children)
+    return join([el("h2", title), content]) if content else content
 
 
-def listing(title: str, head: Iterable[Child], rows: Sequence[Iterable[Child]], nothing: Child) -> Markup:
-    """Render a titled table, or ``nothing`` if it has no rows."""
-    return panel(title, table(head, rows, label=title) if rows else el("p", nothing, class_="soft"))
+def listing(title: str, head: Iterable[Child], rows: Sequence[Iterable[Child]], nothing: Child = "") -> Markup:
+    """Render a titled table. Without rows, the panel shows ``nothing`` or, by default, is left out."""
+    return panel(title, table(head, rows, label=title) if rows else nothing and el("p", nothing, class_="soft"))
+
+
+def properties(title: str, values: Mapping[str, Child]) -> Markup:
+    """Render a titled list of labelled values, without the empty ones."""
+    rows = (el("div", el("dt", label), el("dd", value)) for label, value in values.items() if value)
+    return panel(title, el("dl", rows, class_="properties"))

@@ -29,12 +29,14 @@ def objects_page(scene: PageContext) -> Page:
         said=health.sentence,
         assets=viewers.ASSETS,
         top={
-            "verdict": components.banner(_level(health, used=bool(layout.disks)), health.sentence, None, healing),
+            "verdict": components.heading(
+                "Objects", components.status(_level(health, used=bool(layout.disks)), health.sentence), healing
+            ),
             "buckets": browser if layout.disks else el("div"),
             "disks": components.listing(
                 "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
             ),
-            "servers": components.listing("Endpoints", ["machine", "URL"], servers, "No server is running."),
+            "servers": components.listing("Endpoints", ["machine", "URL"], servers),
         },
     )
 
@@ -56,12 +58,12 @@ def series_page(scene: PageContext) -> Page:
         said=health.sentence,
         assets=viewers.ASSETS,
         top={
-            "verdict": components.banner(_level(health, used=bool(now.tenants)), health.sentence, None, problems),
+            "verdict": components.heading(
+                "Metrics", components.status(_level(health, used=bool(now.tenants)), health.sentence), problems
+            ),
             "query": _query_box() if now.tenants else el("div"),
             "regions": components.listing("Regions", heads, region_rows(now), nothing),
-            "stores": components.listing(
-                "Stores", ["machine", "URL for Grafana", "replicas"], stores, "No store is running."
-            ),
+            "stores": components.listing("Stores", ["machine", "URL for Grafana", "replicas"], stores),
         },
     )
 

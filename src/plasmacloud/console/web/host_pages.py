@@ -39,11 +39,11 @@ def hosts_page(scene: PageContext) -> Page:
         )
     elif unhealthy := sum(line.status.state == "unhealthy" for line in alive):
         level, said = Level.WARN, f"{unhealthy} of {len(alive)} hosts {'is' if unhealthy == 1 else 'are'} unhealthy"
-    count = [f"{len(alive)} of {len(lines)} ", el("small", "alive")]
+    count = f"{len(alive)} of {len(lines)} alive"
     rows: list[list[Child]] = [
         [
             components.link("hosts", line.status.name),
-            line.status.state,
+            components.state(line.status.state),
             line.status.accelerator or "–",
             line.status.qemu or "–",
             line.status.drain.reason if line.status.drain else "",
@@ -57,7 +57,7 @@ def hosts_page(scene: PageContext) -> Page:
         said=said,
         hint="host drain h1 --reason 'new memory'",
         top={
-            "verdict": components.banner(level, said, count),
+            "verdict": components.heading("Hosts", [components.status(level, said), count]),
             "hosts": components.host_map(lines),
             "table": components.listing(
                 "Details",
@@ -81,7 +81,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
     conditions = [each for each in scene.overview.conditions if each.machine == name]
     if line.may_die is not None and conditions and conditions[0].effect.includes(Effect.WARN):
         level, headline = Level.FAIL if conditions[0].down else Level.WARN, f"{name} {conditions[0].summary}"
-    count = [f"{len(status.vms)} ", el("small", "VM" if len(status.vms) == 1 else "VMs")]
+    summary = [components.status(level, headline), components.counted(len(status.vms), "VM")]
     happened = [each for each in scene.events if each.kind == "host" and each.name == name]
     lost = tuple(each for each in scene.overview.incidents if each.host == name)
     return Page(
@@ -91,8 +91,8 @@ def host_page(scene: PageContext, name: str) -> Page | None:
         hint=f"host drain {quote(name)}",
         assets=viewers.ASSETS,
         top={
-            "verdict": components.banner(
-                level, headline, count, el("p", el("span", explanation), class_="why"), _figures(line)
+            "verdict": components.heading(
+                name, summary, el("p", el("span", explanation), class_="why"), _figures(line)
             ),
             "facts": machine_facts(scene, name),
             "actions": _actions(scene, line),
@@ -106,7 +106,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
             "what-if": components.panel(f"If {name} died now", _what_if(scene, name)),
         },
         columns=(
-            {"incidents": components.panel("Failovers", incident_table(lost[:_SHOWN], now_ns))},
+            {"incidents": components.panel("Failovers", incident_table(lost[:_SHOWN], now_ns) if lost else None)},
             {"events": components.panel("Events", components.event_list(happened[:_SHOWN], now_ns))},
         ),
     )
@@ -114,7 +114,7 @@ def host_page(scene: PageContext, name: str) -> Page | None:
 
 def _conditions(scene: PageContext, conditions: list[Condition]) -> Markup:
     if not conditions:
-        return el("p", "No problems are reported.", class_="soft")
+        return Markup()
     rows: list[list[Child]] = [
         [_check(each), each.sentence, _EFFECTS[each.effect], each.command and components.command(scene, each.command)]
         for each in conditions
@@ -151,7 +151,7 @@ def _actions(scene: PageContext, line: HostLine) -> Markup:
 def _what_if(scene: PageContext, name: str) -> Markup:
     choices = plan_failover(scene.snapshot.inventory, name)
     if not choices:
-        return el("p", "No VMs would be affected: this host has none.", class_="soft")
+        return Markup()
     rows: list[list[Child]] = [
         [
             components.link("vms", vm),

@@ -1,6 +1,5 @@
 """The identity pages: users, groups and policies for administrators, and each user's own API tokens."""
 
-import time
 from collections.abc import Iterable
 
 from plasmacloud.base.markup import Child, Markup, el
@@ -20,7 +19,7 @@ def identity_page(scene: PageContext) -> Page:
     if directory is None:
         said = "This console does not require sign-in"
         how = ["To enable IAM, run ", el("code", "plasma iam init NAME"), " and restart with ", el("code", "--iam")]
-        top = {"verdict": components.banner(Level.WARN, said, None, el("p", how))}
+        top = {"verdict": components.heading("Users", components.status(Level.WARN, said), el("p", how))}
         return Page(title="Users", at="/identity", said=said, top=top)
     users, administrators = list(directory.users.values()), len(directory.administrators())
     said = f"{components.counted(len(users), 'user')}, {components.counted(administrators, 'administrator')}"
@@ -56,8 +55,8 @@ def identity_page(scene: PageContext) -> Page:
             "tokens": components.panel("API tokens of all users", _tokens(scene, directory.api_tokens.values())),
         },
         columns=(
-            {"groups": components.listing("Groups", ["group", "members", components.ACTIONS], groups, "No groups.")},
-            {"policies": components.listing("Policies", ["name", "text"], policies, "None: only roles apply.")},
+            {"groups": components.listing("Groups", ["group", "members", components.ACTIONS], groups)},
+            {"policies": components.listing("Policies", ["name", "text"], policies)},
         ),
     )
 
@@ -72,7 +71,7 @@ def tokens_page(scene: PageContext) -> Page:
         top={
             "verdict": components.heading("Your API tokens", "Programs use a token instead of your password."),
             "tools": actions(button(scene, "token create")),
-            "tokens": _tokens(scene, own),
+            "tokens": _tokens(scene, own) or el("p", "You have no API tokens.", class_="soft empty"),
         },
     )
 
@@ -84,13 +83,13 @@ def _tokens(scene: PageContext, tokens: Iterable[ApiToken]) -> Markup:
             each.id,
             each.user,
             each.description or "–",
-            time.strftime("%F", time.gmtime(each.expires_s)) if each.expires_s else "never",
+            components.moment(int(each.expires_s * 1e9)) if each.expires_s else "never",
             actions(button(scene, "token revoke", id=each.id) if manages or each.user == scene.actor.name else None),
         ]
         for each in tokens
     ]
     head = ["token", "user", "purpose", "expires", components.ACTIONS]
-    return components.table(head, rows, label="API tokens") if rows else el("p", "No API tokens.", class_="soft empty")
+    return components.table(head, rows, label="API tokens") if rows else Markup()
 
 
 def _describe(directory: Directory, user: User) -> list[str]:

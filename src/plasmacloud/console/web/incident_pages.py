@@ -20,13 +20,13 @@ def incidents_page(scene: PageContext) -> Page:
     running = next((each for each in now.incidents if each.under_way), None)
     headline = running.what if running is not None else "No failover is in progress"
     level = Level.FAIL if running is not None else Level.PASS
-    count = [f"{len(now.incidents)} ", el("small", "recorded")]
+    count = f"{len(now.incidents)} recorded"
     return Page(
         title="Incidents",
         at="/incidents",
         said=headline,
         top={
-            "verdict": components.banner(level, headline, count),
+            "verdict": components.heading("Incidents", [components.status(level, headline), count]),
             "incidents": incident_table(now.incidents, now.now_ns),
         },
     )
@@ -48,7 +48,7 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
     else:
         level = Level.WARN if waiting else Level.PASS
         headline = [f"{incident.what}, {incident.back} of {moving} back in {format_elapsed(incident.took_ns)}"]
-    count = [f"{incident.back} of {len(incident.returns)} ", el("small", "back")] if incident.under_way else None
+    count = f"{incident.back} of {len(incident.returns)} back" if incident.under_way else None
     advice = tuple(each for each in scene.overview.advice if each.subject == incident.host)
     return Page(
         title=f"{level.sign} {incident.what}",
@@ -56,10 +56,9 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
         said=f"{incident.back} of {len(incident.returns)} VMs back",
         hint=f"host what-if {incident.host}",
         top={
-            "verdict": components.banner(
-                level,
-                headline,
-                count,
+            "verdict": components.heading(
+                f"Failover of {incident.host}",
+                [components.status(level, headline), count],
                 components.step_list(incident, now_ns),
                 components.figures(_figures(scene, incident)),
             ),
@@ -68,11 +67,7 @@ def incident_page(scene: PageContext, name: str) -> Page | None:
             ),
         },
         columns=(
-            {
-                "advice": components.panel(
-                    f"If {incident.host} stays down", components.advice_list(scene, advice, "Nothing to do.")
-                )
-            },
+            {"advice": components.panel(f"If {incident.host} stays down", components.advice_list(scene, advice, ""))},
         ),
     )
 

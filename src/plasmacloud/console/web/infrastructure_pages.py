@@ -30,10 +30,10 @@ def storage_page(scene: PageContext) -> Page:
             name,
             server.pool,
             server.host,
-            format_size(space_of(placement, [server]).used_bytes),
-            format_size(server.free_bytes),
-            format_size(placement.loads(server.pool).promised[name]),
-            placement.state_of(server),
+            components.size(space_of(placement, [server]).used_bytes >> 20),
+            components.size(server.free_bytes >> 20),
+            components.size(placement.loads(server.pool).promised[name] >> 20),
+            components.check(state := scene.hidden.redact(placement.state_of(server)), holds=state == "ok"),
             "" if server.stands_in_for else describe_scrub(server.scrub),
         ]
         for name, server in sorted(disks.servers.items())
@@ -44,13 +44,13 @@ def storage_page(scene: PageContext) -> Page:
         assets=viewers.ASSETS,
         said=said,
         top={
-            "verdict": components.banner(Level.PASS if healthy else Level.WARN, said, None),
+            "verdict": components.heading("Storage", components.status(Level.PASS if healthy else Level.WARN, said)),
             **viewers.pool_parts(scene),
             "pools": components.panel("Pools", pool_table(scene.snapshot)),
             "servers": components.listing(
                 "Servers",
                 ["server", "pool", "host", "used", "free", "provisioned", "state", "scrub"],
-                servers,
+                scene.hidden.redact(servers),
                 "No server is online.",
             ),
             "tools": components.panel("Disks", paging.search_box(scene, "Search disks")),
@@ -64,7 +64,7 @@ def storage_page(scene: PageContext) -> Page:
                     components.link("vms", each.vm),
                     each.pool,
                     format_size(each.total_bytes),
-                    disks.say(each),
+                    components.check(disks.say(each), holds=disks.is_safe(each)),
                 ],
                 nothing="No disks yet. A VM's disk is created at its first start.",
             ),
@@ -74,7 +74,7 @@ def storage_page(scene: PageContext) -> Page:
 
 def store_page(scene: PageContext) -> Page:
     """Render the store's members and backups."""
-    store, now_ns = scene.snapshot.store, scene.snapshot.now_ns
+    store = scene.snapshot.store
     level, said = Level.WARN, "The store does not report the health of its members"
     members = []
     if store is not None:
@@ -84,12 +84,14 @@ def store_page(scene: PageContext) -> Page:
         said += "".join(f"; {name} and {peer} do not reach each other" for name, peer in store.broken_links)
         for member in store.members:
             role = "leader" if member.name == store.leader else "follower"
-            members.append([member.name, role if member.answers else "✕ unreachable"])
+            members.append(
+                [member.name, components.state("ready", role) if member.answers else components.state("unreachable")]
+            )
     backups: list[list[Child]] = [
         [
             each.machine,
             each.folder,
-            components.moment(each.proven_ns, now_ns) if each.proven_ns else "never",
+            components.moment(each.proven_ns) if each.proven_ns else "never",
             each.problem,
         ]
         for each in scene.snapshot.backups
@@ -100,7 +102,7 @@ def store_page(scene: PageContext) -> Page:
         at="/store",
         said=said,
         top={
-            "verdict": components.banner(level, said, None),
+            "verdict": components.heading("Control plane", components.status(level, said)),
             "backups": components.listing("Backups", ["machine", "target", "verified", "problem"], backups, nothing),
         },
         columns=(

@@ -31,7 +31,7 @@ Parts = Mapping[str, Markup]
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):
-    """A rendered page. ``top`` spans the full width, and ``columns`` are side by side if there is space.
+    """A rendered page. ``top`` and ``bottom`` span the full width, and ``columns`` are side by side between them.
 
     ``said`` is announced by screen readers when it changes. ``hint`` is the placeholder of the command bar.
     ``assets`` names the stylesheets and JavaScript modules that the page needs in addition to the common ones.
@@ -41,6 +41,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     at: str
     top: Parts
     columns: tuple[Parts, ...] = ()
+    bottom: Parts = {}
     said: str = ""
     hint: str = "…"
     assets: tuple[str, ...] = ()
@@ -48,7 +49,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def parts(self) -> dict[str, Markup]:
         """All fragments that are updated live."""
-        found = {"said": join(self.said), **self.top}
+        found = {"said": join(self.said), **self.top, **self.bottom}
         for column in self.columns:
             found |= column
         return found
@@ -109,6 +110,8 @@ def _main(page: Page) -> Iterator[Markup]:
             for column in page.columns
         )
         yield el("div", columns, class_="cols")
+    for name, part in page.bottom.items():
+        yield el("div", part, id=name, class_="part")
 
 
 def _navigation(page: Page, scene: PageContext) -> Iterator[Markup]:
@@ -133,7 +136,7 @@ def _bar(page: Page, scene: PageContext) -> Markup:
         el("button", "Run", type="submit", disabled=True),
         id="bar",
     )
-    now = f"{datetime.fromtimestamp(scene.overview.now_ns / 1e9, UTC):%H:%M:%S} UTC"
+    now = datetime.fromtimestamp(scene.overview.now_ns / 1e9, UTC)
     name = "" if scene.reads_only else scene.actor.name
     account = el("a", name, href="/account", title="Your account")
     who = el("form", account, el("button", "Sign out"), id="sign-out", method="post", action="/session/end")
@@ -142,7 +145,7 @@ def _bar(page: Page, scene: PageContext) -> Markup:
         el("strong", "PlasmaCloud"),
         _project_switcher(scene),
         command if not scene.reads_only else None,
-        el("p", now, id="live"),
+        el("p", f"{now:%H:%M:%S} UTC", id="live", data_now=now.isoformat(timespec="seconds")),
         who if name else None,
         el("nav", _navigation(page, scene), aria_label="Pages"),
         el("output", id="answer", for_="command"),

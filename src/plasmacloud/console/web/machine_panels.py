@@ -46,9 +46,7 @@ def roles_panel(scene: PageContext, name: str) -> Markup:
         rows = [[role.name, _state(role.state, role.problem, good="ready"), role.restarts] for role in status.roles]
     elif machine is not None:
         rows = [[role, "unknown: the machine does not report", "–"] for role in machine.roles]
-    return components.listing(
-        "Roles", ["role", "state", "restarts"], rows, "No supervisor reports roles for this host."
-    )
+    return components.listing("Roles", ["role", "state", "restarts"], rows)
 
 
 def drives_panel(scene: PageContext, name: str) -> Markup:
@@ -69,7 +67,7 @@ def drives_panel(scene: PageContext, name: str) -> Markup:
             pool = f"{server.pool} ({drive.drive_class})" if drive.drive_class else server.pool
             state = _state(drive.state.partition(":")[0], drive.problem, good="ok")
             rows.append([drive.path, pool, _used(drive.free_bytes, drive.total_bytes), state])
-    return components.listing("Drives", ["drive", "pool", "used", "state"], rows, "No drives are reported.")
+    return components.listing("Drives", ["drive", "pool", "used", "state"], rows)
 
 
 def _used(free_bytes: int, total_bytes: int) -> Child:

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Iterator
 
-from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.common.network_model.health import HOST_COLUMNS, host_rows, judge_networks
 from plasmacloud.common.network_model.tables import Table, topology_tables
@@ -27,17 +27,17 @@ def networks_page(scene: PageContext) -> Page:
     with contextlib.suppress(NetworkError):  # the banner shows this error
         panels += [_resources(scene, kind, table) for kind, table in topology_tables(state).items()]
     if scene.sees_cluster:
-        health = judge_networks(state)
+        health = scene.hidden.redact(judge_networks(state))
         said = health.sentence if state.hosts or not health.safe else said
         level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
         remarks = [el("p", each, class_="why") for each in health.problems[1:]]
-        panels += [components.listing("OVN on the hosts", HOST_COLUMNS, host_rows(state), "")] if state.hosts else []
+        panels += [components.listing("OVN on the hosts", HOST_COLUMNS, scene.hidden.redact(host_rows(state)))]
     return Page(
         title="Networks",
         at="/networks",
         said=said,
         top={
-            "verdict": components.banner(level, said, None, remarks, _trials(scene)),
+            "verdict": components.heading("Networks", components.status(level, said), remarks, _trials(scene)),
             "actions": actions(*(button(scene, f"{_words(kind)} create") for kind in _KINDS)),
             "described": el("div", [el("div", panel) for panel in panels if panel], class_="stack"),
             "tools": components.panel("NICs", paging.search_box(scene, "Search NICs")),
@@ -65,7 +65,7 @@ def _resources(scene: PageContext, kind: str, table: Table) -> Markup:
         for row in table.rows
         if scene.selects(row[0])
     ]
-    return components.listing(table.title, [*table.columns, components.ACTIONS], rows, "") if rows else join(None)
+    return components.listing(table.title, [*table.columns, components.ACTIONS], rows)
 
 
 def _trials(scene: PageContext) -> Iterator[Markup]:

@@ -1,6 +1,6 @@
 """The overview page: whether the cluster can survive the loss of a machine, and what to do if not."""
 
-from plasmacloud.base.markup import Child, Markup, el, join
+from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
@@ -35,9 +35,7 @@ def overview_page(scene: PageContext) -> Page:
         columns=(
             {
                 "advice": components.panel("Advice", components.advice_list(scene, now.advice, "Nothing to do.")),
-                "troubles": components.panel("Warnings", components.advice_list(scene, scene.warnings, ""))
-                if scene.warnings
-                else join(None),
+                "troubles": components.panel("Warnings", components.advice_list(scene, scene.warnings, "")),
                 "incidents": components.panel("Recent failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
             },
             {
@@ -55,7 +53,7 @@ def _project_overview(scene: PageContext) -> Page:
     verdict = judge_vms(scene.snapshot, vms, now.protections)
     advice = tuple(each for each in now.advice if scene.selects(each.subject))
     events = [each for each in scene.events if scene.selects(each.name)]
-    count = [f"{verdict.up} of {verdict.wanted} ", el("small", "VMs up")]
+    count = components.vms_up(verdict, len(vms))
     return Page(
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",

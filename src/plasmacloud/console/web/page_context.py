@@ -9,6 +9,7 @@ from plasmacloud.common.authorization.directory import Directory
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.tasks.records import LogLine, TaskRecord
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.inventory import View
@@ -46,6 +47,8 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     log_of: Callable[[str], Sequence[LogLine]] = lambda _task_id: ()
     """Returns the log of a task. It checks no permission."""
     actor: Actor = UNRESTRICTED
+    hidden: HiddenVms = HiddenVms()
+    """For sentences that a page derives from records about the whole cluster."""
     reads_only: bool = False
     """Whether this is a wall display, which offers no actions."""
     directory: Directory | None = None

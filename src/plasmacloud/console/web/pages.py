@@ -44,7 +44,7 @@ _ONES: Final[Mapping[str, Callable[[PageContext, str], Page | None]]] = {
     "tasks": task_page,
     "incidents": incident_page,
 }
-ROUTES: Final = (*_LISTS, *(f"/{kind}/{{name:str}}" for kind in _ONES))
+ROUTES: Final = (*_LISTS, *(f"/{kind}/{{name:str}}" for kind in _ONES), "/vms/{name:str}/{tab:str}")
 
 
 def draw(path: str, scene: PageContext) -> Page | None:

@@ -33,12 +33,12 @@ def history_table(scene: PageContext) -> Markup:
     )
 
 
-def tasks_panel(scene: PageContext, subject_type: str, name: str) -> Markup:
+def tasks_panel(scene: PageContext, subject_type: str, name: str, limit: int = _SHOWN) -> Markup:
     """Render the latest tasks of a VM or host."""
     vm, wanted = scene.snapshot.inventory.vms.get(name), TaskFilter(subject=name)
     spec = vm.spec if vm else None
     tasks = [task for task in scene.tasks() if task.subject_type == subject_type and wanted.matches(task, spec)]
-    return components.listing("Tasks", _COLUMNS, [_row(scene, task) for task in tasks[:_SHOWN]], "No tasks yet.")
+    return components.listing("Tasks", _COLUMNS, [_row(scene, task) for task in tasks[:limit]])
 
 
 def _row(scene: PageContext, task: TaskRecord) -> list[Child]:
@@ -48,9 +48,11 @@ def _row(scene: PageContext, task: TaskRecord) -> list[Child]:
         components.link("tasks", task.id, task.kind),
         _subject(scene, task),
         task.started_by,
-        components.moment(task.started_ns, now_ns),
+        components.moment(task.started_ns),
         components.running_clock(task.started_ns, now_ns) if task.state is TaskState.RUNNING else duration,
-        el("b", f"{level.sign} {task.state}", class_=level.value) if level else task.state,
+        el("b", f"{level.sign} {task.state}", class_=level.value)
+        if level
+        else components.state("stopped" if task.ended_ns else "starting", task.state),
         task.message,
     ]
 
@@ -81,6 +83,6 @@ def task_page(scene: PageContext, task_id: str) -> Page | None:
         top={
             "verdict": components.heading(title, el("code", f"plasma task show {task.id}")),
             "history": components.table(_COLUMNS, [_row(scene, task)], label="Task"),
-            "log": components.panel("Log", el("ol", lines, class_="log") if lines else el("p", "The log is empty.")),
+            "log": components.panel("Log", el("ol", lines, class_="log") if lines else None),
         },
     )

@@ -17,19 +17,23 @@ ASSETS: Final = ("vendor/xterm/css/xterm.css", "vendor/uplot/dist/uPlot.min.css"
 _PERIODS: Final = {"1h": "Last hour", "6h": "6 hours", "24h": "24 hours", "7d": "7 days", "30d": "30 days"}
 
 
-def vm_parts(scene: PageContext, vm: Vm) -> Parts:
-    """Render a VM's serial console, screen and graphs."""
-    host = vm.owner.host if vm.owner is not None and vm.owner.phase in HAS_GUEST else ""
+def host_of_guest(vm: Vm) -> str:
+    """Return the host that may have a process for the VM, or an empty string."""
+    return vm.owner.host if vm.owner is not None and vm.owner.phase in HAS_GUEST else ""
+
+
+def vm_consoles(scene: PageContext, vm: Vm) -> Parts:
+    """Render a VM's serial console and screen."""
     if scene.may("vm.console", vm.name):
         has_screen = vm.spec is not None and vm.spec.screen
         consoles = el("div", _serial(vm.name), _screen(vm.name) if has_screen else None, class_="viewers")
     else:
-        consoles = el("p", "The serial console and the screen need the operator role.", class_="soft")
-    return {
-        "place": el("span", id="vm-host", data_host=host, hidden=True),
-        "console": consoles,
-        "usage": _graphs("Usage", f"vms/{quote(vm.name, safe='')}"),
-    }
+        consoles = el("p", "The serial console and the screen need the operator role.", class_="soft empty")
+    return {"place": el("span", id="vm-host", data_host=host_of_guest(vm), hidden=True), "console": consoles}
+
+
+def vm_graphs(vm: Vm) -> Markup:
+    return _graphs("Usage", f"vms/{quote(vm.name, safe='')}")
 
 
 def host_parts(scene: PageContext, name: str) -> Parts:
@@ -65,5 +69,5 @@ def _viewer(kind: str, title: str, vm: str, *buttons: Child) -> Markup:
     enlarge = el("button", "Full window", type="button", data_does="enlarge", aria_pressed="false")
     head = el("div", el("h2", title), el("span", role="status", class_="soft"), buttons, enlarge, class_="toolbar")
     keys = el("p", "Click to type. Ctrl+] releases the keyboard.", class_="soft keys")
-    display = el("div", class_=kind, role="group", aria_label=f"{title} of {vm}", data_vm=vm)
+    display = el("div", class_=kind, role="group", aria_label=f"{title} of {vm}", data_vm=vm, data_state="waiting")
     return el("section", head, display, keys, class_="viewer")

@@ -12,6 +12,7 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.operations.backup.coverage import Coverage
 from plasmacloud.operations.backup.records import Report
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.hidden_vms import HiddenVms
 from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot, SnapshotReader
 from plasmacloud.operations.health.verdict import judge_vms
@@ -45,8 +46,8 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
     protections = {name: each for name, each in whole.overview.protections.items() if name not in hidden}
     overview = replace(whole.overview, protections=protections, dangers=())
     if sees_cluster:
-        overview = _without_vms(overview, hidden)
-        return replace(whole, view=view, snapshot=snapshot, overview=overview, events=events)
+        reduced = replace(whole, view=view, snapshot=snapshot, overview=_without_vms(overview, hidden), events=events)
+        return _redacted(reduced, HiddenVms.of(now.inventory, actor))
     return PageContext(
         actor=actor,
         directory=directory,
@@ -57,6 +58,21 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
         usage=whole.usage,
         tasks=whole.tasks,
         log_of=whole.log_of,
+    )
+
+
+def _redacted(scene: PageContext, hidden: HiddenVms) -> PageContext:
+    """Remove the hidden VMs' names from all sentences about the cluster."""
+    now, redact = scene.snapshot, hidden.redact
+    return replace(
+        scene,
+        hidden=hidden,
+        snapshot=replace(now, backups=redact(now.backups), drills=redact(now.drills), statuses=redact(now.statuses)),
+        overview=replace(redact(scene.overview), advice=hidden.redact_advice(scene.overview.advice)),
+        events=redact(scene.events),
+        warnings=hidden.redact_advice(scene.warnings),
+        tasks=functools.cache(lambda: redact(scene.tasks())),
+        log_of=lambda task_id: redact(scene.log_of(task_id)),
     )
 
 

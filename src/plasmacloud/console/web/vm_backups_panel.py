@@ -1,15 +1,14 @@
 """The panel with a VM's backups and their actions. A page that shows it needs `viewers.ASSETS`."""
 
 from plasmacloud.base.markup import Markup, el
-from plasmacloud.console.web import components
-from plasmacloud.console.web.forms.catalog import actions, button
+from plasmacloud.console.web.forms.catalog import LOCKED, actions, button, has_deletion_protection
 from plasmacloud.console.web.page_context import PageContext
 
 
 def backups_panel(scene: PageContext, vm: str) -> Markup:
     """Render the panel. Its script loads the table from the API, and again whenever a backup has changed the HTML."""
     if not scene.may("backup.read", vm):
-        return Markup()
+        return el("p", "Your role does not allow reading backups.", class_="soft empty")
     finished = (task.ended_ns for task in scene.tasks() if task.kind == "backup" and task.subject == vm)
     content = el(
         "div",
@@ -17,6 +16,7 @@ def backups_panel(scene: PageContext, vm: str) -> Markup:
         el("div", el("p", "Loading the backups…", class_="soft"), class_="rows"),
         class_="vm-backups",
         data_vm=vm,
+        data_locked=LOCKED if has_deletion_protection(scene, vm) else None,
         data_last_backup=str(max(finished, default=0)),
     )
-    return components.panel("Backups", content)
+    return el("div", content, class_="tab-list")

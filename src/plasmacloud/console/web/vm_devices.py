@@ -1,16 +1,32 @@
-"""The panels of a VM's page that list its disks, NICs and snapshots, with their actions."""
+"""The panels of a VM's page that list its hardware settings, disks, NICs and snapshots, with their actions."""
 
-from plasmacloud.base.markup import Child, Markup, join
+from plasmacloud.base.markup import Child, Markup, el, join
 from plasmacloud.base.units import format_size
 from plasmacloud.console.web import components
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.forms.choices import snapshots_of
+from plasmacloud.console.web.forms.vm_setting_fields import setting_text
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.configuration import configuration_of
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.settings import SETTINGS
+from plasmacloud.vmc.model.spec import WantedVm, default_text
 from plasmacloud.vmc.service.vm_devices import list_disks, list_nics
+
+_MACHINE_SETTINGS = ("cpus", "cpu_model", "memory_mib", "firmware", "tpm", "guest_type", "boot", "screen", "pool")
+
+
+def machine_panel(vm: Vm) -> Markup:
+    if vm.spec is None:
+        return Markup()
+    wanted, values = WantedVm.of(vm.spec), {}
+    for setting in (SETTINGS[name] for name in _MACHINE_SETTINGS):
+        value = getattr(wanted, setting.name)
+        text = ("yes" if value else "no") if setting.kind is bool else setting_text(setting, value)
+        values[setting.about.label] = text or default_text(setting)
+    return components.properties("Machine", values)
 
 
 def disks_panel(scene: PageContext, found: Vm, spec: VmSpec) -> Markup:
@@ -53,13 +69,12 @@ def snapshots_panel(scene: PageContext, vm: str) -> Markup:
     rows: list[list[Child]] = [
         [
             each.name,
-            components.moment(each.created_ns, scene.snapshot.now_ns) if each.sizes else "being taken",
+            components.moment(each.created_ns) if each.sizes else "being taken",
             each.description,
             actions(*(button(scene, f"vm snapshot {verb}", vm=vm, name=each.name) for verb in ("rollback", "delete"))),
         ]
         for each in reversed(snapshots_of(scene, vm))
     ]
-    table = components.listing(
-        "Snapshots", ["snapshot", "taken", "description", components.ACTIONS], rows, "No snapshots."
-    )
-    return join([table, actions(button(scene, "vm snapshot create", vm=vm))])
+    table = components.table(["snapshot", "taken", "description", components.ACTIONS], rows, label="Snapshots")
+    content = table if rows else el("p", "This VM has no snapshots.", class_="soft")
+    return el("div", actions(button(scene, "vm snapshot create", vm=vm)), content, class_="tab-list")

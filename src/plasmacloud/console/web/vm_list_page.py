@@ -1,5 +1,6 @@
 """The VM list, with addresses, load, uptime and bulk actions."""
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -8,7 +9,7 @@ from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import FORMS, actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
-from plasmacloud.operations.health.verdict import format_elapsed, is_down, judge_vms
+from plasmacloud.operations.health.verdict import Level, format_elapsed, is_down
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.network_names import ip_address
 from plasmacloud.vmc.service.protection import Protection
@@ -28,33 +29,41 @@ _SORT_KEYS: Final[Mapping[str, Callable[[PageContext, Vm], str | float]]] = {
     "memory": lambda _scene, vm: -vm.spec.memory_mib if vm.spec else 0,
     "uptime": lambda scene, vm: -_boot(scene, vm)[0],
 }
-_COLUMNS: Final = ("VM", "state", "host", "address", "load", "vCPUs", "memory", "uptime", "protected", "image", "tags")
+_COLUMNS: Final = ("VM", "state", "host", "address", "load", "vCPUs", "memory", "uptime", "failover", "image", "tags")
 
 
 def vms_page(scene: PageContext) -> Page:
     """Render the VM list. Unless the user sorts it, it starts with the VMs that need attention."""
     inventory, protections = scene.snapshot.inventory, scene.overview.protections
     vms = [vm for vm in inventory.vms.values() if scene.selects(vm.name)]
-    verdict = judge_vms(scene.snapshot, vms, protections)
     unprotected = {name for name, each in protections.items() if not each.protected}
     vms.sort(key=lambda vm: (not is_down(vm, inventory), vm.name not in unprotected, vm.name))
     if (sort_key := _SORT_KEYS.get(scene.query.get("sort", ""))) is not None:
         vms.sort(key=lambda vm: sort_key(scene, vm))
 
     def words(vm: Vm) -> list[str]:
-        of_spec = [vm.spec.declared_image, *vm.spec.tags] if vm.spec is not None else []
-        return [vm.name, state_of(vm, inventory), vm.owner.host if vm.owner else "", *_addresses(vm), *of_spec]
+        of_spec = [vm.spec.declared_image, *vm.spec.tags, vm.spec.notes] if vm.spec is not None else []
+        return [vm.name, state_of(vm, inventory), vm.owner.host if vm.owner else "", *addresses_of(vm), *of_spec]
 
-    count = [f"{verdict.up:,} of {verdict.wanted:,} ", el("small", "VMs up")]
-    search, bulk = paging.search_box(scene, "Search by name, state, host, image, address or tag"), _bulk_actions(scene)
+    states = Counter(state_of(vm, inventory) for vm in vms)
+    at_risk = sum(vm.name in unprotected for vm in vms)
+    summary = [
+        components.counted(len(vms), "VM"),
+        [components.state(state, f"{count:,} {state}") for state, count in states.most_common()],
+        components.status(Level.WARN, f"{at_risk:,} not protected") if at_risk else None,
+    ]
+    search, bulk = (
+        paging.search_box(scene, "Search by name, state, host, image, address, tag or notes"),
+        _bulk_actions(scene),
+    )
     return Page(
         title="VMs",
         at="/vms",
-        said=f"{verdict.up} of {verdict.wanted} VMs up",
+        said=f"{states['running']} of {len(vms)} VMs running",
         hint="vm launch IMAGE NAME",
         assets=("bulk.js",),
         top={
-            "verdict": components.banner(verdict.level, verdict.headline, count),
+            "verdict": components.heading("VMs", summary),
             "tools": el("div", search, actions(button(scene, "vm launch")), class_="tools"),
             "bulk": bulk,
             "vms": paging.paged_table(
@@ -91,22 +100,23 @@ def _bulk_actions(scene: PageContext) -> Markup:
 def _row(scene: PageContext, vm: Vm) -> list[Child]:
     inventory, protection, spec = scene.snapshot.inventory, scene.overview.protections.get(vm.name), vm.spec
     state, host, load = state_of(vm, inventory), vm.owner.host if vm.owner is not None else "", _load(scene, vm)
-    first, *others = _addresses(vm) or ["–"]
+    remark = reason_of(vm, inventory) or (protection.why if protection is not None else "")
+    first, *others = addresses_of(vm) or ["–"]
     return [
-        components.link("vms", vm.name),
-        el("b", f"✕ {state}", class_="fail") if is_down(vm, inventory) else state,
+        [components.link("vms", vm.name), components.LOCK if spec and spec.deletion_protection else None],
+        components.state(state),
         components.host_link(scene, host) if host else "–",
         [first, el("small", f" +{len(others)}", title=", ".join(others)) if others else None],
         "–" if load is None else components.gauge(load, f"{load:.0%}"),
         *([spec.cpus, components.size(spec.memory_mib)] if spec else ["–"] * 2),
-        _uptime(scene, vm),
+        uptime_of(scene, vm) or "–",
         _protected(protection),
         *([spec.declared_image, ", ".join(spec.tags)] if spec else ["–"] * 2),
-        reason_of(vm, inventory) or (protection.why if protection is not None else ""),
+        el("span", remark, title=remark, class_="remark") if remark else None,
     ]
 
 
-def _addresses(vm: Vm) -> list[str]:
+def addresses_of(vm: Vm) -> list[str]:
     """Return the assigned address and those that the guest agent reports, with IPv4 first."""
     addresses = dict.fromkeys(filter(None, (ip_address(vm.spec) if vm.spec else "", *vm.guest.addresses)))
     return sorted(addresses, key=lambda address: ":" in address)
@@ -129,10 +139,10 @@ def _boot(scene: PageContext, vm: Vm) -> tuple[int, bool]:
     return (boots[-1].running_ns, True) if boots else (starts[0].running_ns, False)
 
 
-def _uptime(scene: PageContext, vm: Vm) -> str:
+def uptime_of(scene: PageContext, vm: Vm) -> str:
     at_ns, is_exact = _boot(scene, vm)
     if not at_ns:
-        return "–"
+        return ""
     elapsed_ns = max(0, scene.snapshot.now_ns - at_ns)
     if not is_exact:
         return f"> {format_elapsed(elapsed_ns)}"
@@ -142,4 +152,6 @@ def _uptime(scene: PageContext, vm: Vm) -> str:
 def _protected(protection: Protection | None) -> Child:
     if protection is None:
         return "–"
-    return el("b", "✓ yes", class_="pass") if protection.protected else el("b", "! no", class_="warn")
+    return (
+        components.check("protected", holds=True) if protection.protected else el("b", "! not protected", class_="warn")
+    )

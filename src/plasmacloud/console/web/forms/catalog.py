@@ -17,6 +17,12 @@ from plasmacloud.console.web.page_context import PageContext
 FORMS: Final[Mapping[str, Form]] = {
     form.command: form for form in (*VM_FORMS, *STORAGE_FORMS, *NETWORK_FORMS, *HOST_FORMS, *IAM_FORMS)
 }
+LOCKED: Final = "This VM has deletion protection."
+
+
+def has_deletion_protection(scene: PageContext, name: str) -> bool:
+    vm = scene.snapshot.inventory.vms.get(name)
+    return vm is not None and vm.spec is not None and vm.spec.deletion_protection
 
 
 def button(scene: PageContext, command: str, label: str = "", /, **values: str) -> Markup | None:
@@ -24,11 +30,14 @@ def button(scene: PageContext, command: str, label: str = "", /, **values: str) 
     form = FORMS[command]
     if not form.is_offered(scene, values):
         return None
+    is_locked = form.destroys_vm_data and has_deletion_protection(scene, values.get(form.fields[0].name, ""))
     return el(
         "button",
         label or form.button,
         type="button",
         class_="risky" if form.warning else None,
+        disabled=is_locked,
+        title=LOCKED if is_locked else None,
         data_form=command,
         data_values=msgspec.json.encode(values).decode(),
     )

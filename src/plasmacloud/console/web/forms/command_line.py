@@ -43,7 +43,8 @@ def parse_command(line: str, scene: PageContext) -> str | Entry:
     if words[:2] == ["task", "show"] and len(names) == 1 and names[0].isalnum():
         return f"/tasks/{quote(names[0])}"
     if page in ("/vms", "/hosts") and len(names) == 1 and not names[0].startswith("-"):
-        return f"{page}/{quote(qualify(names[0], scene.project) if page == '/vms' else names[0], safe='@')}"
+        tab = "/console" if words[1] in ("console", "screen") else ""
+        return f"{page}/{quote(qualify(names[0], scene.project) if page == '/vms' else names[0], safe='@')}{tab}"
     raise ConfigError(f"`plasma {shlex.join(words)}` is not available in the console", hint="Run it in a terminal")
 
 

@@ -36,17 +36,31 @@ def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:
         [_overwrite_guard(form, each) for each in form.fields if form.preview and each.destructive],
         _retype(entry.values[form.retype]) if form.retype else None,
         el("div", el("small", "Equivalent command"), el("code", entry.command(), id="equivalent"), class_="equivalent"),
+        _footer(form),
+        data_command=form.command,
+        data_before=msgspec.json.encode(before).decode(),
+    )
+
+
+def _footer(form: Form) -> Markup:
+    """Render the buttons and the outcome, which stay in view while the fields scroll."""
+    return el(
+        "div",
         el("progress", aria_label="Upload progress", hidden=True),
         el("p", role="status", class_="progress soft"),
         el("p", role="alert", class_="problem"),
         el(
             "div",
             el("button", "Cancel", type="button", class_="cancel", autofocus=bool(form.warning and not form.retype)),
-            el("button", form.button, type="submit", class_="danger" if form.warning else "primary"),
+            el(
+                "button",
+                "Save" if form.current else form.button,
+                type="submit",
+                class_="danger" if form.warning else "primary",
+            ),
             class_="buttons",
         ),
-        data_command=form.command,
-        data_before=msgspec.json.encode(before).decode(),
+        class_="footer",
     )
 
 

@@ -117,6 +117,8 @@ class Form:
     about: str = ""
     warning: str = ""
     """What is lost. A form with a warning always asks first."""
+    destroys_vm_data: bool = False
+    """Whether the API refuses this if the VM in the first field has deletion protection."""
     retype: str = ""
     """The field whose value the user has to type in order to confirm."""
     current: Callable[[PageContext, Values], Values] | None = None

@@ -132,6 +132,7 @@ VM_FORMS: Final = (
         button="Delete",
         title="Delete {name}",
         warning="This permanently deletes {name}, including all disks and snapshots.",
+        destroys_vm_data=True,
         retype="name",
         action="vm.delete",
         route=f"DELETE /v1/vms/{{name}}?{WAIT}",

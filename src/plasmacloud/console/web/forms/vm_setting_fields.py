@@ -16,6 +16,7 @@ from plasmacloud.vmc.model.spec import WantedVm, default_text
 
 _PROMINENT: Final = ("cpus", "memory_mib", "disk_bytes", "network", "guest_type", "cdrom", "screen", "ssh_keys")
 """The other settings are under "More settings"."""
+_PROMINENT_IN_EDIT: Final = ("tags", "notes", "deletion_protection")
 _NOT_EDITED: Final = ("disk_bytes", "cdrom", "after", "cloud_init", *CLOUD_INIT_OPTIONS)
 """Disks and CDs have their own forms, no option removes a single dependency, and cloud-init data is never shown."""
 _KINDS: Final[Mapping[object, Kind]] = {
@@ -64,9 +65,9 @@ def _field(setting: DeclaredSetting) -> Field:
 
 
 LAUNCH_FIELDS: Final = tuple(
-    _field(setting)
-    for name, setting in SETTINGS.items()
-    if setting.kind is not dict and name not in ("image", "running")
+    _field(SETTINGS[name])
+    for name in dict.fromkeys((*_PROMINENT, *SETTINGS))
+    if SETTINGS[name].kind is not dict and name not in ("image", "running")
 )
 EDIT_FIELDS: Final = tuple(
     replace(
@@ -74,6 +75,7 @@ EDIT_FIELDS: Final = tuple(
         kind=Kind.TEXT if field.kind is Kind.CHOICE and callable(field.choices) else field.kind,
         empty="",
         suggest=None,
+        advanced=field.advanced and field.body not in _PROMINENT_IN_EDIT,
         replaces=field.kind is Kind.LIST and not field.undo,
         required=not field.advanced and field.kind is not Kind.CHECKBOX,
     )
@@ -88,10 +90,10 @@ def current_settings(scene: PageContext, values: Values) -> Values:
     if vm is None or vm.spec is None:
         raise ConfigError(f"There is no VM {values.get('name', '')!r}")
     wanted = WantedVm.of(vm.spec)
-    return {field.name: _text(SETTINGS[field.body], getattr(wanted, field.body)) for field in EDIT_FIELDS}
+    return {field.name: setting_text(SETTINGS[field.body], getattr(wanted, field.body)) for field in EDIT_FIELDS}
 
 
-def _text(setting: DeclaredSetting, value: Any) -> str:
+def setting_text(setting: DeclaredSetting, value: Any) -> str:
     if setting.unit is not None:
         return setting.unit.to_text(value)
     if isinstance(value, tuple):

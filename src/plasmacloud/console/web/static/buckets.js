@@ -1,6 +1,6 @@
 // The bucket browser. The open folder is kept in the URL's fragment, so links and the Back button work.
 
-import { bytes, call, element, failure, table, tableRow, urlOf, utc, visible } from "./widgets.js";
+import { bytes, call, element, failure, table, tableRow, urlOf, visible } from "./widgets.js";
 
 const folderLink = (text, place) => element("a", { href: `#${new URLSearchParams(place)}` }, text);
 const pathOf = (bucket, rest = "") => `/buckets/${encodeURIComponent(bucket)}${rest}`;
@@ -16,10 +16,10 @@ export function start(section, signal) {
 
   function objectRow({ name, modified, size }) {
     const text = visible(name.slice(prefix.length));
-    if (!bucket) return [folderLink(name, { bucket: name }), utc(new Date(modified))];
+    if (!bucket) return [folderLink(name, { bucket: name }), localTime(new Date(modified))];
     if (!modified) return [folderLink(text, { bucket, prefix: name }), "", "", ""];
     const download = element("a", { href: urlOf(pathOf(bucket, "/object"), { key: name }), download: "" }, text), from = bucket;
-    return [download, bytes(size), utc(new Date(modified)), part("share") ? button("Share", text, () => share(from, name)) : ""];
+    return [download, bytes(size), localTime(new Date(modified)), part("share") ? button("Share", text, () => share(from, name)) : ""];
   }
 
   async function list(after = "") {

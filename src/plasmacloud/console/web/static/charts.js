@@ -1,7 +1,7 @@
-// Draws the charts that the server describes, with uPlot. Times are UTC, as everywhere in the console.
+// Draws the charts that the server describes, with uPlot. Times are local, as everywhere in the console.
 
 import uPlot from "./vendor/uplot/dist/uPlot.esm.js";
-import { bytes, element, utc, visible } from "./widgets.js";
+import { bytes, element, visible } from "./widgets.js";
 
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
@@ -13,8 +13,8 @@ const colour = (name) => getComputedStyle(document.documentElement).getPropertyV
 const lineColour = (index) => `hsl(${(212 + 173 * (index % 2) + 47 * Math.floor(index / 2)) % 360} 62% ${DARK.matches ? 68 : 40}%)`;
 
 function timeLabels(_plot, splits, _axis, _space, step) {
-  const date = (at) => new Date(at * 1000), day = { day: "numeric", month: "short", timeZone: "UTC" };
-  return splits.map((at) => at % 86400 === 0 || step >= 86400 ? date(at).toLocaleDateString("en-GB", day) : utc(date(at)).slice(11, 16));
+  const date = (at) => new Date(at * 1000), day = { day: "numeric", month: "short" };
+  return splits.map((at) => localTime(date(at)).endsWith("00:00:00") || step >= 86400 ? date(at).toLocaleDateString("en-GB", day) : localTime(date(at)).slice(11, 16));
 }
 
 class ChartView {
@@ -29,7 +29,6 @@ class ChartView {
     const latest = (plot, series) => plot.data[series].findLast((value) => value !== null) ?? null;
     this.plot = new uPlot({
       width: 300, height, padding: [8, 16, 0, 0],
-      tzDate: (at) => uPlot.tzDate(new Date(at * 1000), "UTC"),
       cursor: { y: false, drag: { x: false }, sync: { key: "charts" } },
       scales: {
         x: { range: () => this.span ?? [0, 1] },
@@ -43,7 +42,7 @@ class ChartView {
           ...(chart.unit.startsWith("bytes") && { incrs: BINARY_STEPS }) },
       ],
       series: [
-        { label: "time", value: (_plot, at) => at === null ? "latest" : utc(new Date(at * 1000)) },
+        { label: "time", value: (_plot, at) => at === null ? "latest" : localTime(new Date(at * 1000)) },
         ...chart.lines.map((line, index) => ({
           label: visible(line.label), stroke: () => lineColour(index), width: 1.5, dash: line.dashed ? [6, 4] : undefined,
           points: { show: false, filter: isolatedPoints, size: 4, fill: () => lineColour(index) },

@@ -21,12 +21,24 @@ function show(id, text) {
   part.innerHTML = html;
   if (scrolled) part.querySelector(".wide")?.scrollTo(scrolled, 0);
   if (focused) [...part.querySelectorAll("a, button, input")].find((each) => each.outerHTML === focused)?.focus({ preventScroll: true });
-  startClocks(part);
+  showTimes(part);
   part.dispatchEvent(new Event("part-shown", { bubbles: true }));
 }
 
-function startClocks(part) {
+function showTimes(part) {
   for (const clock of part.querySelectorAll("time[data-ms]")) clock.began = performance.now() - clock.dataset.ms;
+  for (const time of part.querySelectorAll("time[datetime]")) {
+    const at = new Date(time.dateTime), text = localTime(at);
+    time.textContent = "recent" in time.dataset ? text.slice(11) : text.slice(0, 16);
+    time.title = `${text} ${zoneOf(at)}`;
+  }
+}
+
+const ZONES = new Intl.DateTimeFormat(undefined, { timeZoneName: "short" });
+const zoneOf = (date) => ZONES.formatToParts(date).find((each) => each.type === "timeZoneName").value;
+
+function showNow(date) {
+  $("live").textContent = `${localTime(date).slice(11)} ${zoneOf(date)}`;
 }
 
 function duration(ms) { // same format as the server's `format_elapsed`
@@ -67,7 +79,7 @@ function follow() { // browsers allow only six connections per server, so hidden
     const tick = JSON.parse(event.data);
     if (tick.version !== document.body.dataset.version) reload();
     heard = performance.now() - tick.age_ms;
-    $("live").textContent = tick.now;
+    showNow(new Date(tick.now));
     if (document.hidden) { source.close(); again = setTimeout(follow, HIDDEN_MS); }
   });
   source.onerror = async () => {
@@ -87,6 +99,7 @@ document.addEventListener("visibilitychange", () => {
 });
 
 if (document.body.dataset.live) {
-  startClocks(document);
+  showTimes(document);
+  showNow(new Date($("live").dataset.now));
   follow();
 }

@@ -12,8 +12,9 @@ export function start(section, signal) {
       const answer = await call(section.dataset.source, { period: period.value });
       if (!wanted()) return;
       for (const option of period.options) option.disabled = !answer.has_history && option.value !== "1h";
-      say(answer.note);
-      show(answer);
+      const hasData = answer.charts.some((chart) => chart.lines.some((line) => line.values.some((value) => value !== null)));
+      say(hasData ? answer.note : `There are no measurements for this period. ${answer.note}`);
+      show(hasData ? answer : { ...answer, charts: [] });
     } catch (error) {
       if (wanted()) say(`The graphs are not up to date: ${error.message}.`);
     }

@@ -1,7 +1,7 @@
 // The query box and the firing alerts of the Metrics page. The query is kept in the URL's fragment, for sharing.
 
 import { chartsIn } from "./charts.js";
-import { call, element, regularly, table, utc, visible } from "./widgets.js";
+import { call, element, regularly, table, visible } from "./widgets.js";
 
 export async function start(section, signal) {
   const form = section.querySelector("form"), { tenant, promql, period } = form.elements;
@@ -52,7 +52,7 @@ function alertRow({ labels: { alertname, severity, ...labels }, annotations, act
   const critical = severity === "critical", command = annotations.command ? element("code", {}, visible(annotations.command)) : null;
   return [
     element("b", { className: critical ? "fail" : "warn" }, `${critical ? "✕" : "!"} ${visible(alertname ?? "")}`),
-    activeAt ? utc(new Date(activeAt)) : "",
+    activeAt ? localTime(new Date(activeAt)) : "",
     element("span", {}, visible(annotations.summary ?? annotations.description ?? ""), command && element("br"), command),
     tenant,
     visible(Object.entries(labels).map(([name, value]) => `${name}=${value}`).join(", ")),

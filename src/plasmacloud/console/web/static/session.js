@@ -4,6 +4,9 @@
 const $ = (id) => document.getElementById(id);
 const BASE = document.documentElement.dataset.base ?? ""; // the sub-path behind a reverse proxy
 
+// Formats a date as "2027-01-31 14:05:09" in the browser's time zone, which the header's clock names.
+const localTime = (date) => new Date(date - date.getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace("T", " ");
+
 async function renew() { // one tab at a time, because a refresh token is single-use
   if (!$("sign-out") && !$("sign-in")) return false;
   const ask = () => fetch(BASE + "/session/renew", { method: "POST" }).then((answer) => answer.ok, () => false);

@@ -25,6 +25,7 @@ export function start(display, signal) {
     if (from !== socket) return;
     if (typeof data === "string") seen = JSON.parse(data);
     else {
+      display.toggleAttribute("data-has-output", true);
       seen.position += data.byteLength;
       terminal.write(new Uint8Array(data));
     }

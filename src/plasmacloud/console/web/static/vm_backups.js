@@ -1,12 +1,13 @@
 // The table of a VM's backups. Its buttons open the restore form with that backup.
 
-import { bytes, call, element, table, utc, visible } from "./widgets.js";
+import { bytes, call, element, table, visible } from "./widgets.js";
 
 const FORM = "vm backup restore";
 
-function restoreButtons(backup) {
+function restoreButtons(backup, locked) {
   const button = (label, values) => {
     const made = element("button", { type: "button", className: values.in_place ? "risky" : "" }, label);
+    if (values.in_place && locked) Object.assign(made, { disabled: true, title: locked });
     made.dataset.form = FORM;
     made.dataset.values = JSON.stringify({ vm: backup.vm, backup: backup.name, destination: backup.destination, ...values });
     return made;
@@ -23,8 +24,8 @@ function cells(backup) {
   if (backup.taken_as !== backup.vm) notes.push(`taken as ${backup.taken_as}`);
   if (backup.of_earlier_vm) notes.push("of an earlier VM with this name");
   const state = backup.verified ? "✓ verified" : `! ${backup.problem ?? "not verified"}`;
-  return [utc(new Date(backup.taken_ns / 1e6)), visible(backup.destination), visible(notes.join("; ")), bytes(backup.size_bytes),
-    element("span", { className: backup.verified ? "pass" : "warn" }, visible(state))];
+  return [localTime(new Date(backup.taken_ns / 1e6)), visible(backup.destination), visible(notes.join("; ")), bytes(backup.size_bytes),
+    element("b", { className: `status ${backup.verified ? "pass" : "warn"}` }, visible(state))];
 }
 
 export async function start(panel) {
@@ -35,7 +36,7 @@ export async function start(panel) {
     const backups = await call(`/v1/vms/${encodeURIComponent(panel.dataset.vm)}/backups`);
     if (!backups.length) return say("This VM has no backups.");
     const heads = ["taken", "destination", "disks", "size", "test restore", ...mayRestore ? ["restore"] : []];
-    show(table("Backups", heads, backups.map((each) => [...cells(each), ...mayRestore ? [each.available ? restoreButtons(each) : ""] : []])));
+    show(table("Backups", heads, backups.map((each) => [...cells(each), ...mayRestore ? [each.available ? restoreButtons(each, panel.dataset.locked) : ""] : []])));
   } catch (error) {
     say(`The backups cannot be listed: ${error.message}.`);
   }

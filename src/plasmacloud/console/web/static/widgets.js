@@ -51,8 +51,6 @@ export function bytes(value) {
   return `${digits(value / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
 }
 
-export const utc = (date) => `${date.toISOString().slice(0, 19).replace("T", " ")} UTC`;
-
 export function table(label, heads, rows) {
   const head = element("tr", {}, ...heads.map((text) => element("th", { scope: "col" }, text)));
   const body = element("tbody", {}, ...rows.map(tableRow));
