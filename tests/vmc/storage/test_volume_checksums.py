@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from replica_rig import BLOCK, DATA, OPEN, Replicas, checksum, flip, write
+from replica_rig import BLOCK, DATA, OPEN, BadSectors, Replicas, checksum, flip, forget_checksums, write
 from volume_files import SIZE
 
 from plasmacloud.vmc.model.scrubs import Problem
@@ -19,6 +19,7 @@ from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_check
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
+from plasmacloud.vmc.storage.builtin.files import damage_log
 from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, digest
@@ -260,6 +261,53 @@ def test_an_error_of_the_checksum_file_fails_no_request_and_the_checksums_return
     checksum(replicas.primary, replicas.primary)
     flip(replicas.paths[0], 0)
     assert replicas.scrub() == {0: Problem.CHECKSUM}
+
+
+def test_a_hole_in_the_checksums_and_an_empty_replica_do_not_erase_intact_data(replicas):
+    replicas.volumes[1].write(0, SIZE, None)
+    replicas.primary.checksums.store(0, BLOCK, None)
+    with pytest.raises(OSError, match=LOST):
+        replicas.resync(1)
+    assert replicas.intact() == [True, False]
+
+
+@pytest.mark.parametrize("crc", ["stale", "unknown"])
+def test_a_block_that_was_unreadable_while_its_region_was_settled_is_not_damaged_later(replicas, monkeypatch, crc):
+    stale = pages_of(replicas.primary.checksums.path)
+    assert not write(replicas.group, 0, b"new")
+    if crc == "stale":
+        put_back(replicas.primary.checksums.path, stale)
+        replicas.restart(0)
+    else:
+        forget_checksums(replicas.primary)
+        monkeypatch.setattr(damage_log, "_MAX_REMEMBERED", 0)  # An outage of the whole drive exceeds any limit.
+    (unreadable := BadSectors(monkeypatch).blocks).add((replicas.paths[0].stat().st_ino, 0))
+    checksum(replicas.primary)
+    unreadable.clear()
+    replicas.resync(1)
+    assert replicas.intact(b"new" + DATA[3:]) == [True, True]
+
+
+def test_writes_of_the_previous_release_are_noticed_after_a_crash_between_saving_checksums_and_log(replicas):
+    replicas.primary.checksums.save(replicas.primary._log.end_period())
+    replicas.restart(0)
+    with mock.patch.object(volume_checksums.VolumeChecksums, "open"):
+        assert not write(replicas.group, 0, b"new")
+        replicas.group.close()
+    assert replicas.primary.read(0, 3) == b"new"
+
+
+def test_known_damage_survives_a_copy_of_the_pool_unless_the_block_was_replaced(replicas, tmp_path):
+    for offset in (0, CHUNK_BYTES):
+        flip(replicas.paths[0], offset)
+    assert len(replicas.scrub()) == 2
+    replicas.group.close()
+    shutil.copyfile(replicas.paths[0], tmp_path / "copy").replace(replicas.paths[0])
+    flip(replicas.paths[0], CHUNK_BYTES)
+    replicas.restart(0)
+    assert replicas.scrub() == {0: Problem.CHECKSUM}
+    replicas.link(1)
+    assert replicas.primary.read(0, SIZE) == DATA
 
 
 def test_a_write_that_fails_halfway_is_not_damage(replicas):

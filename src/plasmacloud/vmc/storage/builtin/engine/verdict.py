@@ -19,7 +19,7 @@ from enum import IntEnum
 import msgspec
 
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, block_crcs, split
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, ZERO_CRC, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.checksum_file import matches
 
 
@@ -90,7 +90,8 @@ def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> list[bytes |
     A block is replaced only if it is unreadable or contradicts its own checksum, and then by the first of:
 
     1. A block with the expected CRC. A stale CRC may describe data that a flushed write has replaced, so for a doubtful
-       block only an in-sync replica qualifies. For proven damage, an outdated one is the last resort.
+       block only an in-sync replica qualifies. For proven damage, an outdated one is the last resort, unless it would
+       erase data: any hole in a new replica matches a hole in the checksum file.
     2. A current replica's block that matches its own CRC. It has every acknowledged write, so it is a legal result.
     3. If there is no CRC to go by, the block on which all current replicas agree.
 
@@ -110,7 +111,10 @@ def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int) -> 
     current = [each for each in others if each.is_current and each.trust_in(index) < Trust.DAMAGED]
     sources = [each for each in matching if each.is_current or each.has_flushed]
     sources += [each for each in current if each.trust_in(index) is Trust.VERIFIED]
-    sources += [copy] if trust is Trust.DOUBTFUL else matching
+    if trust is Trust.DOUBTFUL:
+        sources.append(copy)
+    elif trust is Trust.UNREADABLE or crc != ZERO_CRC:
+        sources += matching
     if sources:
         return sources[0].blocks[index]
     return _unanimous(current, index) if crc is None and trust is Trust.UNREADABLE else None

@@ -93,6 +93,8 @@ def _apply_locally(
     for index, block in enumerate(blocks):
         if block is None:
             findings[first + index] = _problem(local.trust_in(index)), block_crcs(local.blocks[index] or b"")
+            if local.trust[index] is Trust.UNREADABLE:
+                volume.checksums.forget_if_uncertain(first + index)
             continue
         if local.trust[index] is not Trust.VERIFIED:
             repaired = max(repaired, local.trust_in(index))

@@ -10,6 +10,7 @@ from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Buffer
 BLOCK_BYTES: Final = 4096
 CHUNK_BLOCKS: Final = CHUNK_BYTES // BLOCK_BYTES
 CRC_BYTES: Final = 4
+ZERO_CRC: Final = bytes(CRC_BYTES)
 _OF_ZEROS: Final[int] = crc32c(bytes(BLOCK_BYTES))
 _pack: Final = struct.Struct("<I").pack
 
