@@ -28,7 +28,8 @@ class Site:
     def __init__(self, name: str, cloud: LocalCloud, forwarded_ports: dict[int, int], logs: Path) -> None:
         self.name, self.cloud = name, cloud
         self.directory = cloud.plan.founder.directory.parent
-        """The directory with all files of the site. It is deleted when the site is replaced."""
+        """The directory with all files of the site. It is emptied when the site is replaced."""
+        self.directory.mkdir(parents=True, exist_ok=True)
         self.ca = cloud.plan.founder.pki / "ca.crt"
         self._loopback_ports = {port: loopback for loopback, port in forwarded_ports.items()}
         self._logs = logs
@@ -71,7 +72,11 @@ class Site:
     async def wipe(self) -> None:
         """Delete all files of a site that is powered off."""
         self.keep_logs()
-        await asyncio.to_thread(shutil.rmtree, self.directory)
+        for path in list(self.directory.iterdir()):
+            if path.is_dir():
+                await asyncio.to_thread(shutil.rmtree, path)
+            elif not path.is_socket():  # The new machines register there for the tracking of their writes.
+                path.unlink()
 
     def keep_logs(self) -> None:
         (directory := self._logs / f"site-{self.name}" / f"boot-{self._boots}").mkdir(exist_ok=True)
