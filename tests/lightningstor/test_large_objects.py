@@ -24,8 +24,10 @@ from plasmacloud.lightningstor.api.gateway import refuse_head
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.encryption import Keyring
 from plasmacloud.lightningstor.http.server import serve_http
+from plasmacloud.lightningstor.metadata.entries import version_key
 from plasmacloud.lightningstor.metadata.manifests import ManifestCache
 from plasmacloud.lightningstor.records import Blob, Part, Version
+from plasmacloud.lightningstor.recovery.rebuild import Rebuilder, arrange
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 
@@ -99,6 +101,24 @@ def test_data_is_not_shared_beside_release_0_4_or_with_a_concurrent_replacement(
     change = mock.Mock(head=Version(etag="e", upload_id=head), keeps_head=True)
     request = mock.AsyncMock(headers={}, change=lambda _, decide: decide(change))
     assert asyncio.run(object_writes._replace_metadata(request, Version(upload_id="source"), Version())) is None
+
+
+def test_a_rebuild_writes_a_shared_manifest_once_because_the_store_refuses_duplicate_keys():
+    client = mock.AsyncMock()
+    rebuilder = Rebuilder(client, mock.Mock(), mock.Mock(), records.Rebuild(id="rebuild"))
+    rebuilder._buckets, rebuilder._make_equal = {"files"}, mock.AsyncMock(return_value=0)
+    rebuilder._manifests = {"id": records.pack([Part(1, Blob(bytes(16), 10, False))])}
+    versions = [Version(place=place, upload_id="id", shared=True) for place in "12"]
+    entries = [(version_key("files", "a", version.id), 1, records.pack(version)) for version in versions]
+    asyncio.run(rebuilder._restore_range(entries, b"", b"\xff"))
+    assert [op.key for op in client.txn.call_args_list[0].args[0].success] == [records.MANIFESTS + b"id"]
+
+
+def test_a_rebuild_marks_an_original_as_shared_if_only_the_entry_of_its_copy_says_so():
+    blob, other = (Blob(number.to_bytes(16), 10, False) for number in (1, 2))
+    versions = Version(place="1", blob=blob, shared=True), Version(place="2", blob=blob), Version(place="3", blob=other)
+    rebuilt = map(records.decode_version, arrange(b"files/a", versions).values())
+    assert [version.shared for version in rebuilt] == [True, True, False]
 
 
 def test_a_long_copy_sends_heartbeats_and_then_its_result_or_error(monkeypatch):

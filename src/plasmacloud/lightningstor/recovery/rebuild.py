@@ -59,6 +59,9 @@ def arrange(name: bytes, versions: Iterable[Version]) -> dict[bytes, bytes]:
     ordered = sorted(versions, key=lambda version: version.place)
     if not ordered:
         return {}
+    # The commit that marked a version as shared may never have reached the disks, although its copy did so later.
+    shared = {(version.blob, version.upload_id) for version in ordered if version.shared}
+    ordered = [replace(version, shared=(version.blob, version.upload_id) in shared) for version in ordered]
     null_place = next((version.place for version in ordered[1:] if version.null), "")
     found = {HEADS + name: pack(replace(ordered[0], null_place=null_place, replaced_ms=0))}
     for newer, version in itertools.pairwise(ordered):
@@ -175,8 +178,9 @@ class Rebuilder:
         blobs = [] if version.blob is None else [version.blob]
         if version.upload_id:
             record, manifest = records.MANIFESTS + version.upload_id.encode(), self._manifests[version.upload_id]
-            self._used_manifests.add(record)
-            self._unwritten.append(put(record, manifest))
+            if record not in self._used_manifests:  # Versions can share it, and a transaction may put a key only once.
+                self._used_manifests.add(record)
+                self._unwritten.append(put(record, manifest))
             blobs = [part.blob for part in records.decode_manifest(manifest)]
         self._charge(bucket, blobs, int(not version.marker), weight(key, version))
         self._report.versions += not version.marker
