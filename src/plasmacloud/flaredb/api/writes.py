@@ -15,7 +15,7 @@ from plasmacloud.flaredb.formats.remote_write import read_remote_write, with_his
 from plasmacloud.flaredb.node.deletion import delete_samples
 from plasmacloud.flaredb.node.sample_writer import WriteOutcome
 from plasmacloud.flaredb.own_metrics import without_platform
-from plasmacloud.flaredb.records import DEFAULT_TENANT, HEALTH_TENANT
+from plasmacloud.flaredb.records import DEFAULT_TENANT, HEALTH_TENANT, USAGE_TENANT
 from plasmacloud.flaredb.rollup_state import Deletion
 from plasmacloud.flaredb.sites.roles import TERM_HEADER
 from plasmacloud.flaredb.storage.samples import PackedBatch, SampleBatch, make_batch
@@ -93,6 +93,8 @@ async def _write(request: MetricsRequest, batch: SampleBatch | PackedBatch) -> W
     backend, term, sent = request.backend, request.http.headers.get(TERM_HEADER), len(batch.run.ids)
     if request.tenant == HEALTH_TENANT:
         raise BadData(f"only the cluster itself writes to tenant {HEALTH_TENANT}")
+    if term is not None and request.tenant == USAGE_TENANT:  # Imports and restores may still write there.
+        raise BadData(f"tenant {USAGE_TENANT} holds this cluster's own usage; forward into another tenant with --as")
     if term is not None and request.tenant == DEFAULT_TENANT and backend.own_alerts is not None:
         batch = await asyncio.to_thread(without_platform, batch, backend.own_alerts)
     async with backend.gate.admit(request.tenant, term):
