@@ -24,6 +24,7 @@ PAUSED: Final = "replication, forwarding, webhooks, alerts, notifications, lifec
 _SNAPSHOTS: Final = _PREFIX + "snapshots/"
 _ABANDONED_NS: Final = 3600 * 10**9
 _POLL_S: Final = 2.0
+REMINDER: Final = f"{PAUSED} are paused since the restore; unless this is a rehearsal, run: {RESUME_COMMAND}"
 
 
 async def is_silent(client: Client, *, serializable: bool = False) -> bool:

@@ -93,8 +93,7 @@ def delete(settings: CloudSettings, name: str, yes: bool) -> None:
 
 
 def _call(settings: CloudSettings, method: str, *path: str) -> Any:
-    from plasmacloud.cli.common.cloud.api_connection import COPY_S
-    from plasmacloud.iam.client.session import at
+    from plasmacloud.cli.common.cloud.transport import COPY_S
+    from plasmacloud.common.authorization.api_paths import at
 
-    hint = "run `plasma login` or pass --api"
-    return settings.run_api(lambda api: api.call(method, at(*path), object, None, within_s=COPY_S), hint=hint)
+    return settings.call(method, at(*path), object, within_s=COPY_S, on_server=True)

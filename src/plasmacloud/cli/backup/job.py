@@ -16,7 +16,7 @@ from plasmacloud.cli.vm.progress import safe
 
 @click.group(cls=LazyGroup, epilog=examples("plasma backup job put nightly --at 02:30", "plasma backup job list"))
 def job() -> None:
-    """Manage scheduled backups of selected VMs. These commands need a login or a cluster machine."""
+    """Manage scheduled backups of selected VMs."""
 
 
 @job.command("list", epilog=examples("plasma backup job list -o yaml"))
@@ -93,10 +93,9 @@ def delete(settings: CloudSettings, name: str) -> None:
 
 
 def _call(settings: CloudSettings, method: str, *below: str, body: object = None) -> Any:
-    from plasmacloud.iam.client.session import at
+    from plasmacloud.common.authorization.api_paths import at
 
-    path = at("backup-jobs", *below)
-    return settings.run_api(lambda api: api.call(method, path, object, body), hint="run `plasma login` or pass --api")
+    return settings.call(method, at("backup-jobs", *below), object, body)
 
 
 def _show(settings: CloudSettings, result: Any, sentence: str) -> None:

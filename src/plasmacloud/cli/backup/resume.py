@@ -35,7 +35,7 @@ def resume(settings: Settings, *, yes: bool) -> None:
 
 async def remind_of_silence(client: "Client") -> None:
     """Tell the operator if the cluster is silent, and how to resume it."""
-    from plasmacloud.control.silence import PAUSED, RESUME_COMMAND, is_silent
+    from plasmacloud.control.silence import REMINDER, is_silent
 
     if await is_silent(client):
-        errors.say(f"{PAUSED} are paused since the restore; unless this is a rehearsal, run: {RESUME_COMMAND}")
+        errors.say(REMINDER)

@@ -25,6 +25,7 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
         "migration": Lazy(
             "plasmacloud.cli.cluster.migration:migration", "Show and change the settings of live migration."
         ),
+        "prompts": Lazy("plasmacloud.cli.cluster.prompts:prompts", "Set whether commands ask before destroying data."),
         "shutdown": Lazy("plasmacloud.cli.cluster.power:shutdown", "Stop all VMs and services, in order."),
         "start": Lazy("plasmacloud.cli.cluster.power:start", "Start the cluster after a shutdown."),
         "leave": Lazy("plasmacloud.cli.cluster.leave:leave", "Remove a machine from the cluster."),

@@ -1,20 +1,15 @@
 """`plasma cluster failover`: the cluster's lease, and suspending failover for planned work."""
 
 import time
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 import click
 
 from plasmacloud.base.units import format_duration
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, printable
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Duration
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
-from plasmacloud.vmc.service import failover as service
-
-if TYPE_CHECKING:
-    from plasmacloud.client import Client
 
 
 @click.group(
@@ -29,60 +24,54 @@ def failover() -> None:
 
 
 @failover.command(epilog=examples("plasma cluster failover show -o json"))
-@cluster_command
-def show(settings: Settings) -> None:
+@cloud_command
+def show(settings: CloudSettings) -> None:
     """Show the cluster's lease, and whether failover is suspended."""
-    _print(settings, settings.run(service.read_settings))
+    _request(settings)
 
 
 @failover.command("set", epilog=examples("plasma cluster failover set --lease 15s"))
 @click.option("--lease", type=Duration(), required=True, help="Longest interruption that moves no VM, from 2s to 1h.")
-@cluster_command
-def set_lease(settings: Settings, lease: float) -> None:
+@cloud_command
+def set_lease(settings: CloudSettings, lease: float) -> None:
     """Set the lease of all hosts, without restarting guests.
 
     A network interruption that is shorter than the lease moves no VM. In exchange, the VMs of a dead host restart
     later: after the lease, a sixth of it, and 3 s. The setting overrides `plasma host run --lease`.
     """
-    _change(settings, lambda client: service.set_lease(client, lease))
+    _request(settings, lease_s=lease)
 
 
 @failover.command(epilog=examples("plasma cluster failover reset"))
-@cluster_command
-def reset(settings: Settings) -> None:
+@cloud_command
+def reset(settings: CloudSettings) -> None:
     """Remove the cluster's lease, so that each host uses its own (3 s by default)."""
-    _change(settings, lambda client: service.set_lease(client, None))
+    _request(settings, lease_s=None)
 
 
 @failover.command(epilog=examples('plasma cluster failover suspend --for 30m --reason "new switch"'))
 @click.option("--for", "for_s", type=Duration(), default="1h", show_default=True, help="Resume by itself after this.")
 @click.option("--reason", default="", help="A note for other operators.")
-@cluster_command
-def suspend(settings: Settings, for_s: float, reason: str) -> None:
+@cloud_command
+def suspend(settings: CloudSettings, for_s: float, reason: str) -> None:
     """Suspend failover for planned network work.
 
     The VMs of an unreachable host stay there. They pause while the host is cut off, and continue when it returns. The
     VMs of a host that really dies stay down until you run `plasma host confirm-dead` or failover resumes.
     """
-    _change(settings, lambda client: service.suspend(client, for_s=for_s, reason=reason))
+    _request(settings, suspend_for_s=for_s, reason=reason)
 
 
 @failover.command(epilog=examples("plasma cluster failover resume"))
-@cluster_command
-def resume(settings: Settings) -> None:
+@cloud_command
+def resume(settings: CloudSettings) -> None:
     """Resume failover. The VMs of hosts that are still unreachable restart elsewhere at once."""
-    _change(settings, service.resume)
+    _request(settings, suspend_for_s=None)
 
 
-def _change(settings: Settings, change: Callable[["Client"], Awaitable[object]]) -> None:
-    async def work(client: "Client") -> FailoverSettings:
-        await change(client)
-        return await service.read_settings(client)
-
-    _print(settings, settings.run(work))
-
-
-def _print(settings: Settings, found: FailoverSettings) -> None:
+def _request(settings: CloudSettings, **change: object) -> None:
+    """Make the change, if there is any, and print the settings."""
+    found = settings.call("PATCH" if change else "GET", "/v1/cluster/failover", FailoverSettings, change or None)
     suspension = found.suspension
     left_s = max(0, round((suspension.until_ns - time.time_ns()) / 1e9)) if suspension else None
     if settings.output != "table":

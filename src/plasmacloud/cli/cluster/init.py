@@ -183,8 +183,9 @@ async def _set_defaults(client: "Client", machine: "MachineConfig") -> None:
     from plasmacloud.client import Txn, missing, put
     from plasmacloud.cluster.records import MACHINES
     from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
+    from plasmacloud.vmc.model.records import ASK_KEY
 
-    is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY))
+    is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY)).then(put(ASK_KEY, "true"))
     await client.txn(
         is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record), put(AUTO_REPAIR_KEY, AutoRepair.FULL.record))
     )

@@ -6,13 +6,12 @@ import click
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.release_levels import LEVEL, release_of
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
     from plasmacloud.control.cluster_level import LevelStatus
 
 
@@ -25,8 +24,8 @@ if TYPE_CHECKING:
 )
 @click.option("--hold/--release", default=None, help="Keep the level from rising, or let it rise again.")
 @click.option("--without", multiple=True, metavar="NAME", help="Do not wait for this permanently lost server.")
-@cluster_command
-def level(settings: Settings, hold: bool | None, without: tuple[str, ...]) -> None:
+@cloud_command
+def level(settings: CloudSettings, hold: bool | None, without: tuple[str, ...]) -> None:
     """Show the release level, which decides the settings and formats that the cluster may use.
 
     The level rises by itself once every machine has accepted a new release. Until then, `plasma upgrade --back` returns
@@ -37,11 +36,8 @@ def level(settings: Settings, hold: bool | None, without: tuple[str, ...]) -> No
     if hold and without:
         raise click.UsageError("--hold and --without cannot be used together")
 
-    async def work(client: "Client") -> "LevelStatus":
-        status = await (cluster_level.read_status(client) if hold is None else cluster_level.set_hold(client, hold))
-        return await cluster_level.advance(client, without) if without else status
-
-    status = settings.run(work)
+    change = {"hold": hold, "without": without} if without or hold is not None else None
+    status = settings.call("PATCH" if change else "GET", "/v1/cluster/level", cluster_level.LevelStatus, change)
     if without and status.level < LEVEL:
         raise PlasmaError(describe_level(status))
     if settings.output == "table":

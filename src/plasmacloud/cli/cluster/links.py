@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cluster.links.model import Fault, LinkFault, Network
 
 if TYPE_CHECKING:
@@ -23,17 +23,17 @@ class _Row(msgspec.Struct, frozen=True):
 
 
 @click.command(epilog=examples("plasma cluster links", "plasma cluster links -o json"))
-@cluster_command
-def links(settings: Settings) -> None:
+@cloud_command
+def links(settings: CloudSettings) -> None:
     """List each machine's networks, and the peers that it has trouble reaching on them.
 
     A fault that one machine reports for all peers, and all peers for that machine, is in its NIC, cable or switch port.
     """
-    from plasmacloud.cluster.members import list_machines
+    from plasmacloud.cluster.members import ListedMachine
 
     rows = [
         _row(machine, network, address)
-        for machine in settings.run(list_machines)
+        for machine in settings.call("GET", "/v1/cluster/machines", list[ListedMachine])
         for network, address in machine.addresses.items()
     ]
     if settings.output == "table":

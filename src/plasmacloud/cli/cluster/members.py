@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.cluster.members import ListedMachine
@@ -17,8 +17,8 @@ _WARN_DAYS = 30
 
 
 @click.command(epilog=examples("plasma cluster members", "plasma cluster members -o json"))
-@cluster_command
-def members(settings: Settings) -> None:
+@cloud_command
+def members(settings: CloudSettings) -> None:
     """List the machines and their roles.
 
     \b
@@ -28,9 +28,9 @@ def members(settings: Settings) -> None:
     CERTIFICATE  the expiry date; certificates are renewed automatically well before it
     ZONE         the machine's zone, if any machine has one
     """
-    from plasmacloud.cluster.members import list_machines
+    from plasmacloud.cluster.members import ListedMachine
 
-    machines = settings.run(list_machines)
+    machines = settings.call("GET", "/v1/cluster/machines", list[ListedMachine])
     columns = ("NAME", "ADDRESS", "STATE", "RUNS", "PROGRAM", "CERTIFICATE")
     if settings.output == "table" and any(machine.zone for machine in machines):
         table((*columns, "ZONE"), ((*_cells(machine), _zone_cell(machine)) for machine in machines))

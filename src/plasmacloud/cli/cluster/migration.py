@@ -1,22 +1,15 @@
 """`plasma cluster migration`: the settings of live migration."""
 
+from typing import Any
+
 import click
 
 from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, Size, cluster_command
-from plasmacloud.client import Client
-from plasmacloud.vmc.model.migration_settings import (
-    AutoRepair,
-    HostStop,
-    read_auto_repair,
-    read_bandwidth,
-    read_host_stop,
-    write_auto_repair,
-    write_bandwidth,
-    write_host_stop,
-)
+from plasmacloud.cli.common.settings import Size
+from plasmacloud.vmc.model.migration_settings import AutoRepair, HostStop
 
 
 @click.group(epilog=examples("plasma cluster migration show", "plasma cluster migration set --bandwidth 80MiB"))
@@ -25,10 +18,10 @@ def migration() -> None:
 
 
 @migration.command(epilog=examples("plasma cluster migration show -o json"))
-@cluster_command
-def show(settings: Settings) -> None:
+@cloud_command
+def show(settings: CloudSettings) -> None:
     """Show the bandwidth limit, and when VMs migrate without a request."""
-    _print(settings, *settings.run(_read))
+    _request(settings)
 
 
 @migration.command(
@@ -52,35 +45,23 @@ def show(settings: Settings) -> None:
     help="Migrate VMs automatically. rules restores failover capacity, anti-affinity groups, and required and "
     "preferred hosts; full also evens out the load, and gives a new storage server its share of the disks.",
 )
-@cluster_command
-def change(settings: Settings, bandwidth: int | None, on_host_stop: str | None, auto_repair: str | None = None) -> None:
+@cloud_command
+def change(
+    settings: CloudSettings, bandwidth: int | None, on_host_stop: str | None, auto_repair: str | None = None
+) -> None:
     """Change the settings. They also apply to migrations and stops in progress."""
     if bandwidth is None and on_host_stop is None and auto_repair is None:
         raise click.UsageError("pass --bandwidth, --on-host-stop or --auto-repair")
-
-    async def write(client: Client) -> tuple[int, HostStop, AutoRepair]:
-        if bandwidth is not None:
-            await write_bandwidth(client, bandwidth)
-        if on_host_stop is not None:
-            await write_host_stop(client, HostStop(on_host_stop))
-        if auto_repair is not None:
-            await write_auto_repair(client, AutoRepair(auto_repair))
-        return await _read(client)
-
-    _print(settings, *settings.run(write))
+    _request(settings, bandwidth_bytes_per_s=bandwidth, on_host_stop=on_host_stop, auto_repair=auto_repair)
 
 
-async def _read(client: Client) -> tuple[int, HostStop, AutoRepair]:
-    return await read_bandwidth(client), await read_host_stop(client), await read_auto_repair(client)
-
-
-def _print(settings: Settings, bandwidth: int, policy: HostStop, repair: AutoRepair) -> None:
+def _request(settings: CloudSettings, **change: object) -> None:
+    """Make the change, if there is any, and print the settings."""
+    policy = settings.call("PATCH" if change else "GET", "/v1/cluster/migration", dict[str, Any], change or None)
+    bandwidth = policy["bandwidth_bytes_per_s"]
     if settings.output == "table":
         click.echo(f"bandwidth  {f'{format_size(bandwidth)}/s for each migration' if bandwidth else 'unlimited'}")
-        click.echo(f"host stop  {policy}")
-        click.echo(f"repair     {repair}")
+        click.echo(f"host stop  {policy['on_host_stop']}")
+        click.echo(f"repair     {policy['auto_repair']}")
     else:
-        emit(
-            {"bandwidth_bytes_per_s": bandwidth or None, "on_host_stop": policy.value, "auto_repair": repair.value},
-            settings.output,
-        )
+        emit(policy | {"bandwidth_bytes_per_s": bandwidth or None}, settings.output)

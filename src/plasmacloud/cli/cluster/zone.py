@@ -3,9 +3,9 @@
 import click
 
 from plasmacloud.base.zones import check_zone_name
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
 @click.group(epilog=examples("plasma cluster zone set room-a n1 n2", "plasma host what-if --zones"))
@@ -19,8 +19,8 @@ def zone() -> None:
 @zone.command("set", epilog=examples("plasma cluster zone set room-a n1 n2"))
 @click.argument("name", metavar="ZONE")
 @click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
-@cluster_command
-def set_zone(settings: Settings, name: str, machines: tuple[str, ...]) -> None:
+@cloud_command
+def set_zone(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> None:
     """Put machines into a zone.
 
     Nothing restarts. Replicas of disks, objects, metrics and OVN's databases move in the background until they are
@@ -35,16 +35,14 @@ def set_zone(settings: Settings, name: str, machines: tuple[str, ...]) -> None:
 
 @zone.command(epilog=examples("plasma cluster zone unset n1 n2"))
 @click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
-@cluster_command
-def unset(settings: Settings, machines: tuple[str, ...]) -> None:
+@cloud_command
+def unset(settings: CloudSettings, machines: tuple[str, ...]) -> None:
     """Remove machines from their zones."""
     _assign(settings, "", machines)
 
 
-def _assign(settings: Settings, name: str, machines: tuple[str, ...]) -> None:
-    from plasmacloud.operations.maintenance.zone_assignment import assign_zone
-
-    settings.run(lambda client: assign_zone(client, name, machines))
+def _assign(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> None:
+    settings.call("PATCH", "/v1/cluster/zones", object, {"zone": name, "machines": machines}, repeatable=True)
     if settings.output != "table":
         emit({"zone": name, "machines": list(machines)}, settings.output)
         return

@@ -19,6 +19,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.auditing import auditing
 from plasmacloud.cli.common.command_flags import flags_of
 from plasmacloud.cli.common.param_type import ParamType
 
@@ -370,7 +371,8 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
             password_file=as_user_file,
         )
         try:
-            return command(settings, *args, **kwargs)
+            with auditing(settings, click.get_current_context()):
+                return command(settings, *args, **kwargs)
         except PlasmaError as error:
             if _is_unreachable(error):
                 error.hint = settings.unreachable_hint

@@ -2,8 +2,7 @@
 
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
-from urllib.parse import urlencode
+from typing import Any
 
 import click
 
@@ -14,9 +13,6 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.vm.progress import safe
-
-if TYPE_CHECKING:
-    from plasmacloud.cli.common.cloud.api_connection import ApiConnection
 
 _vm_argument = click.argument("vm", shell_complete=completion.vms)
 
@@ -100,7 +96,7 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
     body = {field: value for field, value in {"name": new_name, **given}.items() if value}
     if dry_run or given["in_place"]:
         query = {"target": new_name} | {key: body[key] for key in body.keys() & {"in_place", "disk", "destination"}}
-        plan = _call(settings, "GET", vm, name, "plan", query=f"?{urlencode(query)}")
+        plan = _call(settings, "GET", vm, name, "plan", query=query)
         show_plan(plan, settings.output, dry_run=dry_run)
         if dry_run:
             return
@@ -127,14 +123,12 @@ def _contents(backup: dict[str, Any]) -> str:
     return "; ".join(parts)
 
 
-def _call(settings: CloudSettings, method: str, vm: str, *below: str, body: object = None, query: str = "") -> Any:
-    from plasmacloud.cli.common.cloud.api_connection import COPY_S
-    from plasmacloud.iam.client.session import at
+def _call(settings: CloudSettings, method: str, vm: str, *below: str, body: object = None, query: object = None) -> Any:
+    from plasmacloud.cli.common.cloud.transport import COPY_S
+    from plasmacloud.common.authorization.api_paths import at
 
-    async def work(api: "ApiConnection") -> object:
-        return await api.call(method, at("vms", vm, "backups", *below) + query, object, body, within_s=COPY_S)
-
-    return settings.run_api(work, hint="run `plasma login` or pass --api; or use `plasma backup` with a destination")
+    path = at("vms", vm, "backups", *below)
+    return settings.call(method, path, object, body, query=query, within_s=COPY_S, on_server=True)
 
 
 def _verification(backup: dict[str, Any]) -> str:

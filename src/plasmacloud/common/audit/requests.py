@@ -13,16 +13,13 @@ from litestar.enums import ScopeType
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Scope, Send
 
 from plasmacloud.client import ClientError
+from plasmacloud.common.audit.details import shortened, with_notes
 from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
 from plasmacloud.common.authorization.guard import about_of, caller_of
 from plasmacloud.common.authorization.request_notes import RequestNotes, taking_notes
-from plasmacloud.common.authorization.secret_tokens import without_secrets
 from plasmacloud.common.http_api.problems import MEDIA_TYPE, OUTCOME_UNKNOWN, STORE, Problem, ProblemOutcome, problem_of
 
-_MOST_CHARS: Final = 200
-_MOST_CHECKS: Final = 50
-_MOST_DETAIL_CHARS: Final = 1000
 _READS: Final = ("GET", "HEAD")
 _DISCLOSING: Final = ("vm.export", "vm.read-cloud-init")
 """The actions that read disks or secrets, which are audited like changes."""
@@ -58,15 +55,6 @@ def mark_recorded() -> None:
 def discloses(notes: RequestNotes) -> bool:
     """Return whether a request reads a disk or a secret."""
     return any(check.partition(" ")[0] in _DISCLOSING for check in notes.checks)
-
-
-def with_notes(event: Event, notes: RequestNotes) -> Event:
-    """Add a request's notes to its event. Checks of mere visibility are left out."""
-    checks = [it for it in notes.checks if it != event.what and not it.partition(" ")[0].endswith(".read")]
-    if len(checks) > _MOST_CHECKS:
-        checks[_MOST_CHECKS:] = [f"and {len(checks) - _MOST_CHECKS} more"]
-    details = without_secrets(notes.details[:_MOST_DETAIL_CHARS])
-    return msgspec.structs.replace(event, checks=tuple(map(_cut, checks)), details=details, dry_run=notes.dry_run)
 
 
 def judge(method: str, status: int, *, known: bool, may_be_done: bool, disclosing: bool = False) -> AuditOutcome | None:
@@ -147,9 +135,9 @@ class AuditedRequests:
             at_s=time.time(),
             service=self._audit.service,
             who=who,
-            what=_cut(what or _line_of(scope)),
+            what=shortened(what or _line_of(scope)),
             outcome=outcome,
-            why="" if problem is None else _cut(str(problem)),
+            why="" if problem is None else shortened(str(problem)),
         )
         return with_notes(_with_origin(event, scope), notes)
 
@@ -168,7 +156,7 @@ def _with_origin(event: Event, scope: HTTPScope) -> Event:
     return msgspec.structs.replace(
         event,
         address=client[0] if client else "",
-        request=_cut(_line_of(scope)),
+        request=shortened(_line_of(scope)),
         token_id="" if caller is None else caller.token_id,
         request_id=scope["state"]["request_id"],
     )
@@ -176,7 +164,3 @@ def _with_origin(event: Event, scope: HTTPScope) -> Event:
 
 def _line_of(scope: HTTPScope) -> str:
     return f"{scope['method']} {scope['path']}"
-
-
-def _cut(text: str) -> str:
-    return without_secrets(text)[:_MOST_CHARS]

@@ -10,4 +10,4 @@ def at(*parts: str) -> str:
     for part in parts:
         if "/" in part or part in ("", ".", ".."):
             raise BadName(f"{part!r} is not a valid name")
-    return "/v1/" + "/".join(quote(part, safe="") for part in parts)
+    return "/v1/" + "/".join(quote(part, safe="", errors="surrogateescape") for part in parts)

@@ -216,8 +216,8 @@ def require(scope: Scope, action: str, name: str) -> None:
 
     A server without IAM has no permissions to check.
     """
+    note_check(action, *resource_of(action, name))
     if (admission := _admission_of(scope)) is not None:
-        note_check(action, *resource_of(action, name))
         decision = admission.verifier.decide(admission.judge(0.0), action, *resource_of(action, name))
         if not decision.allowed:
             raise Problem(FORBIDDEN, f"this request also needs {action} for {name}, but {decision.why}")

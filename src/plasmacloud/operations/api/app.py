@@ -9,8 +9,10 @@ from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
 from plasmacloud.operations.api.backup_catalog_routes import BackupCatalogRoutes
+from plasmacloud.operations.api.backup_coverage_routes import BackupCoverageRoutes
 from plasmacloud.operations.api.backup_job_routes import BackupJobRoutes
 from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
+from plasmacloud.operations.api.cluster_routes import ClusterRoutes
 from plasmacloud.operations.api.network_routes import TopologyToolRoutes
 from plasmacloud.operations.api.state_routes import STATE_ROUTES
 from plasmacloud.operations.api.status_routes import STATUS_ROUTES
@@ -35,6 +37,8 @@ def make_app(
         BackupRoutes,
         BackupJobRoutes,
         BackupCatalogRoutes,
+        BackupCoverageRoutes,
+        ClusterRoutes,
         TopologyToolRoutes,
     ]
     values = {"backups": Backups(backups)}

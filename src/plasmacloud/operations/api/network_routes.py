@@ -22,7 +22,7 @@ from plasmacloud.common.network_model.changes import TRIAL_S, Change
 from plasmacloud.common.network_model.routes import DryRun, InProject, Trial
 from plasmacloud.operations.api import networks
 from plasmacloud.operations.api.networks import EDIT_CONFLICT, EditConflict, PacketTrace, TopologyEdit
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 
 _OUTDATED: Final = ProblemKind(EDIT_CONFLICT, 409, "A resource has changed since it was read")
 _REFUSALS: Final[dict[int, Any]] = refusals(NOT_FOUND, CONFLICT, _OUTDATED, OUTCOME_UNKNOWN, STORE)

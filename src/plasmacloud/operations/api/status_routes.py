@@ -13,7 +13,7 @@ from plasmacloud.operations.api.status import StatusReport, cluster_report, proj
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.visibility import sees_cluster, sees_vm, visible_inventory
 
 

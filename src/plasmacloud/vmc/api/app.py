@@ -29,11 +29,12 @@ from plasmacloud.vmc.api.image_routes import ImageRoutes
 from plasmacloud.vmc.api.import_route import import_vm
 from plasmacloud.vmc.api.metrics import Metrics, get_metrics
 from plasmacloud.vmc.api.move_route import move_vm
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.pool_routes import POOL_ROUTES
 from plasmacloud.vmc.api.problems import answer_refusal
 from plasmacloud.vmc.api.quota_routes import QuotaRoutes
 from plasmacloud.vmc.api.rename_route import rename_vm
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess, SnapshotRoutes
+from plasmacloud.vmc.api.snapshot_routes import SnapshotRoutes
 from plasmacloud.vmc.api.task_routes import TASK_ROUTES
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.vm_routes import VmRoutes

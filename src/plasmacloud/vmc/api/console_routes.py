@@ -23,7 +23,7 @@ from plasmacloud.common.authorization.guard import needs, still_admitted
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, Problem
 from plasmacloud.common.http_api.websocket import Upgrade, WebSocket, require_handshake
 from plasmacloud.vmc.api.auth import SECRET
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation, locate_vm
 from plasmacloud.vmc.service.host_connection import connect_to_host
 

@@ -13,7 +13,7 @@ from litestar.types import Scope
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of, lists, needs, require
 from plasmacloud.common.http_api.problems import CONFLICT, INVALID, NOT_FOUND, STORE, Problem, refusals
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.requests import image_requests
 from plasmacloud.vmc.service.requests.image_requests import DEFAULT_MAX_BYTES, ImageUpload, ListedImage, UploadedImages
 from plasmacloud.vmc.service.visibility import in_project, sees_image
@@ -110,7 +110,12 @@ class ImageRoutes(Controller):
         await image_requests.delete_image(client, name, pool, pools.tls, force=force, actor=actor_of(scope))
 
 
-async def streamed_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
+def streamed_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
+    """Return the request body. A command that serves its own request passes the stream itself, which may be slow."""
+    return request.scope["state"].get("upload") or _received_body(request)
+
+
+async def _received_body(request: Request[Any, Any, Any]) -> AsyncIterator[bytes]:
     """Yield the request body. Raises `Problem` if it stalls or is cut off, so that no partial image is accepted."""
     parts = request.stream()
     while True:

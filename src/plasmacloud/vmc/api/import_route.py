@@ -9,7 +9,7 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import needs, require
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
 from plasmacloud.vmc.api.image_routes import StreamedOperation, streamed_body
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.importing import transfer
 from plasmacloud.vmc.service.requests.vm_requests import ImportResult
 

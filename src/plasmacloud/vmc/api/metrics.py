@@ -19,7 +19,7 @@ from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.network_model.health import judge_networks
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.control.conditions import Effect
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.usage import usage_metrics
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, Vm

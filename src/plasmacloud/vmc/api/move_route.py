@@ -8,7 +8,7 @@ from litestar.params import QueryParameter
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import needs
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, refusals
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service.moving import operation
 from plasmacloud.vmc.service.requests.vm_requests import VmChange
 
@@ -25,4 +25,4 @@ _Pool = Annotated[str, QueryParameter(name="pool", min_length=1, description="Th
 )
 async def move_vm(name: str, pool: _Pool, client: Client, pools: PoolAccess) -> VmChange:
     """Copy all disks, and answer when the VM uses the copies. After an interruption, repeat the request to resume."""
-    return await operation.move_vm(client, name, pool, pools.tls)
+    return await operation.move_vm(client, name, pool, pools.tls, say=pools.say, progress=pools.progress)

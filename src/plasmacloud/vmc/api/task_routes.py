@@ -11,7 +11,7 @@ from plasmacloud.common.authorization.guard import actor_of, lists, require
 from plasmacloud.common.http_api.problems import CONFLICT, NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
 from plasmacloud.common.tasks.records import TaskDetails, TaskRecord, TaskState
 from plasmacloud.common.tasks.store import MAX_TASKS
-from plasmacloud.vmc.api.snapshot_routes import PoolAccess
+from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.service import tasks
 from plasmacloud.vmc.service.task_history import NoSuchTask, TaskFilter, read_history, read_task
 from plasmacloud.vmc.service.tasks import Task

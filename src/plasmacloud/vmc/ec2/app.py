@@ -12,8 +12,9 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
+from plasmacloud.common.audit.details import with_notes
 from plasmacloud.common.audit.entries import AuditOutcome, Event
-from plasmacloud.common.audit.requests import discloses, with_notes
+from plasmacloud.common.audit.requests import discloses
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
 from plasmacloud.common.authorization.guard import actor_for
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN, short_name

@@ -69,6 +69,7 @@ POOLS = PREFIX + "pools/"
 SERVERS = PREFIX + "servers/"
 IMAGE_SERVERS = PREFIX + "image-servers/"
 COPIES = PREFIX + "copies/"
+ASK_KEY = PREFIX + "prompts/ask"  # While it exists, commands that a person types ask before they destroy data.
 VMS = PREFIX + "vms/"
 OWNERS = PREFIX + "owners/"
 EXPORTS = PREFIX + "exports/"

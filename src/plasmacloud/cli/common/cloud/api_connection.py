@@ -20,34 +20,19 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
-from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.staggered_race import AllFailed, first_of
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
+from plasmacloud.cli.common.cloud.transport import ANSWER_S, COPY_S, ApiRefused, Query, Transport
 from plasmacloud.client.errors import OutcomeUnknown, Unavailable
 from plasmacloud.common.http_api.http_client import MAX_ANSWER_BYTES, Url
 from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 from plasmacloud.vmc.service.vms import VmError
 
 T = TypeVar("T")
-Query = Mapping[str, object]
 
-ANSWER_S: Final = 120.0
-"""How long a server that keeps answering health checks may take for an ordinary request."""
-COPY_S: Final = 24 * 3600.0
-"""The same for a request that copies a disk."""
 _CHECK_EVERY_S: Final = 2.0
 _MAX_MESSAGE_BYTES: Final = 32 << 20
 _TRY_ELSEWHERE: Final = ("store-unavailable", "identities-stale")
-_EXIT_CODES: Final = {"not-found": ExitCode.FAILED, "invalid-request": ExitCode.USAGE}
-
-
-class ApiRefused(VmError):
-    """The API has refused a request, and nothing has changed. ``kind`` is the last part of the problem's type."""
-
-    def __init__(self, message: str, kind: str, hint: str | None) -> None:
-        super().__init__(message, hint=hint)
-        self.kind = kind
-        self.exit_code = _EXIT_CODES.get(kind, ExitCode.NOT_EXECUTED)
 
 
 class _Problem(msgspec.Struct):
@@ -107,18 +92,18 @@ async def open_api(target: ApiTarget) -> AsyncIterator["ApiConnection"]:
                 transport.abort()
 
 
-class ApiConnection:
+class ApiConnection(Transport):
     """The API, for the life of one event loop. Methods raise `ApiRefused`, `Unavailable` and `OutcomeUnknown`."""
 
     def __init__(self, target: ApiTarget, session: aiohttp.ClientSession) -> None:
         self.timeout_s = target.timeout_s
-        self.copy_timeout_s = COPY_S
         self._target = target
         self._session = session
         self._renewing = asyncio.Lock()
 
-    async def get(self, path: str, kind: type[T], query: Query | None = None) -> T:
-        return await self.call("GET", path, kind, query=query)
+    def settings_body(self, settings: msgspec.Struct) -> object:
+        """Leave out the settings that are not given, because a server of an earlier release refuses unknown fields."""
+        return {name: value for name, value in msgspec.structs.asdict(settings).items() if value is not None}
 
     async def call(
         self,
@@ -131,6 +116,7 @@ class ApiConnection:
         headers: Mapping[str, str] | None = None,
         repeatable: bool = False,
         within_s: float = ANSWER_S,
+        **_observers: Any,
     ) -> T:
         """Send a JSON request and decode the response. A ``repeatable`` request may safely be executed twice."""
         data = None if body is None else msgspec.json.encode(body)

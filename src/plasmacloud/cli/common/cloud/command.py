@@ -1,5 +1,6 @@
 """The decorators of the commands that work both through the API and with direct access to the store."""
 
+import contextlib
 import functools
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_connection import ApiConnection
     from plasmacloud.cli.common.cloud.api_target import ApiTarget
     from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.cli.common.cloud.transport import Transport
 
 T = TypeVar("T")
 THROUGH_API: Final = "works_through_api"
@@ -60,24 +62,43 @@ class CloudSettings:
             return self._settings.run(lambda client: work(DirectCloud(client, self._settings.tls)))
         from plasmacloud.cli.common.cloud.remote import RemoteCloud
 
-        return self.run_api(lambda api: work(RemoteCloud(api)))
+        return _run_remotely(self._api, lambda api: work(RemoteCloud(api)))
 
-    def run_api(self, work: "Callable[[ApiConnection], Awaitable[T]]", *, hint: str | None = None) -> T:
-        """Run ``work`` with the API, which on a cluster machine is that machine's. Without any, raise `ConfigError`."""
-        import asyncio
+    def call(
+        self, method: str, path: str, kind: type[T], body: object = None, *, on_server: bool = False, **options: Any
+    ) -> T:
+        """Send one request, as `Transport.call` does.
 
-        from plasmacloud.cli.common.cloud.api_connection import open_api
+        With ``on_server``, a cluster machine tries its API server first, where the work outlives the command.
+        """
         from plasmacloud.cli.common.cloud.choice import own_api
+        from plasmacloud.cli.common.cloud.direct import LocalTransport
+        from plasmacloud.client.errors import Unavailable
 
-        target = self._api or own_api(self._settings)
-        if target is None:
-            raise ConfigError("this command works only through the API", hint=hint)
+        def send(api: "Transport") -> Awaitable[T]:
+            return api.call(method, path, kind, body, **options)
 
-        async def main() -> T:
-            async with open_api(target) as api:
-                return await work(api)
+        if self._api is not None:
+            return _run_remotely(self._api, send)
+        if on_server:
+            if (own := own_api(self._settings)) is None:
+                hint = "run `plasma login` or pass --api; or use `plasma backup` with a destination"
+                raise ConfigError("this command works only through the API", hint=hint)
+            with contextlib.suppress(Unavailable):  # The request was not executed.
+                return _run_remotely(own, send)
+        return self._settings.run(lambda client: send(LocalTransport(client, self._settings.tls)))
 
-        return asyncio.run(main())
+
+def _run_remotely(target: "ApiTarget", work: "Callable[[ApiConnection], Awaitable[T]]") -> T:
+    import asyncio
+
+    from plasmacloud.cli.common.cloud.api_connection import open_api
+
+    async def main() -> T:
+        async with open_api(target) as api:
+            return await work(api)
+
+    return asyncio.run(main())
 
 
 def cloud_command(command: Command) -> Command:

@@ -1,16 +1,21 @@
-"""The streaming and multi-step operations with direct access to the store, the storage servers and the hosts.
+"""Access to a cluster for a user who can reach its store. It needs neither an API server nor an identity server.
 
 Modules that only few commands need are imported where they are used, so that the other commands start quickly.
 """
 
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, LiveState, Say, State
+import msgspec
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, LiveState, State
+from plasmacloud.cli.common.cloud.transport import ApiRefused, Query, Transport
+from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.operations.api.state import Part, prefixes_of
 from plasmacloud.operations.api.state_reader import read_parts
-from plasmacloud.vmc.service.console_location import VmLocation
+from plasmacloud.vmc.service.console_location import VmLocation, locate_vm
 from plasmacloud.vmc.service.protection import Protections, read_protections
 
 if TYPE_CHECKING:
@@ -18,11 +23,42 @@ if TYPE_CHECKING:
 
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.client import Client
-    from plasmacloud.common.network_model.changes import Change
-    from plasmacloud.common.network_model.topology import Topology
     from plasmacloud.operations.health.snapshot import Snapshot
-    from plasmacloud.vmc.model.records import VmSpec
     from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
+
+
+T = TypeVar("T")
+
+
+class LocalTransport(Transport):
+    """Serves requests with the API's own route handlers, in this process."""
+
+    def __init__(self, client: "Client", tls: "TlsFiles | None") -> None:
+        self._client = client
+        self._tls = tls
+
+    async def call(
+        self, method: str, path: str, kind: type[T], body: object = None, *, query: Query | None = None, **options: Any
+    ) -> T:
+        """Serve a request. The options ``progress`` and ``say`` observe a copy."""
+        from plasmacloud.common.http_api.problems import Problem
+        from plasmacloud.operations.api.local import serve_request
+        from plasmacloud.vmc.api.pool_access import PoolAccess
+
+        pools = PoolAccess(self._tls, **{name: options[name] for name in options.keys() & {"progress", "say"}})
+        try:
+            response = await serve_request(self._client, pools, method, path, query or {}, body)
+        except Problem as problem:
+            refused = ApiRefused(str(problem), problem.kind.name, problem.hint)
+            if isinstance(problem.__context__, PlasmaError):  # The service's error is more precise than its status.
+                refused.exit_code = problem.__context__.exit_code
+            raise refused from None
+        return msgspec.json.decode(response, type=kind)
+
+    async def upload(self, path: str, kind: type[T], data: AsyncIterator[bytes], size_bytes: int, query: Query) -> T:
+        from plasmacloud.operations.api.local import Upload
+
+        return await self.call("PUT", path, kind, Upload(data, size_bytes), query=query)
 
 
 class DirectCloud(Cloud):
@@ -31,6 +67,7 @@ class DirectCloud(Cloud):
     def __init__(self, client: "Client", tls: "TlsFiles | None") -> None:
         self._client = client
         self._tls = tls
+        self._api = LocalTransport(client, tls)
 
     async def state(self, *parts: Part) -> State:
         return State((await read_parts(self._client, parts))[0])
@@ -51,24 +88,21 @@ class DirectCloud(Cloud):
 
         return follow(self._client)
 
-    async def roll_back(self, vm: str, name: str, within_s: float, tell: Say, *, force: bool, start: bool) -> "VmSpec":
-        from plasmacloud.vmc.service.snapshots.rollback import await_rollback, request_rollback
+    async def locate(self, vm: str, *, last: bool = False) -> VmLocation:
+        return await locate_vm(self._client, vm, last=last)
 
-        ordered = await request_rollback(self._client, vm, name, self._tls, force=force, start=start)
-        await await_rollback(self._client, ordered, within_s, tell)
-        return ordered
-
-    def open_disk(self, vm: str, snapshot: str, disk: str) -> "AbstractAsyncContextManager[tuple[VolumeSource, str]]":
+    @asynccontextmanager
+    async def open_disk(self, vm: str, snapshot: str, disk: str) -> "AsyncIterator[tuple[VolumeSource, str]]":
+        from plasmacloud.common.audit.local import audited
         from plasmacloud.vmc.service.snapshots.copies import open_volume
 
-        return open_volume(self._client, vm, self._tls, snapshot=snapshot, disk=disk)
+        async with (
+            audited(self._client, f"vm.export {project_of(vm)}/{short_name(vm)}"),
+            open_volume(self._client, vm, self._tls, snapshot=snapshot, disk=disk) as opened,
+        ):
+            yield opened
 
     async def open_socket(self, vm: str, place: VmLocation, what: str) -> "ClientConnection":
         from plasmacloud.vmc.service.host_connection import connect_to_host
 
         return await connect_to_host(place, f"/v1/vms/{vm}/{what}", self._tls)
-
-    async def change_networks(self, edit: "Callable[[Topology], Topology]", *, trial_s: int, dry_run: bool) -> "Change":
-        from plasmacloud.common.network_model.changes import change
-
-        return await change(self._client, edit, trial_s=trial_s, dry_run=dry_run)

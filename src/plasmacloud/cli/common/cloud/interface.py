@@ -1,29 +1,29 @@
 """The operations that the commands need from a cluster.
 
-A command uses only `Cloud`, so it works both through the API and with direct access to the store. Request-response
-operations are declared once, in `operations`. Those below read records, stream data or take several steps, so
-`direct.DirectCloud` and `remote.RemoteCloud` implement them separately.
+Every change is an API request. Only the abstract methods below, which read records or stream data, differ between
+`direct.DirectCloud` and `remote.RemoteCloud`: loading the API's routes would double the time of `plasma vm list`.
 """
 
+import time
 from abc import abstractmethod
-from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Protocol
 
-from plasmacloud.cli.common.cloud.operations.base import Power, Progress, Say, State
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.units import format_duration
+from plasmacloud.cli.common.cloud.operations.base import Power, Progress, Say, State, VmResponse
 from plasmacloud.cli.common.cloud.operations.cluster import ClusterOperations
 from plasmacloud.cli.common.cloud.operations.hosts import HostOperations
 from plasmacloud.cli.common.cloud.operations.networks import NetworkOperations
 from plasmacloud.cli.common.cloud.operations.pools import PoolOperations
 from plasmacloud.cli.common.cloud.operations.snapshots import SnapshotOperations
 from plasmacloud.cli.common.cloud.operations.vms import VmOperations
-from plasmacloud.vmc.model.inventory import View
+from plasmacloud.common.authorization.api_paths import at
+from plasmacloud.vmc.model.inventory import InventoryReader, View
 
 if TYPE_CHECKING:
     from websockets.asyncio.client import ClientConnection
 
-    from plasmacloud.common.network_model.changes import Change
-    from plasmacloud.common.network_model.topology import Topology
     from plasmacloud.operations.api.state import Part
     from plasmacloud.operations.health.snapshot import Snapshot
     from plasmacloud.vmc.model.records import VmSpec
@@ -80,8 +80,7 @@ class Cloud(VmOperations, SnapshotOperations, PoolOperations, HostOperations, Cl
     def follow_health(self) -> AbstractAsyncContextManager[LiveHealth]: ...
 
     @abstractmethod
-    async def roll_back(self, vm: str, name: str, within_s: float, tell: Say, *, force: bool, start: bool) -> "VmSpec":
-        """Request a rollback and wait for it. Each message of the pool goes to ``tell`` and restarts the timeout."""
+    async def locate(self, vm: str, *, last: bool = False) -> "VmLocation": ...
 
     @abstractmethod
     def open_disk(self, vm: str, snapshot: str, disk: str) -> "AbstractAsyncContextManager[tuple[VolumeSource, str]]":
@@ -91,7 +90,29 @@ class Cloud(VmOperations, SnapshotOperations, PoolOperations, HostOperations, Cl
     async def open_socket(self, vm: str, place: "VmLocation", what: str) -> "ClientConnection":
         """Open a WebSocket such as ``screen`` or ``ports/22``. Raises `NoConsole` if the host does not serve it now."""
 
-    @abstractmethod
-    async def change_networks(
-        self, edit: "Callable[[Topology], Topology]", *, trial_s: int, dry_run: bool
-    ) -> "Change": ...
+    async def roll_back(self, vm: str, name: str, within_s: float, tell: Say, *, force: bool, start: bool) -> "VmSpec":
+        """Request a rollback and wait for it. Each message of the pool goes to ``tell`` and restarts the timeout."""
+        from plasmacloud.vmc.service.snapshots.rollback import RollbackPending
+
+        path = at("vms", vm, "snapshots", name, "rollback")
+        ordered = await self._stored(
+            await self._api.call("POST", path, VmResponse, query={"force": force, "start": start})
+        )
+        reader, told, deadline_s = InventoryReader(), {""}, time.monotonic() + within_s
+        async with self.mirror("inventory") as mirror:
+            while True:
+                revision, now = mirror.revision, reader.read(mirror.view).vms.get(vm)
+                if now is None or now.spec is None or now.spec.uuid != ordered.uuid:
+                    raise PlasmaError(f"{vm} was deleted during the rollback")
+                if not ordered.rollback or now.spec.rollback != ordered.rollback:  # The pool has withdrawn the request.
+                    return ordered
+                if (message := now.export.problem if now.export else "") not in told:
+                    told.add(message)
+                    deadline_s = time.monotonic() + within_s
+                    tell(message)
+                if time.monotonic() >= deadline_s:
+                    raise RollbackPending(
+                        f"the rollback of {vm} has made no progress for {format_duration(within_s)}",
+                        hint=f"it continues, and the VM cannot start before it ends; see `plasma vm show {vm}`",
+                    )
+                await mirror.changed(revision, deadline_s - time.monotonic())

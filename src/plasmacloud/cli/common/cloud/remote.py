@@ -1,37 +1,28 @@
-"""The streaming and multi-step operations as requests to the API."""
+"""The records and streams of a cluster, as an API server relays them."""
 
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING
 
 import aiohttp
 from websockets.asyncio.client import ClientConnection
 
-from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.cloud.api_connection import ANSWER_S, ApiConnection, ApiRefused
+from plasmacloud.cli.common.cloud.api_connection import ApiConnection
 from plasmacloud.cli.common.cloud.api_mirror import ApiHealth, ApiMirror
-from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, Say, State
-from plasmacloud.cli.common.cloud.operations.base import VmResponse
+from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, State
+from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.common.authorization.api_paths import at
-from plasmacloud.common.network_model.changes import Change
-from plasmacloud.common.network_model.state import NetworkState
-from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.operations.api.state import ClusterState, Part, with_changes
+from plasmacloud.operations.api.state import ClusterState, ConsoleLocation, Part, with_changes
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, Vm
-from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 from plasmacloud.vmc.service.protection import Protection, Protections
-from plasmacloud.vmc.service.snapshots.rollback import RollbackPending
 from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
 
 if TYPE_CHECKING:
     from plasmacloud.operations.health.snapshot import Snapshot
-
-_EDIT_ATTEMPTS: Final = 10
 
 
 class _ReportedProtections(Protections):
@@ -99,29 +90,10 @@ class RemoteCloud(Cloud):
         async with self.mirror("health") as mirror:
             yield ApiHealth(mirror)
 
-    async def roll_back(self, vm: str, name: str, within_s: float, tell: Say, *, force: bool, start: bool) -> VmSpec:
-        path = at("vms", vm, "snapshots", name, "rollback")
-        ordered = await self._stored(
-            await self._api.call("POST", path, VmResponse, query={"force": force, "start": start})
-        )
-        reader, told, deadline_s = InventoryReader(), {""}, time.monotonic() + within_s
-        async with self.mirror("inventory") as mirror:
-            while True:
-                revision, now = mirror.revision, reader.read(mirror.view).vms.get(vm)
-                if now is None or now.spec is None or now.spec.uuid != ordered.uuid:
-                    raise PlasmaError(f"{vm} was deleted during the rollback")
-                if not ordered.rollback or now.spec.rollback != ordered.rollback:  # The pool has withdrawn the request.
-                    return ordered
-                if (message := now.export.problem if now.export else "") not in told:
-                    told.add(message)
-                    deadline_s = time.monotonic() + within_s
-                    tell(message)
-                if time.monotonic() >= deadline_s:
-                    raise RollbackPending(
-                        f"the rollback of {vm} has made no progress for {format_duration(within_s)}",
-                        hint=f"it continues, and the VM cannot start before it ends; see `plasma vm show {vm}`",
-                    )
-                await mirror.changed(revision, deadline_s - time.monotonic())
+    async def locate(self, vm: str, *, last: bool = False) -> VmLocation:
+        location = await self._api.get(at("vms", vm, "location"), ConsoleLocation, {"last": last})
+        address = "the API" if location.reachable else ""
+        return VmLocation(location.host, address, location.over, location.screen, network=location.network)
 
     @contextlib.asynccontextmanager
     async def open_disk(self, vm: str, snapshot: str, disk: str) -> AsyncIterator[tuple[VolumeSource, str]]:
@@ -135,16 +107,3 @@ class RemoteCloud(Cloud):
             if refused.kind in ("conflict", "not-found"):
                 raise NoConsole(str(refused), hint=refused.hint) from None
             raise
-
-    async def change_networks(self, edit: Callable[[Topology], Topology], *, trial_s: int, dry_run: bool) -> Change:
-        from plasmacloud.operations.api.networks import EDIT_CONFLICT, edit_between
-
-        attempts_left, query = _EDIT_ATTEMPTS, {"trial": trial_s, "dry_run": dry_run}
-        while True:
-            before = NetworkState((await self.state("networks")).view).topology
-            try:
-                body = edit_between(before, edit(before))
-                return await self._api.call("POST", "/v1/topology/edits", Change, body, query=query, repeatable=dry_run)
-            except ApiRefused as refused:
-                if refused.kind != EDIT_CONFLICT or not (attempts_left := attempts_left - 1):
-                    raise

@@ -1,5 +1,5 @@
 """The request-response operations of `Cloud`, by subject.
 
-Each operation is one method. It states the API request, and then the service call that the request's route makes.
+Each operation is one API request, which a `Transport` sends to a server or serves in this process.
 Modules that few commands need are imported inside the methods, so that the other commands start quickly.
 """

@@ -11,16 +11,14 @@ from plasmacloud.vmc.model.inventory import Inventory, InventoryReader, View
 from plasmacloud.vmc.model.records import VmSpec
 
 if TYPE_CHECKING:
-    from plasmacloud.base.tls import TlsFiles
-    from plasmacloud.cli.common.cloud.api_connection import ApiConnection
-    from plasmacloud.client import Client
+    from plasmacloud.cli.common.cloud.transport import Transport
     from plasmacloud.operations.api.state import Part
     from plasmacloud.vmc.service.requests.vm_requests import VmChange
 
 Power = Literal["start", "stop", "restart", "pause", "resume"]
 Say = Callable[[str], None]
 Progress = Callable[[int, int], None]
-"""Receives the bytes that are done and their total. The API reports no progress for copies inside the cluster."""
+"""Receives the bytes that are done and their total. An API server reports no progress for copies inside the cluster."""
 
 
 class State(NamedTuple):
@@ -43,11 +41,9 @@ class VmResponse(msgspec.Struct):
 
 
 class CloudAccess(ABC):
-    """Access to a cluster. A subclass sets either ``_api``, or ``_client`` and ``_tls``."""
+    """Access to a cluster."""
 
-    _api: "ApiConnection | None" = None
-    _client: "Client"
-    _tls: "TlsFiles | None"
+    _api: "Transport"
 
     @abstractmethod
     async def state(self, *parts: "Part") -> State: ...

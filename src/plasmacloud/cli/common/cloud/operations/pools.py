@@ -14,52 +14,36 @@ class PoolOperations(CloudAccess):
     """The part of `Cloud` that covers pools, drives and replicas."""
 
     async def scrub(self, pool: str, *, cancel: bool) -> ScrubRequest:
-        from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 
-        if self._api:
-            path = at("pools", pool, "scrub")
-            return await self._api.call("POST", path, ScrubRequest, query={"cancel": cancel}, repeatable=True)
-        return await scrub_pool(self._client, pool, cancel=cancel)
+        path = at("pools", pool, "scrub")
+        return await self._api.call("POST", path, ScrubRequest, query={"cancel": cancel}, repeatable=True)
 
     async def drain_drive(self, request: "DriveDrain") -> "DriveDrain":
-        from plasmacloud.vmc.service.requests.pool_requests import DriveDrain, drain_drive
+        from plasmacloud.vmc.service.requests.pool_requests import DriveDrain
 
-        if self._api:
-            return await self._api.call("POST", at("drives", "drain"), DriveDrain, request, repeatable=True)
-        return await drain_drive(self._client, request)
+        return await self._api.call("POST", at("drives", "drain"), DriveDrain, request, repeatable=True)
 
     async def rebalance(self, pool: str, *, dry_run: bool) -> "RebalancePlan":
-        from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan, rebalance_pool
+        from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
 
-        if self._api:
-            path = at("pools", pool, "rebalance")
-            return await self._api.call("POST", path, RebalancePlan, query={"dry_run": dry_run}, repeatable=True)
-        return await rebalance_pool(self._client, pool, dry_run=dry_run)
+        path = at("pools", pool, "rebalance")
+        return await self._api.call("POST", path, RebalancePlan, query={"dry_run": dry_run}, repeatable=True)
 
     async def promote(self, vm: str, server: str, *, accept_data_loss: bool) -> str:
         """Promote an outdated replica, or only check that it is possible. Return its server."""
-        from plasmacloud.vmc.service.promotion import promote_replica
         from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest
 
-        if self._api:
-            body = PromotionRequest(server=server, accept_data_loss=accept_data_loss)
-            return (await self._api.call("POST", at("vms", vm, "promote-replica"), PromotionAnswer, body)).server
-        return await promote_replica(self._client, vm, server, dry_run=not accept_data_loss)
+        body = PromotionRequest(server=server, accept_data_loss=accept_data_loss)
+        return (await self._api.call("POST", at("vms", vm, "promote-replica"), PromotionAnswer, body)).server
 
     async def orphans(self) -> "list[OrphanedDisk]":
-        from plasmacloud.vmc.service.adoption import list_orphans
         from plasmacloud.vmc.service.requests.pool_requests import OrphanedDisk
 
-        if self._api:
-            return await self._api.get("/v1/orphaned-disks", list[OrphanedDisk])
-        return await list_orphans(self._client)
+        return await self._api.get("/v1/orphaned-disks", list[OrphanedDisk])
 
     async def adopt(self, disk: str, name: str) -> "OrphanedDisk":
         """Recreate the VM of a disk that the store does not know."""
-        from plasmacloud.vmc.service.adoption import adopt_disk
         from plasmacloud.vmc.service.requests.pool_requests import AdoptionRequest, OrphanedDisk
 
-        if self._api:
-            body = AdoptionRequest(disk=disk, name=name)
-            return await self._api.call("POST", "/v1/orphaned-disks/adopt", OrphanedDisk, body)
-        return await adopt_disk(self._client, disk, name)
+        body = AdoptionRequest(disk=disk, name=name)
+        return await self._api.call("POST", "/v1/orphaned-disks/adopt", OrphanedDisk, body)

@@ -59,7 +59,7 @@ async def reboot_machine(storm: Storm, step: Step) -> None:
         await reboot(storm, machine)
 
 
-@operation(slow=True)
+@operation("PATCH /v1/cluster/migration", slow=True)
 async def reboot_without_drain(storm: Storm, step: Step) -> None:
     """Reboot a machine that runs guests. Unless a fault interferes, they must migrate and no disk may be copied."""
     machine = await storm.machine(step)

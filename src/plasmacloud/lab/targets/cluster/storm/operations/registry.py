@@ -21,6 +21,11 @@ OPERATIONS: Final[dict[str, Operation]] = {}
 _NEEDS_OVN: Final = "It acts on OVN's own processes, which the storm's machines do not run."
 EXEMPT_ROUTES: Final = {
     "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",
+    "PATCH /v1/cluster/prompts": "It affects only commands that are typed at a terminal.",
+    "PATCH /v1/cluster/level": "The level rises only once, which the upgrade scenarios cover.",
+    "PATCH /v1/cluster/failover": "The storm's deadlines assume a fixed lease, and that failover is enabled.",
+    "PATCH /v1/cluster/zones": "The storm's model has no zones.",
+    "PATCH /v1/backup-coverage": "The storm's recoveries need a backup of every VM.",
     "POST /v1/topology/rebuild": _NEEDS_OVN,
     "DELETE /v1/topology/hosts/{name}": _NEEDS_OVN,
     "POST /v1/topology/confirm": "Only a change that blocks SSH to a VM on OVN awaits confirmation.",

@@ -16,9 +16,9 @@ from plasmacloud.lab.targets.cluster.storm.inventory import (
 from plasmacloud.lab.targets.cluster.storm.model.disks import DATA, ROOT, Capture, Disk, Span, Volume
 from plasmacloud.lab.targets.cluster.storm.model.facts import Value
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change, send
+from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, change, insist, send
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
-from plasmacloud.lab.targets.cluster.storm.state import Storm
+from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 
 MIB: Final = 1 << 20
 OVN_NETWORK: Final = "filtered"
@@ -191,6 +191,20 @@ async def set_memory(storm: Storm, step: Step) -> None:
     await change(
         storm, f"PATCH /v1/vms/{step.vm}", {"memory_mib": memory_mib}, {f"vm/{step.vm}/memory_mib": memory_mib}
     )
+
+
+@operation()
+async def delete_protected_vm(storm: Storm, step: Step) -> None:
+    """Try to delete a VM that has deletion protection. The next audit requires that it still has its data."""
+    request = f"PATCH /v1/vms/{step.vm}"
+    if (response := await insist(storm, request, {"deletion_protection": True})).is_refusal:
+        raise NotApplicable(f"refused with {response}")
+    accepted = (await send(storm, f"DELETE /v1/vms/{step.vm}?force=true")).status in (202, 204)
+    storm.journal.check(
+        "truth/deletion-protection", f"{step.vm} was deleted although it is protected" if accepted else ""
+    )
+    await heal(storm)  # A deletion that is still in flight must arrive before the protection ends.
+    await insist(storm, request, {"deletion_protection": False})
 
 
 @operation()

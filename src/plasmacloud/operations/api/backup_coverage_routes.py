@@ -1,0 +1,119 @@
+"""The routes that say what has a recent backup, and that leave sources out of backups."""
+
+import time
+
+import msgspec
+from litestar import Controller, get, patch
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.problems import OUTCOME_UNKNOWN, STORE, refusals
+from plasmacloud.control.silence import REMINDER, is_silent
+from plasmacloud.operations.backup.coverage import defects_of, find_uncovered, last_verified_ns, unstarted_copies
+from plasmacloud.operations.backup.inventory import read_incarnations, read_names, read_sources
+from plasmacloud.operations.backup.lost_disks import unmark_lost
+from plasmacloud.operations.backup.records import EXCLUDED, LOST
+from plasmacloud.operations.health.snapshot_watcher import read_snapshot
+from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.service.tasks import read_tasks
+
+
+class SourceCoverage(msgspec.Struct, frozen=True, kw_only=True):
+    """A VM, bucket or metrics tenant, with the time of its newest verified backup or else 0."""
+
+    source: str
+    state: str
+    verified_ns: int
+    damaged: dict[str, str]
+    skipped: int
+    excluded_disks: list[str]
+    warning: str
+    error: str
+
+
+class BackupCoverage(msgspec.Struct, frozen=True):
+    """The state of all sources. ``running`` describes the backups in progress."""
+
+    sources: list[SourceCoverage]
+    warnings: list[str]
+    running: list[str]
+
+
+class Exclusion(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Sources such as ``vms/web1``, and whether backups should leave them out."""
+
+    sources: tuple[str, ...]
+    excluded: bool
+
+
+class BackupCoverageRoutes(Controller):
+    """Routes for the coverage of all projects."""
+
+    path = "/v1/backup-coverage"
+    tags = ["backups"]  # noqa: RUF012 - Litestar's convention
+
+    @get("/", summary="List what has a recent backup", responses=refusals(STORE), opt=needs("cluster.change"))
+    async def get_coverage(self, client: Client, pools: PoolAccess) -> BackupCoverage:
+        """Return each VM, bucket and metrics tenant with its newest verified backup."""
+        warnings = [REMINDER] if await is_silent(client) else []
+        running = [f"{task.id} is running: {task.says}" for task in await read_tasks(client) if task.kind == "backup"]
+        return BackupCoverage(await _read_coverage(client, pools.tls), warnings, running)
+
+    @patch(
+        "/",
+        status_code=204,
+        summary="Exclude or include sources",
+        responses=refusals(OUTCOME_UNKNOWN, STORE),
+        opt=needs("cluster.change"),
+    )
+    async def change_exclusions(self, data: Exclusion, client: Client, pools: PoolAccess) -> None:
+        """Leave sources out of backups, or undo that. During a recovery, an exclusion gives up their restore."""
+        current_notes().details = f"{'exclude' if data.excluded else 'include'} {list(data.sources)}"
+        current = await read_incarnations(client, pools.tls) if _checked(data.sources) and data.excluded else {}
+        for source in data.sources:
+            if data.excluded:
+                await client.put(EXCLUDED + source, current[source].identity if source in current else "")
+                await unmark_lost(client, source)
+            else:
+                await client.delete(EXCLUDED + source)
+
+
+async def _read_coverage(client: Client, tls: TlsFiles | None) -> list[SourceCoverage]:
+    sources, snapshot = await read_sources(client, tls), await read_snapshot(client)
+    reports = snapshot.backups
+    states = dict.fromkeys(sources, "ok")
+    states |= dict.fromkeys(find_uncovered(sources, reports, (), time.time_ns()), "no recent backup")
+    verified = {name: last_verified_ns(name, created_ns, reports) for name, created_ns in sources.items()}
+    verified[""] = max((report.proven_ns for report in reports), default=0)
+    for name in sorted({name for report in reports for name in report.defects}):
+        if name in sources or not name.startswith(("vms/", "buckets/", "metrics/")):
+            defects = defects_of(name, reports)
+            is_damaged = defects.damaged_ns > verified.setdefault(name, last_verified_ns(name, 0, reports))
+            states[name] = "damaged" if is_damaged else "failing" if defects.error else states.get(name, "ok")
+    states |= dict.fromkeys(unstarted_copies(snapshot.inventory), "not backed up until started")
+    states |= dict.fromkeys(await read_names(client, EXCLUDED), "excluded")
+    states |= dict.fromkeys(await read_names(client, LOST), "not restored yet")
+    return [
+        SourceCoverage(
+            source=name or "store",
+            state=state,
+            verified_ns=verified.get(name, last_verified_ns(name, 0, reports)),
+            damaged=(defects := defects_of(name, reports)).damaged,
+            skipped=defects.skipped,
+            excluded_disks=list(defects.excluded),
+            warning=defects.warning,
+            error=defects.error,
+        )
+        for name, state in states.items()
+    ]
+
+
+def _checked(sources: tuple[str, ...]) -> tuple[str, ...]:
+    for source in sources:
+        kind, _, name = source.partition("/")
+        if kind not in ("vms", "buckets", "metrics", "images") or not name or "*" in name:
+            raise ConfigError(f"{source!r} is not a backup source", hint="use a name from `plasma backup status`")
+    return sources

@@ -1,0 +1,164 @@
+"""The routes under ``/v1/cluster``: the machines, and the settings of the whole cluster."""
+
+from typing import Any, Final
+
+import msgspec
+from litestar import Controller, get, patch
+from msgspec import UNSET, UnsetType
+
+from plasmacloud.base.zones import check_zone_name
+from plasmacloud.client import Client
+from plasmacloud.client.errors import after_commit
+from plasmacloud.cluster.members import ListedMachine, list_machines
+from plasmacloud.common.authorization.guard import lists, needs
+from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.http_api.problems import CONFLICT, INVALID, OUTCOME_UNKNOWN, STORE, Problem, refusals
+from plasmacloud.control import cluster_level
+from plasmacloud.control.cluster_level import LevelStatus
+from plasmacloud.operations.maintenance.zone_assignment import assign_zone
+from plasmacloud.vmc.model import migration_settings as migration
+from plasmacloud.vmc.model.failover_settings import FailoverSettings
+from plasmacloud.vmc.model.records import ASK_KEY
+from plasmacloud.vmc.service import failover
+
+_READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.read")}
+_CHANGE: Final[dict[str, Any]] = {
+    "responses": refusals(CONFLICT, OUTCOME_UNKNOWN, STORE),
+    "opt": needs("cluster.change"),
+}
+
+
+class ZoneAssignment(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Machines and their zone. An empty zone removes them from their zones."""
+
+    zone: str
+    machines: tuple[str, ...]
+
+
+class LevelChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """``hold`` keeps the level from rising. ``without`` names lost servers for which it should not wait."""
+
+    hold: bool | None = None
+    without: tuple[str, ...] = ()
+
+
+class FailoverChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A null ``lease_s`` lets each host use its own lease, and a null ``suspend_for_s`` resumes failover."""
+
+    lease_s: float | UnsetType | None = UNSET
+    suspend_for_s: float | UnsetType | None = UNSET
+    reason: str = ""
+
+
+class MigrationPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The settings of live migration. In a request, null keeps a setting. A bandwidth of 0 means no limit."""
+
+    bandwidth_bytes_per_s: int | None = None
+    on_host_stop: migration.HostStop | None = None
+    auto_repair: migration.AutoRepair | None = None
+
+
+class Prompts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Whether a command that is typed at a terminal asks before it destroys data."""
+
+    ask: bool
+
+
+class ClusterRoutes(Controller):
+    """Routes for the cluster as a whole."""
+
+    path = "/v1/cluster"
+    tags = ["cluster"]  # noqa: RUF012 - Litestar's convention
+
+    @get("/machines", summary="List the machines", **_READ)
+    async def list_cluster_machines(self, client: Client) -> list[ListedMachine]:
+        """Return the machines with their roles, zones and links, sorted by name."""
+        return await list_machines(client)
+
+    @patch("/zones", summary="Assign machines to a zone", **_CHANGE)
+    async def assign_machines(self, data: ZoneAssignment, client: Client) -> ZoneAssignment:
+        """Change the zone of these machines. Replicas move in the background."""
+        _note(data)
+        if data.zone:
+            check_zone_name(data.zone)
+        await assign_zone(client, data.zone, data.machines)
+        return data
+
+    @get("/level", summary="Get the release level", **_READ)
+    async def get_level(self, client: Client) -> LevelStatus:
+        """Return the level, and what keeps it from rising."""
+        return await cluster_level.read_status(client)
+
+    @patch("/level", summary="Hold or raise the release level", **_CHANGE)
+    async def change_level(self, data: LevelChange, client: Client) -> LevelStatus:
+        """Change the hold, and raise the level if nothing prevents that."""
+        _note(data)
+        if data.hold is not None:
+            await cluster_level.set_hold(client, data.hold)
+        return await cluster_level.advance(client, data.without)
+
+    @get("/failover", summary="Get the failover settings", **_READ)
+    async def get_failover(self, client: Client) -> FailoverSettings:
+        """Return the cluster's lease, and any suspension."""
+        return await failover.read_settings(client)
+
+    @patch("/failover", summary="Set the lease, or suspend failover", **_CHANGE)
+    async def change_failover(self, data: FailoverChange, client: Client) -> FailoverSettings:
+        """Make one of the two changes."""
+        _note(data)
+        if (data.lease_s is UNSET) == (data.suspend_for_s is UNSET):
+            raise Problem(INVALID, "give either lease_s or suspend_for_s")
+        if data.lease_s is not UNSET:
+            await failover.set_lease(client, data.lease_s)
+        elif isinstance(data.suspend_for_s, float):
+            await failover.suspend(client, for_s=data.suspend_for_s, reason=data.reason)
+        else:
+            await failover.resume(client)
+        with after_commit():
+            return await failover.read_settings(client)
+
+    @get("/migration", summary="Get the settings of live migration", **_READ)
+    async def get_migration(self, client: Client) -> MigrationPolicy:
+        """Return the bandwidth limit, and when VMs migrate without a request."""
+        return await _read_migration(client)
+
+    @patch("/migration", summary="Change the settings of live migration", **_CHANGE)
+    async def change_migration(self, data: MigrationPolicy, client: Client) -> MigrationPolicy:
+        """Change the given settings, which also apply to migrations in progress."""
+        _note(data)
+        if data.on_host_stop is migration.HostStop.MIGRATE:  # Any refusal must precede the first write.
+            await cluster_level.require(client, "on-host-stop")
+        if data.auto_repair not in (None, migration.AutoRepair.OFF):
+            await cluster_level.require(client, "auto-repair")
+        if data.bandwidth_bytes_per_s is not None:
+            await migration.write_bandwidth(client, data.bandwidth_bytes_per_s)
+        if data.on_host_stop is not None:
+            await migration.write_host_stop(client, data.on_host_stop)
+        if data.auto_repair is not None:
+            await migration.write_auto_repair(client, data.auto_repair)
+        with after_commit():
+            return await _read_migration(client)
+
+    @get("/prompts", summary="Get whether commands ask", responses=refusals(STORE), opt=lists("vm.read"))
+    async def get_prompts(self, client: Client) -> Prompts:
+        """Return the setting, which is off in clusters that were created before release 0.5.0."""
+        return Prompts((await client.get(ASK_KEY)).first is not None)
+
+    @patch("/prompts", summary="Set whether commands ask", **_CHANGE)
+    async def change_prompts(self, data: Prompts, client: Client) -> Prompts:
+        """Change the setting. It affects only the command line."""
+        _note(data)
+        await (client.put(ASK_KEY, "true") if data.ask else client.delete(ASK_KEY))
+        return data
+
+
+def _note(change: msgspec.Struct) -> None:
+    current_notes().details = str(msgspec.to_builtins(change))
+
+
+async def _read_migration(client: Client) -> MigrationPolicy:
+    return MigrationPolicy(
+        await migration.read_bandwidth(client),
+        await migration.read_host_stop(client),
+        await migration.read_auto_repair(client),
+    )

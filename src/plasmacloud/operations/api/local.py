@@ -1,0 +1,136 @@
+"""Serves API requests inside a command's own process, for a user who has access to the store.
+
+That access is the authorisation, so neither an API server nor IAM is needed. The route's handler is called directly,
+because building the whole application takes most of a second. Errors and cancellation therefore pass unchanged.
+"""
+
+import contextlib
+import functools
+import importlib
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple, get_args
+from urllib.parse import unquote
+
+import msgspec
+from litestar import Controller, Request, Response
+from litestar.handlers import HTTPRouteHandler
+from litestar.params import QueryParameter
+
+from plasmacloud.client import Client
+from plasmacloud.common.audit.local import audited
+from plasmacloud.common.authorization.guard import requirement_of, resource_of
+from plasmacloud.common.authorization.request_notes import format_check, note_check
+from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.vmc.api.pool_access import PoolAccess
+from plasmacloud.vmc.api.vm_actions import VmActions
+from plasmacloud.vmc.api.waits import Waits
+
+_MODULES: Final = {
+    "vmc.api.vm_routes": ("vms",),
+    "vmc.api.change_routes": ("vms", "vm-checks"),
+    "vmc.api.device_routes": ("vms",),
+    "vmc.api.snapshot_routes": ("vms",),
+    "vmc.api.rename_route": ("vms",),
+    "vmc.api.move_route": ("vms",),
+    "vmc.api.import_route": ("vms",),
+    "vmc.api.pool_routes": ("vms", "pools", "drives", "orphaned-disks"),
+    "vmc.api.host_routes": ("hosts", "what-if"),
+    "vmc.api.image_routes": ("images",),
+    "vmc.api.quota_routes": ("quotas",),
+    "vmc.api.task_routes": ("tasks",),
+    "operations.api.network_routes": ("topology",),
+    "common.network_model.routes": ("topology",),
+    "operations.api.status_routes": ("status", "doctor"),
+    "operations.api.cluster_routes": ("cluster",),
+    "operations.api.backup_routes": ("vms",),
+    "operations.api.backup_job_routes": ("backup-jobs",),
+    "operations.api.backup_coverage_routes": ("backup-coverage",),
+    "operations.api.backup_catalog_routes": ("backup-catalog", "backup-destinations"),
+}
+"""The modules with the routes that commands use, and their collections. They are imported until one has the route."""
+
+
+class Upload(NamedTuple):
+    """A request body that is streamed. ``size_bytes`` is 0 if it is unknown."""
+
+    data: AsyncIterator[bytes]
+    size_bytes: int
+
+
+async def serve_request(
+    client: Client, pools: PoolAccess, method: str, path: str, query: Mapping[str, object], body: object
+) -> bytes:
+    """Return the response as JSON, after recording a change in the audit log. Raises the handler's `PlasmaError`."""
+    handler, in_path = find_route(method, path)
+    scope: Any = {"type": "http", "state": {}, "headers": []}
+    if isinstance(body, Upload):
+        scope |= {"state": {"upload": body.data}, "headers": [(b"content-length", b"%d" % body.size_bytes)]}
+    provided: dict[str, Callable[[], object]] = {
+        "self": lambda: None,  # The controllers only group routes.
+        "client": lambda: client,
+        "pools": lambda: pools,
+        "scope": lambda: scope,
+        "request": lambda: Request(scope),
+        "orders": lambda: VmActions(client, Waits()),
+        "backups": _backups,
+    }
+    parameters = inspect.signature(handler.fn).parameters
+    arguments = {name: provided[name]() for name in parameters.keys() & provided.keys()}
+    arguments |= {**in_path, **_converted(parameters, query, body)}
+    async with contextlib.AsyncExitStack() as stack:
+        if method != "GET":
+            required = requirement_of(handler)
+            check = (required.action, *resource_of(required.action, in_path.get("name", "")))
+            await stack.enter_async_context(audited(client, format_check(*check), f"{method} {unquote(path)}"))
+            if not required.any_project:  # Otherwise, only the handler knows the object.
+                note_check(*check)
+        result = await handler.fn(**arguments)
+    return msgspec.json.encode(result.content if isinstance(result, Response) else result)
+
+
+def find_route(method: str, path: str) -> tuple[HTTPRouteHandler, dict[str, str]]:
+    """Return the handler of a request, and its path parameters. Raises `Problem`."""
+    segments = [unquote(each, errors="surrogateescape") for each in path.split("/") if each]
+    for module in (name for name, collections in _MODULES.items() if segments[1] in collections):
+        for pattern, handler in _routes_of(module):
+            if method in handler.http_methods and len(pattern) == len(segments):
+                pairs = list(zip(pattern, segments, strict=True))
+                if all(part == given or part.startswith("{") for part, given in pairs):
+                    return handler, {part[1:].partition(":")[0]: given for part, given in pairs if part.startswith("{")}
+    raise Problem(NOT_FOUND, f"there is no resource at {path}")
+
+
+@functools.cache
+def _routes_of(module: str) -> list[tuple[list[str], HTTPRouteHandler]]:
+    return list(_routes_in(importlib.import_module(f"plasmacloud.{module}"), ""))
+
+
+def _routes_in(owner: object, prefix: str) -> Iterator[tuple[list[str], HTTPRouteHandler]]:
+    for member in vars(owner).values():
+        if isinstance(member, HTTPRouteHandler):
+            yield from (([*filter(None, f"{prefix}/{path}".split("/"))], member) for path in member.paths)
+        elif isinstance(member, type) and Controller in member.__bases__:
+            yield from _routes_in(member, vars(member).get("path", ""))
+
+
+def _converted(
+    parameters: Mapping[str, inspect.Parameter], query: Mapping[str, object], body: object
+) -> dict[str, object]:
+    """Return the query and the body as a handler's arguments. Raises `Problem`."""
+    arguments = {}
+    for name, parameter in parameters.items():
+        extras = get_args(parameter.annotation)
+        key = next((extra.name for extra in extras if isinstance(extra, QueryParameter)), None) or name
+        if (value := body if name == "data" else query.get(key)) is not None:
+            try:
+                arguments[name] = msgspec.convert(value, parameter.annotation)
+            except msgspec.ValidationError as error:
+                raise Problem(INVALID, str(error)) from None
+    return arguments
+
+
+def _backups() -> object:
+    from plasmacloud.operations.api.backup_routes import Backups
+
+    return Backups(None)

@@ -1,0 +1,85 @@
+"""Root's commands run the API's handlers in their own process, without any API server, and are audited."""
+
+import re
+import socket
+from unittest.mock import MagicMock, patch
+
+import msgspec
+import pytest
+from litestar import Litestar
+
+from plasmacloud.cli.common.cloud.api_target import ApiTarget
+from plasmacloud.client import SyncClient
+from plasmacloud.common.audit.entries import ENTRIES, HEAD, INTENTS, PREFIX, Entry
+from plasmacloud.common.http_api.access import make_access
+from plasmacloud.operations.api.app import make_app
+from plasmacloud.operations.api.local import find_route
+from support.cli import Cli
+
+NOT_LOCAL = re.compile(
+    r"/v1/(state|events|networks|routers|security-groups|floating|load-bal|ports)|.*/(location|console|screen|usage)"
+)
+"""Commands read these from the store and the hosts, or change them through ``/v1/topology/edits``."""
+
+
+def test_a_request_reaches_the_same_handler_as_on_a_server():
+    with patch.object(Litestar, "__init__", autospec=True, side_effect=Litestar.__init__) as created:
+        make_app(MagicMock(), MagicMock(), make_access(listen="127.0.0.1:1"))
+    routes = [
+        it for it in created.call_args.args[0].routes if it.path.startswith("/v1/") and not NOT_LOCAL.match(it.path)
+    ]
+    assert len(routes) > 50
+    for route in routes:
+        for handler in getattr(route, "route_handlers", ()):
+            for method in handler.http_methods - {"OPTIONS"}:
+                local, parameters = find_route(method, re.sub(r"{.*?}", "a%40b", route.path))
+                assert local.handler_name == handler.handler_name
+                assert parameters == dict.fromkeys(route.path_parameters, "a@b")
+
+
+@pytest.fixture
+def keys(store):
+    with SyncClient([store.address]) as client:
+        yield client
+        client.delete("/plasmacloud/", prefix=True)
+
+
+@pytest.fixture
+def root(store):
+    return Cli("--endpoints", store.address, env={"SUDO_USER": "ann"})
+
+
+def test_changes_are_audited_with_the_local_account_and_reads_are_not(keys, root):
+    root.ok("cluster", "failover", "reset")
+    assert not keys.get(PREFIX, prefix=True).kvs, "a store without an audit log gets none"
+
+    keys.put(HEAD, "{}")
+    root.ok("cluster", "prompts", "--ask")
+    root.ok("host", "list")
+    root.fails("vm", "launch", "ticker", "web", "--pool", "missing", exit_code=3)
+    root.ok("flaredb", "tenant", "create", "shop")
+    entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
+    assert [(it.what, it.outcome) for it in entries] == [
+        ("cluster.change *", "done"),
+        ("vm.put default/web", "refused"),
+        ("flaredb tenant create shop", "done"),
+    ]
+    assert all(it.who.startswith("local:ann@") for it in entries)
+    assert not keys.get(INTENTS, prefix=True).kvs
+
+
+def test_the_intent_is_stored_before_the_change(keys, root, monkeypatch):
+    async def resume(client):
+        assert len((await client.get(INTENTS, prefix=True)).kvs) == 1
+
+    keys.put(HEAD, "{}")
+    monkeypatch.setattr("plasmacloud.vmc.service.failover.resume", resume)
+    root.ok("cluster", "failover", "resume")
+
+
+def test_a_machine_whose_api_is_down_serves_backup_requests_itself(keys, root, monkeypatch):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        target = ApiTarget((f"http://127.0.0.1:{closed.getsockname()[1]}",), timeout_s=60)
+        monkeypatch.setattr("plasmacloud.cli.common.cloud.choice.own_api", lambda _: target)
+        assert root.json("backup", "destination", "list") == []
