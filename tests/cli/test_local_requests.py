@@ -22,6 +22,7 @@ NOT_LOCAL = re.compile(
 """Commands read these from the store and the hosts, or change them through ``/v1/topology/edits``."""
 
 
+@pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 def test_a_request_reaches_the_same_handler_as_on_a_server():
     with patch.object(Litestar, "__init__", autospec=True, side_effect=Litestar.__init__) as created:
         make_app(MagicMock(), MagicMock(), make_access(listen="127.0.0.1:1"))

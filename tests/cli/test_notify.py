@@ -162,3 +162,11 @@ def test_only_a_cluster_that_is_not_silent_reports_starting_without_a_quorum(mon
     monkeypatch.setattr(rules.StoreOutage, "look", lambda *_, answers: [] if answers else [mock.Mock(kind="", text="")])
     asyncio.run(main())
     assert outbox.put.called != restored
+
+
+@pytest.mark.parametrize("flag", ["--check", "--reload"])
+def test_the_server_refuses_a_configuration_whose_webhook_has_a_user_name(plasma, tmp_path, flag):
+    (file := tmp_path / "server.toml").write_text(
+        f'name = "n1"\naddress = "127.0.0.1"\ndata-dir = "{tmp_path}"\n[notify]\nwebhook = ["http://ann:x@127.0.0.1/"]\n'
+    )
+    assert "notify: webhook contains a user name" in plasma.fails("server", "--config", file, flag, exit_code=6)

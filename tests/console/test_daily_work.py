@@ -80,7 +80,7 @@ def web(cloud: BrowserCloud, signed_in: Page) -> str:
     submit(open_form(page, "Upload image", file=image, name="busybox"), "Uploaded busybox")
     settings = {"name": "web", "memory": "128MiB", "network": "lan"}
     dialog = open_form(row(page, "images", "busybox"), "Create VM", **settings, screen=True)
-    command = "plasma vm launch busybox web --cpus 1 --memory 128MiB --network lan --screen"
+    command = "plasma vm create busybox web --cpus 1 --memory 128MiB --network lan --screen"
     expect(dialog.locator("#equivalent")).to_have_text(command)
     assert problems_of(page, "create-vm") == []
     dialog.get_by_text("More settings").click()

@@ -61,7 +61,7 @@ def test_the_creation_form_starts_with_a_real_image_and_a_nic():
 
     def command(user):
         story.cluster.put(records.POOLS + "default", pool)
-        return re.search("plasma vm launch ([^<]*)", render_dialog(FORMS["vm launch"], seen_by(story, user), {}))[1]
+        return re.search("plasma vm create ([^<]*)", render_dialog(FORMS["vm launch"], seen_by(story, user), {}))[1]
 
     assert command("root") == "linux NAME --cpus 1 --network user"
     pool = replace(pool, images=(*pool.images, "data", "ubuntu"), unbootable={"data": "no boot sector"})

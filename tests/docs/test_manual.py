@@ -89,18 +89,18 @@ def test_documented_commands_are_accepted_by_the_cli(pages):
 def test_commands_are_extracted_from_all_kinds_of_markup(tmp_path):
     (page := tmp_path / "page.md").write_text(
         "Run `plasma token\nshow`.\n\n    ./dev plasma host drain h1  # a remark\n\n"
-        "```sh\n$ plasma vm launch \\\n  ticker web1\ncat policy | plasma iam policy put keep-prod -\n```\n"
+        "```sh\n$ plasma vm create \\\n  ticker web1\ncat policy | plasma iam policy set keep-prod -\n```\n"
     )
     extracted = {" ".join(words_of(command)) for command, _whole in commands(page)}
-    assert extracted == {"vm launch ticker web1", "host drain h1", "token show", "iam policy put keep-prod -"}
+    assert extracted == {"vm create ticker web1", "host drain h1", "token show", "iam policy set keep-prod -"}
 
 
 @pytest.mark.usefixtures("parse_only")
 def test_an_invalid_command_is_detected():
-    assert not complaint("vm launch ticker web1 --memory 1GiB  # a remark")
+    assert not complaint("vm create ticker web1 --memory 1GiB  # a remark")
     assert "lanch" in complaint("vm lanch ticker web1")
-    assert "--memry" in complaint("vm launch ticker web1 --memry 1GiB")
-    assert "1GB3" in complaint("vm launch ticker web1 --memory 1GB3")
+    assert "--memry" in complaint("vm create ticker web1 --memry 1GiB")
+    assert "1GB3" in complaint("vm create ticker web1 --memory 1GB3")
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from .tables import prose, table
 _INTRODUCTION = """\
 # VM settings
 
-You configure a VM with the flags of `plasma vm launch` and `plasma vm set`, in a spec file, or through the HTTP API.
+You configure a VM with the flags of `plasma vm create` and `plasma vm set`, in a spec file, or through the HTTP API.
 
 "If omitted" says what happens to an existing VM whose spec file or PUT leaves the key out. `plasma vm set`, a PATCH and
 the console change only what you give them.

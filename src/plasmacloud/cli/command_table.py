@@ -6,14 +6,14 @@ from plasmacloud.cli.common.lazy import Lazy
 
 COMMANDS_BY_TOPIC: Final = {
     "VMs": {
-        "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Launch and manage virtual machines."),
+        "vm": Lazy("plasmacloud.cli.vm.commands:vm", "Create and manage virtual machines."),
         "image": Lazy("plasmacloud.cli.storage.image:image", "Import and manage VM images."),
         "network": Lazy(
             "plasmacloud.cli.network.commands:network",
             "Manage VM networks, routers, security groups and load balancers.",
         ),
-        "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Serve and manage storage pools for VM disks."),
-        "host": Lazy("plasmacloud.cli.host.commands:host", "Run this machine as a VM host; list and drain hosts."),
+        "pool": Lazy("plasmacloud.cli.storage.pool:pool", "Manage storage pools for VM disks."),
+        "host": Lazy("plasmacloud.cli.host.commands:host", "List, drain and balance hosts."),
         "quota": Lazy("plasmacloud.cli.vm.quota:quota", "Show and set the quotas of projects."),
         "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long-running VM and host tasks."),
         "backup": Lazy("plasmacloud.cli.backup.commands:backup", "Create, verify and restore backups."),

@@ -83,7 +83,7 @@ class PlasmaGroup(LazyGroup):
     context_settings={"auto_envvar_prefix": "PLASMA", "help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=examples(
         "plasma up --vms                # a cloud of three hosts on this machine",
-        "plasma vm launch linux db1     # in another terminal",
+        "plasma vm create linux db1     # in another terminal",
         "plasma status                  # would the VM survive the loss of its host?",
     ),
 )

@@ -133,7 +133,7 @@ class Sessions:
         if user is None or not user.machine or user.disabled:
             describe(name, "get a token by certificate")  # audit refusals only; successes would flood the log
         if user is None or not user.machine:
-            hint = "an administrator can create it: plasma iam user add NAME --machine"
+            hint = "an administrator can create it: plasma iam user create NAME --machine"
             raise LoginRefused(f"the certificate is for {name!r}, but there is no such service account", hint=hint)
         if user.disabled:
             raise LoginRefused(f"{name} is disabled")

@@ -50,7 +50,7 @@ def _commands(command: click.Command, words: str) -> Iterator[tuple[str, click.C
 
 
 def test_every_command_has_a_path_through_the_api() -> None:
-    """`cloud_command` and `project_command` give a command nothing but `Cloud`, which both paths must implement."""
+    """`cloud_command` and `project_command` give a command nothing but `Cloud`, which works with either transport."""
     roots = {name: cli.get_command(click.Context(cli), name) for name in GROUPS}
     found = {words: it for name, root in roots.items() if root is not None for words, it in _commands(root, name)}
     assert {"vm console", "network group create", "doctor"} <= found.keys()

@@ -84,6 +84,7 @@ def _session(shell: Shell, directory: Path, *flags: str) -> list[tuple[str, int,
         vm start absent
         vm migrate web --cancel
         task list
+        vm stop web twin
         task cancel start/web
         image delete own
         vm delete more
@@ -132,6 +133,16 @@ def test_a_project_admin_gets_the_same_results_as_direct_access(rig: Rig, tmp_pa
         "network confirm",
     ], remote
     assert (tmp_path / "web.raw").read_bytes().startswith(ticker.IMAGE)
+
+
+def test_an_administrator_changes_the_cluster_from_a_laptop_and_a_project_admin_cannot(rig: Rig) -> None:
+    for command in (
+        *("cluster members", "cluster level", "cluster migration set --bandwidth 0", "cluster failover resume"),
+        *("cluster prompts --no-ask", "backup include vms/absent"),
+    ):
+        assert rig.ann.ok(*command.split()) == rig.root.ok(*command.split())
+        assert rig.sam(*command.split()).exit_code == 3
+    assert "local:" in rig.ann.ok("audit")
 
 
 def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> None:

@@ -150,7 +150,7 @@ def test_without_make_users_only_existing_users_log_in(
     corp: OpenIdProvider, ann: User, carol: User, server: IamServer
 ) -> None:
     put(ann, corp)
-    assert "plasma iam user add carol --provider corp" in log_in(carol, server)[1]
+    assert "plasma iam user create carol --provider corp" in log_in(carol, server)[1]
     ann.does("iam", "user", "add", "carol", "--provider", "corp")
     assert log_in(carol, server)[0] == ExitCode.OK
     ann.does("iam", "user", "disable", "carol")

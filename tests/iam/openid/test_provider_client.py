@@ -120,7 +120,7 @@ def test_a_provider_with_a_private_ca_is_trusted_only_with_its_ca_file(tmp_path:
         assert log_in(corp, ca=(tmp_path / "ca.crt").read_text()) == "Carol"
         with pytest.raises(ProviderFailed, match="not trusted") as failed:
             log_in(corp)
-    assert failed.value.hint == "--ca FILE of `plasma iam provider put`"
+    assert failed.value.hint == "--ca FILE of `plasma iam provider set`"
     with pytest.raises(ProviderFailed, match="not valid PEM"):
         log_in(corp, ca="-----BEGIN CERTIFICATE-----")
 

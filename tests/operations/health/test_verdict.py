@@ -200,7 +200,7 @@ def test_empty_and_entirely_dead_clusters_get_a_verdict_and_advice() -> None:
     assert Story(0).sentence == "! No host is alive: no VM can run"
     assert Story(0).look().advice[0].command.startswith("plasma host run ")
     assert Story(3).sentence == "✓ Any one host may die"
-    assert Story(3).look().advice[0].command == "plasma vm launch ticker clock"
+    assert Story(3).look().advice[0].command == "plasma vm create ticker clock"
     story = Story(1)
     story.run(a=1)
     assert story.sentence == "! h1 must not die: a would not fit on another host"

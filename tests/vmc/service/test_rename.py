@@ -17,6 +17,7 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import CloudInit, Copies, DiskServer, Move, Owner, Phase, encode_record
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.requests.rename import rename
 
 SEED = CloudInit(user_data="#cloud-config\n")
@@ -55,12 +56,18 @@ def test_a_rename_updates_every_record_and_reference(vm_store, lost_answers):
         await vms.launch(client, "ticker", "proxy", after=["web"])
         groups = Topology(group={"locked": SecurityGroup(members=("web",))})
         await client.put(network_records.TOPOLOGY, msgspec.json.encode(groups))
+        earlier = await vms.read_inventory(client)
         renamed = await rename(cast(Client, UnreliableClient(client, lost_answers=lost_answers)), "web", "shop")
 
         assert renamed == await spec_of(client, "shop") == replace(before, name="shop", original_name="web")
         assert not [kv.key for kv in await client.get("/plasmacloud/", prefix=True) if b"web" in kv.key.split(b"/")]
         assert (await vms.read_inventory(client)).vms["shop"].owner.generation == 3
         assert [move.generation for move in await vms.read_moves(client, "shop")] == [3]
+        events = events_between(earlier, await vms.read_inventory(client))
+        assert [(it.name, it.what) for it in events] == [
+            ("web", "is renamed"),
+            ("shop", "is the new name of a renamed VM"),
+        ]
         assert await stored_seed(client, renamed) == SEED
         assert (await read_replica_status(client)).copies[before.disk].vm == "shop"
         assert (await spec_of(client, "proxy")).after == ("shop",)

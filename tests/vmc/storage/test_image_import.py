@@ -217,7 +217,7 @@ def test_compressed_images_iso_files_and_appliances_are_imported(store, tmp_path
         await until_images(pool, before)  # The first disk is removed again.
         done = await plasma(pool, "import", "-", "--as", "app", data=ova(files, manifest=files))
         assert [line.split(",")[0] for line in done.stdout.splitlines()] == ["app: vmdk", "app-disk2: raw"]
-        assert "plasma vm launch app NAME --cpus 2 --memory 4096MiB" in done.stderr
+        assert "plasma vm create app NAME --cpus 2 --memory 4096MiB" in done.stderr
         await pool.spec("web", image="app")
         await pool.owner("web", 1)
         await pool.proof("web", 1)

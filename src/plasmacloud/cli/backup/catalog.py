@@ -1,6 +1,5 @@
 """`plasma backup catalog` and `plasma backup destination`: what has backups, and where the cluster keeps them."""
 
-from datetime import datetime
 from typing import Any
 
 import click
@@ -8,7 +7,7 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.vm.progress import safe
 
 
@@ -27,7 +26,7 @@ def catalog(settings: CloudSettings) -> None:
         [
             safe(each["source"]) + (" (deleted)" if each["deleted"] else ""),
             each["backups"],
-            f"{datetime.fromtimestamp(each['newest_ns'] / 1e9).astimezone():%Y-%m-%d %H:%M:%S %Z}",
+            format_time(each["newest_ns"] / 1e9),
             safe(", ".join(each["destinations"])),
         ]
         for each in sources

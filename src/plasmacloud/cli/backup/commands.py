@@ -4,7 +4,6 @@ import asyncio
 import functools
 import os
 import socket
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,12 +12,12 @@ import click
 from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.units import format_duration, format_size
+from plasmacloud.base.units import format_size
 from plasmacloud.cli.backup.options import CREDENTIALS, METRICS_TOKEN, OF, Progress, boot_options, open_place
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
@@ -162,6 +161,7 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
 
 @click.group(
     cls=LazyGroup,
+    supervised="serve",
     lazy={
         "status": Lazy("plasmacloud.cli.backup.coverage:status", "Show what has a recent backup."),
         "exclude": Lazy("plasmacloud.cli.backup.coverage:exclude", "Leave a VM, bucket or tenant out of backups."),
@@ -298,11 +298,10 @@ def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path |
     if settings.output != "table":
         emit([_plain(each) for each in found], settings.output)
         return
-    now_s = time.time()
     rows = [
         [
             each.name,
-            f"{format_duration(max(0, now_s - each.taken_ns / 1e9))} ago",
+            format_time(each.taken_ns / 1e9),
             format_size(each.size_bytes),
             each.keys or "",
             each.revision or "",

@@ -1,6 +1,5 @@
 """`plasma backup status`, `exclude` and `include`: what is backed up, and what has opted out."""
 
-import time
 from typing import Any
 
 import click
@@ -9,7 +8,7 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 
 
 @click.command(epilog=examples("plasma backup status"))
@@ -19,7 +18,6 @@ def status(settings: CloudSettings) -> int:
 
     Exit code 1 means that one of them is not excluded, and that its newest backup is missing, too old or damaged.
     """
-    from plasmacloud.operations.health.verdict import format_elapsed
 
     coverage = settings.call("GET", "/v1/backup-coverage", dict[str, Any])
     for remark in coverage["warnings"] + (coverage["running"] if settings.output == "table" else []):
@@ -28,10 +26,8 @@ def status(settings: CloudSettings) -> int:
     if settings.output != "table":
         emit(found, settings.output)
     else:
-        ages = [
-            f"{format_elapsed(time.time_ns() - ns)} ago" if (ns := row["verified_ns"]) else "never" for row in found
-        ]
-        rows = [[row["source"], age, row["state"]] for row, age in zip(found, ages, strict=True)]
+        moments = [format_time(ns / 1e9) if (ns := row["verified_ns"]) else "never" for row in found]
+        rows = [[row["source"], moment, row["state"]] for row, moment in zip(found, moments, strict=True)]
         table(["SOURCE", "VERIFIED BACKUP", "STATE"], rows)
         for row in found:
             for name, problem in row["damaged"].items():

@@ -14,7 +14,11 @@ from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.vm.progress import safe
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma backup job put nightly --at 02:30", "plasma backup job list"))
+@click.group(
+    cls=LazyGroup,
+    aliases="backup job",
+    epilog=examples("plasma backup job set nightly --at 02:30", "plasma backup job list"),
+)
 def job() -> None:
     """Manage scheduled backups of selected VMs."""
 
@@ -45,7 +49,7 @@ def list_jobs(settings: CloudSettings) -> None:
     table(["JOB", "SCHEDULE", "PROJECTS", "TAGS", "DESTINATION", "STATE"], rows)
 
 
-@job.command(epilog=examples("plasma backup job put shop --at 02:30 --in-project shop --exclude-disk scratch"))
+@job.command("set", epilog=examples("plasma backup job set shop --at 02:30 --in-project shop --exclude-disk scratch"))
 @click.argument("name", metavar="JOB")
 @click.option("--at", required=True, metavar="SCHEDULE", help="Such as 02:30, hourly, 'mon..fri 21:00' or monthly.")
 @click.option("--time-zone", metavar="NAME", help="The schedule's time zone, such as Europe/Berlin.  [default: UTC]")

@@ -6,18 +6,19 @@ import click
 
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
-from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, printable
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
 
 
 @click.group(
+    cls=LazyGroup,
     epilog=examples(
         "plasma cluster failover show",
         "plasma cluster failover set --lease 15s",
         'plasma cluster failover suspend --for 30m --reason "new switch"',
-    )
+    ),
 )
 def failover() -> None:
     """Set how long hosts may be unreachable, or suspend failover."""

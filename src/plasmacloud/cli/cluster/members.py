@@ -8,7 +8,7 @@ import msgspec
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 
 if TYPE_CHECKING:
     from plasmacloud.cluster.members import ListedMachine
@@ -52,5 +52,5 @@ def _cells(machine: "ListedMachine") -> tuple[str, ...]:
     until = datetime.fromtimestamp(status.certificate_until_ns / 1e9, UTC)
     left = (until - datetime.now(UTC)).days
     soon = f" (in {left} days)" if left < _WARN_DAYS else ""
-    certificate = f"{until:%F}{soon}" if status.certificate_until_ns else "-"
+    certificate = f"{format_time(until.timestamp())}{soon}" if status.certificate_until_ns else "-"
     return machine.name, machine.address, machine.state, ", ".join(runs), status.program, certificate

@@ -6,13 +6,15 @@ import click
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
-from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.vmc.model.migration_settings import AutoRepair, HostStop
 
 
-@click.group(epilog=examples("plasma cluster migration show", "plasma cluster migration set --bandwidth 80MiB"))
+@click.group(
+    cls=LazyGroup, epilog=examples("plasma cluster migration show", "plasma cluster migration set --bandwidth 80MiB")
+)
 def migration() -> None:
     """Show and change the settings of live migration."""
 

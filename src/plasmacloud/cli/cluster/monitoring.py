@@ -30,7 +30,7 @@ def monitoring(settings: Settings, directory: Path) -> None:
     A closed cluster needs an API token for /metrics. Put it into the file `token` next to prometheus.yml:
 
     \b
-    plasma iam user add prometheus --machine
+    plasma iam user create prometheus --machine
     plasma iam bind prometheus viewer '*'
     plasma token create --user prometheus > DIRECTORY/token
 

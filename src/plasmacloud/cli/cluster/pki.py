@@ -9,7 +9,7 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.settings import Settings
 
 _WARN_DAYS = 30.0
@@ -143,7 +143,13 @@ def list_(ctx: click.Context, directory: Path, output: str | None) -> None:
 
 
 def _cells(row: _Row) -> tuple[str, ...]:
-    return row.name, ", ".join(row.hosts) or "-", f"{row.expires:%F}", f"{row.days_left:.0f}", row.state
+    return (
+        row.name,
+        ", ".join(row.hosts) or "-",
+        format_time(row.expires.timestamp()),
+        f"{row.days_left:.0f}",
+        row.state,
+    )
 
 
 def _state(days_left: float, has_expected_issuer: bool) -> str:

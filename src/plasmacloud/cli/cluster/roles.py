@@ -5,7 +5,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain, pairwise, starmap
+from itertools import chain, pairwise, product, starmap
 from pathlib import Path
 
 import click
@@ -50,6 +50,15 @@ def read_server(file: Path) -> tuple[MachineConfig, list[Role]]:
         }
         given = {name: {**shared, **it} if name in ("api", "console") else it for name, it in given.items()}
     return machine, make_roles(machine, {ON_EVERY_MACHINE: {}, **given})
+
+
+def check_notify_urls(roles: Sequence[Role]) -> None:
+    """Raise `ConfigError` for a URL that the notifier would refuse. Such a URL must not prevent a machine's start."""
+    from plasmacloud.common.http_api.http_client import parse_url
+
+    for role, (key, variable) in product(roles, (("webhook", "WEBHOOKS"), ("heartbeat", "HEARTBEAT"))):
+        for url in role.environment.get(f"PLASMA_NOTIFY_{variable}", "").split():
+            parse_url(url, what=f"notify: {key}")
 
 
 def make_roles(machine: MachineConfig, given: Roles) -> list[Role]:

@@ -101,7 +101,7 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
     if example:
         click.echo(EXAMPLE, nl=False)
         return
-    from plasmacloud.cli.cluster.roles import read_server
+    from plasmacloud.cli.cluster.roles import check_notify_urls, read_server
     from plasmacloud.cluster.machine_config import DEFAULT_FILE
 
     file = config or DEFAULT_FILE
@@ -113,6 +113,7 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
         from plasmacloud.cluster.certificate_renewal import address_warnings, check_addresses
 
         check_addresses(machine)
+        check_notify_urls(roles)
         for warning in address_warnings(machine, (role.argv for role in roles)):
             click.echo(f"warning: {warning}; see `plasma cluster set-address --help`", err=True)
     if check:

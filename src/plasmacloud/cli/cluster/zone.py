@@ -4,11 +4,15 @@ import click
 
 from plasmacloud.base.zones import check_zone_name
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
-from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 
 
-@click.group(epilog=examples("plasma cluster zone set room-a n1 n2", "plasma host what-if --zones"))
+@click.group(
+    cls=LazyGroup,
+    aliases="cluster zone",
+    epilog=examples("plasma cluster zone set room-a n1 n2", "plasma host what-if --zones"),
+)
 def zone() -> None:
     """Assign machines to racks or rooms.
 
@@ -33,7 +37,7 @@ def set_zone(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> N
     _assign(settings, name, machines)
 
 
-@zone.command(epilog=examples("plasma cluster zone unset n1 n2"))
+@zone.command("remove", epilog=examples("plasma cluster zone remove n1 n2"))
 @click.argument("machines", metavar="MACHINE...", nargs=-1, required=True)
 @cloud_command
 def unset(settings: CloudSettings, machines: tuple[str, ...]) -> None:

@@ -1,8 +1,20 @@
 """Asks for confirmation before a destructive command."""
 
+import os
 import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
+
+from plasmacloud.base.printable import without_commands
+
+if TYPE_CHECKING:
+    from plasmacloud.cli.common.cloud.command import CloudSettings
+    from plasmacloud.cli.common.cloud.interface import Cloud
+
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 def confirm(question: str, *, err: bool = True) -> None:
@@ -15,3 +27,32 @@ def confirm(question: str, *, err: bool = True) -> None:
         raise
     if not agreed:
         raise click.Abort
+
+
+def confirm_loss(settings: "CloudSettings", loss: "str | Callable[[Cloud], Awaitable[str]]", *, yes: bool) -> None:
+    """Say what will be deleted and ask, if a person seems to have typed the command and the cluster has prompts."""
+
+    async def describe(cloud: "Cloud") -> str:
+        if not await cloud.has_prompts():
+            return ""
+        return loss if isinstance(loss, str) else await loss(cloud)
+
+    if not yes and seems_typed() and (text := settings.run(describe)):
+        confirm(without_commands(f"This permanently deletes {text}. Continue?"))
+
+
+def seems_typed() -> bool:
+    """Return whether the command has a terminal, and was not started by a script.
+
+    An interactive shell gives each command its own process group, whereas a script shares its group. A sourced script
+    and ``ssh -t`` look like a person, which is why the question is also a setting of the cluster.
+    """
+    if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+        return False
+    child, parent = os.getpid(), os.getppid()
+    try:
+        while parent and b" (sudo) " in (stat := Path(f"/proc/{parent}/stat").read_bytes()):
+            child, parent = parent, int(stat.rpartition(b")")[2].split()[1])
+        return os.getpgid(child) == child
+    except OSError:
+        return os.getpgrp() == os.getpid()

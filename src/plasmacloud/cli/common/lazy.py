@@ -3,6 +3,7 @@
 For the same reason, the one-line summaries for the group's help are stored next to the import paths.
 """
 
+import copy
 import importlib
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -10,7 +11,10 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
+from plasmacloud.base.command_names import ALIASES
 from plasmacloud.cli.common.user_path import expand_paths_of
+
+_HELP_ORDER = ("list", "status", "show", "create", "start", "stop", "restart", "set", "delete", "*", "serve")
 
 
 class Lazy(NamedTuple):
@@ -33,19 +37,29 @@ class Lazy(NamedTuple):
 
 
 class LazyGroup(click.Group):
-    """A click group that knows some of its commands by import path only."""
+    """A click group that knows some of its commands by import path only.
 
-    def __init__(self, *args: Any, lazy: Mapping[str, Lazy] | None = None, **kwargs: Any) -> None:
+    ``aliases`` is its key in `ALIASES`. ``supervised`` names a server that `plasma server` starts, and help omits.
+    """
+
+    def __init__(
+        self, *args: Any, lazy: Mapping[str, Lazy] | None = None, aliases: str = "", supervised: str = "", **kwargs: Any
+    ) -> None:
         super().__init__(*args, **kwargs)
         self.lazy = dict(lazy or {})
+        self._aliases = ALIASES[aliases] if aliases else {}
+        self._supervised = supervised
         expand_paths_of(self)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in definition order, which is the intended reading order."""
-        return [*(name for name in self.commands if name not in self.lazy), *self.lazy]
+        """Return the command names in definition order, and then the aliases."""
+        return [*(name for name in self.commands if name not in self.lazy), *self.lazy, *self._aliases]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command, importing it on first use."""
+        if cmd_name in self._aliases and (alias := copy.copy(self.get_command(ctx, self._aliases[cmd_name]))):
+            alias.hidden = True
+            return alias
         if cmd_name not in self.commands and cmd_name in self.lazy:
             self.add_command(self.lazy[cmd_name].load(), cmd_name)
         return self.commands.get(cmd_name)
@@ -69,8 +83,12 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command list of the help text without importing any command."""
-        hidden = {name for name, command in self.commands.items() if command.hidden}
+        hidden = {name for name, command in self.commands.items() if command.hidden} | {
+            *self._aliases,
+            self._supervised,
+        }
         rows = [(name, self._summary(name)) for name in self.list_commands(ctx) if name not in hidden]
+        rows.sort(key=lambda row: _HELP_ORDER.index(row[0] if row[0] in _HELP_ORDER else "*"))
         if rows:
             with formatter.section("Commands"):
                 formatter.write_dl(rows)

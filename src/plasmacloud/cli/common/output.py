@@ -8,6 +8,7 @@ large for a JSON number, and are always printed in hexadecimal.
 import os
 import re
 import sys
+import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
@@ -64,6 +65,11 @@ def _as_base64(data: bytes) -> dict[str, str]:
     import base64
 
     return {"base64": base64.b64encode(data).decode("ascii")}
+
+
+def format_time(at_s: float | None) -> str:
+    """Format a Unix time for a table, in the local time zone and with its name."""
+    return "-" if at_s is None else time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(at_s))
 
 
 def hex_id(number: int) -> str:

@@ -13,7 +13,7 @@ from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
-from plasmacloud.cli.common.output import emit, printable, table
+from plasmacloud.cli.common.output import emit, format_time, printable, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_in_cloud
@@ -109,7 +109,7 @@ def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
     found = answer["data"]["result"]
     series = found if answer["data"]["resultType"] in ("vector", "matrix") else [{"metric": {}, "value": found}]
     rows = [
-        [describe(make_key(each["metric"])), time.strftime("%FT%TZ", time.gmtime(at_s)), _value_text(value)]
+        [describe(make_key(each["metric"])), format_time(at_s), _value_text(value)]
         for each in series
         for at_s, value in sorted(_points(each), key=lambda point: point[0])
     ]

@@ -13,7 +13,7 @@ import click
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, printable, table
+from plasmacloud.cli.common.output import emit, format_time, printable, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_in_cloud
@@ -53,7 +53,14 @@ def replication(settings: Settings, name: str, *, clear_refused: bool) -> None:
         emit(msgspec.json.decode(msgspec.json.encode(status)), settings.output)
     else:
         lag = "-" if status.lag_s is None else f"{status.lag_s:.1f} s"
-        row = [name, status.role, status.epoch, status.destination or "-", lag, _time(status.backfill_ms)]
+        row = [
+            name,
+            status.role,
+            status.epoch,
+            status.destination or "-",
+            lag,
+            format_time(status.backfill_ms and status.backfill_ms / 1000),
+        ]
         table(["TENANT", "ROLE", "EPOCH", "DESTINATION", "LAG", "BACKFILL AT"], [row])
         if status.error:
             click.echo(f"Forwarding is failing: {printable(status.error.encode())}")

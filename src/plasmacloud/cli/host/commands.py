@@ -28,6 +28,7 @@ with the keeper; other hosts start them once the lease has expired.
 
 @click.group(
     cls=LazyGroup,
+    supervised="run",
     lazy={
         "list": Lazy("plasmacloud.cli.host.listing:list_hosts", "List hosts with their state and capacity."),
         "show": Lazy("plasmacloud.cli.host.show:show", "Show a host's capabilities and VMs."),

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import click
@@ -12,7 +11,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.common.audit.chain import Broken, Verification, read
@@ -76,7 +75,7 @@ def audit(client: IamClient, since_s: float | None, limit: int) -> None:
 def _cells(entry: Entry) -> list[object]:
     what = ", ".join((entry.what, *entry.checks)) + (" (dry run)" if entry.dry_run else "")
     return [
-        datetime.fromtimestamp(entry.at_s, UTC).strftime("%Y-%m-%d %H:%M:%SZ"),
+        format_time(entry.at_s),
         entry.who or "-",
         entry.address or "-",
         entry.service,

@@ -1,6 +1,5 @@
 """`plasma iam`: users, roles and tokens."""
 
-from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -8,7 +7,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.iam.client.session import at
 
 
@@ -29,7 +28,7 @@ from plasmacloud.iam.client.session import at
         "plasma iam init ann                     # the first administrator",
         "plasma iam serve",
         "plasma login ann",
-        "plasma iam user add bob",
+        "plasma iam user create bob",
         "plasma iam bind bob operator default",
         "plasma iam can bob vm.start default",
     ),
@@ -126,5 +125,5 @@ def log(client: IamClient, limit: int) -> None:
     if client.output != "table":
         emit(said, client.output)
         return
-    moments = [datetime.fromtimestamp(each["at_s"], UTC).strftime("%Y-%m-%d %H:%M:%SZ") for each in said]
+    moments = [format_time(each["at_s"]) for each in said]
     table(["WHEN", "WHO", "WHAT"], [[at, each["by"], each["what"]] for at, each in zip(moments, said, strict=True)])

@@ -10,13 +10,15 @@ from plasmacloud.iam.client.session import at
 
 
 @click.group(
-    cls=LazyGroup, epilog=examples("plasma iam group put ops ann bob", "plasma iam bind group:ops viewer default")
+    cls=LazyGroup,
+    aliases="iam group",
+    epilog=examples("plasma iam group set ops ann bob", "plasma iam bind group:ops viewer default"),
 )
 def group() -> None:
     """Manage groups of users. A group can be granted roles like a user."""
 
 
-@group.command("put", epilog=examples("plasma iam group put ops ann bob"))
+@group.command("set", epilog=examples("plasma iam group set ops ann bob"))
 @click.argument("name")
 @click.argument("members", nargs=-1)
 @iam_command
@@ -46,12 +48,14 @@ def list_groups(client: IamClient) -> None:
         table(["GROUP", "MEMBERS"], [[each["name"], ", ".join(each["members"]) or "-"] for each in said])
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma iam project put shop --description 'the web shop'"))
+@click.group(
+    cls=LazyGroup, aliases="iam project", epilog=examples("plasma iam project create shop --description 'the web shop'")
+)
 def project() -> None:
     """Create and delete projects, which own VMs, images, networks and buckets, and in which roles are granted."""
 
 
-@project.command("put", epilog=examples("plasma iam project put shop --description 'the web shop'"))
+@project.command("create", epilog=examples("plasma iam project create shop --description 'the web shop'"))
 @click.argument("name")
 @click.option("--description", default="", metavar="TEXT", help="Free-form description of the project.")
 @iam_command

@@ -5,7 +5,6 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +15,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.iam_session import CA_OPTION, FILE, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, format_time
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Duration, Settings
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN, check_project
@@ -203,17 +202,13 @@ async def _end_login(own: Credentials, timeout_s: float) -> None:
 
 def what_stays_good(own: Credentials, why: str, now_s: float) -> str:
     """Describe which tokens remain valid after a logout that reached no identity server."""
-    login = f"until {_moment(own.ends_s)}" if own.ends_s else "for 30 days at most"
-    token = f"until {_moment(own.expires_s)}, or" if own.expires_s > now_s else "only"
+    login = f"until {format_time(own.ends_s)}" if own.ends_s else "for 30 days at most"
+    token = f"until {format_time(own.expires_s)}, or" if own.expires_s > now_s else "only"
     return (
         f"{own.user} is logged out on this machine, but the session was not revoked: {why}. "
         f"Any copy of the credentials can still obtain new tokens {login}; "
         f"the last access token is valid {token} while no identity server runs, for 24 hours at most"
     )
-
-
-def _moment(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%MZ")
 
 
 @click.command(epilog=examples("plasma whoami", "plasma whoami -o json"))

@@ -13,7 +13,9 @@ from plasmacloud.iam.client.session import at
 
 
 @click.group(
-    cls=LazyGroup, epilog=examples("plasma iam policy put keep-prod keep-prod.cedar", "plasma iam policy list")
+    cls=LazyGroup,
+    aliases="iam policy",
+    epilog=examples("plasma iam policy set keep-prod keep-prod.cedar", "plasma iam policy list"),
 )
 def policy() -> None:
     """Manage policies, which permit and forbid actions at a finer grain than roles.
@@ -23,10 +25,11 @@ def policy() -> None:
 
 
 @policy.command(
+    "set",
     epilog=examples(
-        "plasma iam policy put keep-prod keep-prod.cedar",
-        "echo 'forbid(principal, action == Action::\"vm.delete\", resource);' | plasma iam policy put keep-all -",
-    )
+        "plasma iam policy set keep-prod keep-prod.cedar",
+        "echo 'forbid(principal, action == Action::\"vm.delete\", resource);' | plasma iam policy set keep-all -",
+    ),
 )
 @click.argument("name")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))

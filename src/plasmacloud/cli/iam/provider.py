@@ -15,10 +15,10 @@ from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
-_PUT = "plasma iam provider put corp --issuer https://login.example --client-id plasma --client-secret-file secret"
+_PUT = "plasma iam provider set corp --issuer https://login.example --client-id plasma --client-secret-file secret"
 
 
-@click.group(cls=LazyGroup, epilog=examples(_PUT, "plasma login --provider corp"))
+@click.group(cls=LazyGroup, aliases="iam provider", epilog=examples(_PUT, "plasma login --provider corp"))
 def provider() -> None:
     """Let users log in through an OpenID provider, such as Keycloak, Entra ID or Google.
 
@@ -27,7 +27,7 @@ def provider() -> None:
     """
 
 
-@provider.command(epilog=examples(_PUT, f"{_PUT} --make-users --group 'Cloud Team=ops'"))
+@provider.command("set", epilog=examples(_PUT, f"{_PUT} --make-users --group 'Cloud Team=ops'"))
 @click.argument("name")
 @click.option("--issuer", required=True, metavar="URL", help="Base URL of /.well-known/openid-configuration.")
 @click.option("--client-id", required=True, metavar="ID", help="Client ID registered at the provider.")

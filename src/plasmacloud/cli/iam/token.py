@@ -1,20 +1,21 @@
 """`plasma token`: API tokens for programs, and access tokens for tools such as curl."""
 
 import asyncio
-from datetime import UTC, datetime
 from pathlib import Path
 
 import click
 
 from plasmacloud.cli.common.iam_session import CA_OPTION, FILE, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.settings import Duration, Settings
 from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import ask, at, good_credentials
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma token create --user backup > token", "plasma token list"))
+@click.group(
+    cls=LazyGroup, aliases="token", epilog=examples("plasma token create --user backup > token", "plasma token list")
+)
 def token() -> None:
     """Create and revoke API tokens."""
 
@@ -34,7 +35,7 @@ def create(client: IamClient, whose: str, description: str, lifetime: float | No
     done(client, said["token"], said)
 
 
-@token.command(epilog=examples("plasma token revoke 0f3a9c0e52b6d1a7c4e8f012"))
+@token.command("delete", epilog=examples("plasma token delete 0f3a9c0e52b6d1a7c4e8f012"))
 @click.argument("token_id", metavar="ID")
 @iam_command
 def revoke(client: IamClient, token_id: str) -> None:
@@ -54,7 +55,13 @@ def list_tokens(client: IamClient) -> None:
     table(
         ["ID", "USER", "CREATED", "EXPIRES", "DESCRIPTION"],
         [
-            [each["id"], each["user"], _day(each["created_s"]), _day(each["expires_s"]), each["description"] or "-"]
+            [
+                each["id"],
+                each["user"],
+                format_time(each["created_s"] or None),
+                format_time(each["expires_s"] or None),
+                each["description"] or "-",
+            ]
             for each in said
         ],
     )
@@ -108,7 +115,3 @@ def replace_keys(client: IamClient) -> None:
     """
     client.call("POST", at("keys", "replace"))
     done(client, "the signing keys have been replaced", {"replaced": True})
-
-
-def _day(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d") if seconds else "-"

@@ -20,12 +20,16 @@ _NEW_PASSWORD = click.option(
 )
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma iam user add bob", "plasma iam user add backup --machine"))
+@click.group(
+    cls=LazyGroup,
+    aliases="iam user",
+    epilog=examples("plasma iam user create bob", "plasma iam user create backup --machine"),
+)
 def user() -> None:
     """Add, delete and disable users."""
 
 
-@user.command(epilog=examples("plasma iam user add bob", "plasma iam user add backup --machine"))
+@user.command("create", epilog=examples("plasma iam user create bob", "plasma iam user create backup --machine"))
 @click.argument("name")
 @click.option("--machine", is_flag=True, help="Create a service account, which has API tokens but no password.")
 @click.option("--provider", metavar="NAME", help="Log in through this OpenID provider, without a password.")

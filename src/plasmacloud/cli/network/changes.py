@@ -46,14 +46,15 @@ def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
         metavar="TIME",
         help="A change that blocks SSH is rolled back after this time unless you confirm it.",
     )
-    @click.option("--confirm", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
+    @click.option("--yes", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
+    @click.option("--confirm", is_flag=True, hidden=True)
     @click.option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
     @project_command()
     def command(
-        settings: CloudSettings, *, dry_run: bool, trial_s: float, confirm: bool, no_wait: bool, **own: Any
+        settings: CloudSettings, *, dry_run: bool, trial_s: float, yes: bool, confirm: bool, no_wait: bool, **own: Any
     ) -> None:
 
-        edit, seconds = make_edit(settings, **own), 0 if confirm else math.ceil(trial_s)
+        edit, seconds = make_edit(settings, **own), 0 if yes or confirm else math.ceil(trial_s)
         carry_out(
             settings, lambda cloud: cloud.change_networks(edit, trial_s=seconds, dry_run=dry_run), wait=not no_wait
         )

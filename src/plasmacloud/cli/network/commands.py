@@ -14,6 +14,7 @@ from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show
 
 @click.group(
     cls=LazyGroup,
+    supervised="serve",
     commands=[*commands_of("network"), *(group_of(kind) for kind in KINDS if kind != "network")],
     lazy={
         "status": Lazy("plasmacloud.cli.network.status:status", "Show OVN's processes, quorum and lag."),
@@ -24,7 +25,7 @@ from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show
     },
     epilog=examples(
         "plasma network create lan --subnet 10.0.0.0/24",
-        "plasma vm launch debian web1 --network lan",
+        "plasma vm create debian web1 --network lan",
         "plasma network group create web --member web1 --allow tcp/22",
         "plasma network trace web2 web1 tcp/443",
     ),

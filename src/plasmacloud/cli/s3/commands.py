@@ -35,7 +35,7 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
     },
     epilog=examples(
         "plasma up --s3                          # three servers on this machine",
-        'eval "$(plasma s3 user add ann)"        # for aws, boto3 and plasma backup',
+        'eval "$(plasma s3 user create ann)"        # for aws, boto3 and plasma backup',
         "plasma s3 bucket create photos --owner ann",
         "plasma s3 status",
     ),

@@ -29,17 +29,20 @@ _SERVICE = click.option(
 )
 
 
-@click.group(cls=LazyGroup, epilog=examples('eval "$(plasma s3 user add ann)"', "plasma s3 user list"))
+@click.group(
+    cls=LazyGroup, aliases="s3 user", epilog=examples('eval "$(plasma s3 user create ann)"', "plasma s3 user list")
+)
 def user() -> None:
     """Manage users and their access keys. Changes apply to the next request on every server."""
 
 
 @user.command(
+    "create",
     epilog=examples(
-        'eval "$(plasma s3 user add ann)"',
-        "plasma s3 user add ann --iam",
-        "plasma s3 user add loki --policy loki.json --access-key loki --secret-file secret   # as it was in MinIO",
-    )
+        'eval "$(plasma s3 user create ann)"',
+        "plasma s3 user create ann --iam",
+        "plasma s3 user create loki --policy loki.json --access-key loki --secret-file secret   # as it was in MinIO",
+    ),
 )
 @click.argument("name")
 @click.option("--policy", "policies", multiple=True, help=f"{_POLICY}  [default: own]")
@@ -140,7 +143,7 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...], services:
         click.echo(f"{key.id} of {key.user}: {', '.join(texts or services)}")
 
 
-@user.command(epilog=examples("plasma s3 user remove ann"))
+@user.command("delete", epilog=examples("plasma s3 user delete ann"))
 @click.argument("name", metavar="USER|KEY")
 @cluster_command
 def remove(settings: Settings, name: str) -> None:

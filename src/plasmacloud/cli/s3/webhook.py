@@ -12,12 +12,18 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.s3.store import on_metadata
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma s3 webhook add indexer https://indexer.example.org/events"))
+@click.group(
+    cls=LazyGroup,
+    aliases="s3 webhook",
+    epilog=examples("plasma s3 webhook set indexer https://indexer.example.org/events"),
+)
 def webhook() -> None:
     """Manage the webhooks that buckets can send notifications to."""
 
 
-@webhook.command(epilog=examples("plasma s3 webhook add indexer https://indexer.example.org/events --token-file token"))
+@webhook.command(
+    "set", epilog=examples("plasma s3 webhook set indexer https://indexer.example.org/events --token-file token")
+)
 @click.argument("name")
 @click.argument("url")
 @click.option("--token-file", type=FILE, metavar="FILE", help="Send this bearer token; - is standard input.")
@@ -52,7 +58,7 @@ def list_all(settings: Settings) -> None:
         emit([dict(zip(("name", "url", "arn", "waiting"), row, strict=True)) for row in rows], settings.output)
 
 
-@webhook.command(epilog=examples("plasma s3 webhook remove indexer"))
+@webhook.command("delete", epilog=examples("plasma s3 webhook delete indexer"))
 @click.argument("name")
 @cluster_command
 def remove(settings: Settings, name: str) -> None:

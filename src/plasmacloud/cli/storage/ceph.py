@@ -83,7 +83,7 @@ def add(
     if record is None:
         raise PlasmaError(f"the pool {name} was added, but not every host serves it yet", hint="see `plasma pool list`")
     if settings.output == "table":
-        click.echo(f"the pool {name} is ready ({record.health}); use it with `plasma vm launch --pool {name}`")
+        click.echo(f"the pool {name} is ready ({record.health}); use it with `plasma vm create --pool {name}`")
     else:
         emit(msgspec.to_builtins(record), settings.output)
 

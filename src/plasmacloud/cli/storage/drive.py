@@ -6,7 +6,7 @@ import click
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
-from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Duration
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import DiskServer
 
 
-@click.group(epilog=examples("plasma pool drive list", "plasma pool drive drain n1 /mnt/hdd1 --wait 8h"))
+@click.group(cls=LazyGroup, epilog=examples("plasma pool drive list", "plasma pool drive drain n1 /mnt/hdd1 --wait 8h"))
 def drive() -> None:
     """List and drain the drives of storage servers.
 

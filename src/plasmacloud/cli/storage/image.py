@@ -17,6 +17,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
+from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Size
@@ -131,7 +132,7 @@ def _document(info: "ImageInfo", pool: str) -> dict[str, Any]:
 
 
 def _launch_command(images: "tuple[ImageInfo, ...]", appliance: "Appliance", pool: str) -> str:
-    words = [f"plasma vm launch {images[0].name} NAME"]
+    words = [f"plasma vm create {images[0].name} NAME"]
     words += [f"--pool {pool}"] if pool != "default" else []
     words += [f"--cpus {appliance.cpus}"] if appliance.cpus else []
     words += [f"--memory {appliance.memory_mib}MiB"] if appliance.memory_mib else []
@@ -197,9 +198,11 @@ def list_images(settings: CloudSettings, pool: str) -> None:
 @click.argument("name")
 @click.option("--pool", default="default", show_default=True, help="Pool that holds the image.")
 @click.option("--force", is_flag=True, help="Delete even if a VM that was never started needs it.")
+@yes_option
 @project_command("name")
-def delete(settings: CloudSettings, name: str, pool: str, force: bool) -> None:
+def delete(settings: CloudSettings, name: str, pool: str, force: bool, yes: bool) -> None:
     """Delete an image. Disks created from it are unaffected."""
+    confirm_loss(settings, f"the image {name} in the pool {pool}", yes=yes)
     settings.run(lambda cloud: cloud.delete_image(name, pool, force=force))
     if settings.output != "table":
         emit({"name": name, "pool": pool, "state": "deleted"}, settings.output)

@@ -63,7 +63,8 @@ class _Workers(ParamType[int]):
 
 @click.group(
     cls=LazyGroup,
-    epilog=examples("plasma pool serve --name default --data-dir /var/lib/plasma/pool", "plasma pool list"),
+    supervised="serve",
+    epilog=examples("plasma pool list", "plasma pool scrub default"),
 )
 def pool() -> None:
     """Manage the storage pools that serve VM disks to the hosts."""
@@ -84,7 +85,7 @@ pool.add_command(scrub)
         "    --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379",
     )
 )
-@click.option("--name", default="default", show_default=True, help="Name of the pool, as in `plasma vm launch --pool`.")
+@click.option("--name", default="default", show_default=True, help="Name of the pool, as in `plasma vm create --pool`.")
 @click.option(
     "--data-dir",
     required=True,

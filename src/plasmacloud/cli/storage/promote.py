@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 @click.command(epilog=examples("plasma pool promote web", "plasma pool promote web --accept-data-loss"))
 @click.argument("vm")
 @click.option("--server", default="", metavar="NAME", help="The storage server to use, if several have a replica.")
-@click.option("--accept-data-loss", is_flag=True, help="Do it. Without this flag, the command only checks.")
+@click.option("--accept-data-loss", "--yes", is_flag=True, help="Do it. Without this flag, the command only checks.")
 @project_command("vm")
 def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: bool) -> None:
     """Restart VM from an outdated replica, because its up-to-date replicas are permanently lost.

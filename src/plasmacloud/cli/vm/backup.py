@@ -1,7 +1,6 @@
 """`plasma vm backup`: list, take and restore the backups of one VM, at the cluster's destinations."""
 
 import time
-from datetime import datetime
 from typing import Any
 
 import click
@@ -11,7 +10,7 @@ from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, 
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.vm.progress import safe
 
 _vm_argument = click.argument("vm", shell_complete=completion.vms)
@@ -38,7 +37,7 @@ def list_backups(settings: CloudSettings, vm: str) -> None:
     rows = [
         [
             safe(each["name"]),
-            f"{datetime.fromtimestamp(each['taken_ns'] / 1e9).astimezone():%Y-%m-%d %H:%M:%S}",
+            format_time(each["taken_ns"] / 1e9),
             format_size(each["size_bytes"]),
             _verification(each),
             safe(each.get("destination", "default")),

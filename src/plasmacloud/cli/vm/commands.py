@@ -1,7 +1,9 @@
 """`plasma vm`: start, stop, migrate and delete virtual machines."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
@@ -9,37 +11,31 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
+from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import (
     DEFAULT_WITHIN_S,
     shutdown_wait_options,
     wait_options,
 )
 from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
+from plasmacloud.cli.vm.selection import Batch, Selection, selection_options
 
 if TYPE_CHECKING:
-    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.cli.common.cloud.interface import Cloud, Power
     from plasmacloud.common.network_model.references import Reference
-    from plasmacloud.vmc.model.inventory import Inventory, Vm
+    from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
 
 
-class _VmGroup(LazyGroup):
-    """A command group that lists its commands in the order of typical use."""
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        """List the commands, except `destroy` and the aliases of `stop` and `pause`."""
-        order = ["launch", "import", "apply", "export", "list", "show", "console", "screen", "forward", "start", "stop"]
-        order += ["restart", "pause", "resume", "migrate", "move", "set", "rename", "disk", "nic", "cdrom"]
-        order += ["snapshot", "backup", "clone", "export-disk", "delete", "serve"]
-        return [name for name in order if name in super(_VmGroup, self).list_commands(ctx)]
-
-
 @click.group(
-    cls=_VmGroup,
+    cls=LazyGroup,
+    aliases="vm",
+    supervised="serve",
     lazy={
-        "launch": Lazy("plasmacloud.cli.vm.launch:launch", "Create a VM from an image, and start it."),
+        "create": Lazy("plasmacloud.cli.vm.launch:launch", "Create a VM from an image, and start it."),
         "list": Lazy("plasmacloud.cli.vm.listing:list_vms", "List VMs; --watch follows their events."),
         "show": Lazy("plasmacloud.cli.vm.show:show", "Show a VM's state, placement and recent moves."),
         "console": Lazy("plasmacloud.cli.vm.console:console", "Connect to a VM's serial console."),
@@ -60,73 +56,101 @@ class _VmGroup(LazyGroup):
         "export": Lazy("plasmacloud.cli.vm.export:export", "Print VMs as a file for `apply`."),
     },
     epilog=examples(
-        "plasma vm launch ticker web1 --memory 64MiB",
+        "plasma vm create ticker web1 --memory 64MiB",
         "plasma vm list --watch",
         "plasma vm show web1",
         "plasma vm stop web1",
     ),
 )
 def vm() -> None:
-    """Launch and manage virtual machines.
+    """Create and manage virtual machines.
 
     A VM is not tied to a host: it runs wherever there is capacity, and restarts elsewhere if its host dies.
     """
 
 
-@vm.command(epilog=examples("plasma vm start web1"))
-@click.argument("name", shell_complete=completion.vms)
+@vm.command(epilog=examples("plasma vm start web1 web2", "plasma vm start --tag prod"))
+@selection_options
 @wait_options
-@project_command("name")
-def start(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
-    """Start a VM that is stopped, or that has failed too often."""
-
-    carry_out(settings, name, lambda cloud: cloud.power(name, "start"), within, wait=wait, takes_room=True)
+@project_command()
+def start(settings: CloudSettings, within: float, wait: bool, **selection: Any) -> int:
+    """Start VMs that are stopped, or that have failed too often."""
+    return _power(settings, "start", Selection(**selection), within, wait=wait)
 
 
 @vm.command(epilog=examples("plasma vm stop web1", "plasma vm stop web1 --force"))
-@click.argument("name", shell_complete=completion.vms)
+@selection_options
 @click.option("--force", is_flag=True, help="Power off without a guest shutdown.")
 @shutdown_wait_options
-@project_command("name")
-def stop(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
-    """Ask a VM's guest to shut down, and wait until it has.
+@project_command()
+def stop(settings: CloudSettings, force: bool, within: float, wait: bool, **selection: Any) -> int:
+    """Ask guests to shut down, and wait until they have.
 
     A guest that does not shut down is powered off after the --stop-timeout of the VM, or else of its host. Pass
     --within to give it longer.
     """
-    timeout_s = _shutdown_timeout_s(within)
-    carry_out(
-        settings,
-        name,
-        lambda cloud: cloud.power(name, "stop", force=force, shutdown_timeout_s=timeout_s),
-        within,
-        wait=wait,
-        shuts_down=not force,
-    )
-
-
-vm.add_command(stop, "shutdown")
+    return _power(settings, "stop", Selection(**selection), within, wait=wait, force=force)
 
 
 @vm.command(epilog=examples("plasma vm restart web1"))
-@click.argument("name", shell_complete=completion.vms)
+@selection_options
 @shutdown_wait_options
-@project_command("name")
-def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
-    """Shut a VM's guest down and start it again.
+@project_command()
+def restart(settings: CloudSettings, within: float, wait: bool, **selection: Any) -> int:
+    """Shut guests down and start them again, all at once.
 
-    The VM stays on its host if it still fits there. A guest that does not shut down is powered off after the
+    A VM stays on its host if it still fits there. A guest that does not shut down is powered off after the
     --stop-timeout of the VM, or else of its host. Pass --within to give it longer.
     """
-    timeout_s = _shutdown_timeout_s(within)
-    carry_out(
-        settings,
-        name,
-        lambda cloud: cloud.power(name, "restart", shutdown_timeout_s=timeout_s),
-        within,
-        wait=wait,
-        shuts_down=True,
-    )
+    return _power(settings, "restart", Selection(**selection), within, wait=wait)
+
+
+def _power(
+    settings: CloudSettings, action: "Power", selection: Selection, within_s: float, *, wait: bool, force: bool = False
+) -> int:
+    """Submit the requests for all selected VMs, then wait for each. A failure does not affect the other VMs."""
+    shuts_down = action != "start" and not force
+    timeout_s = _shutdown_timeout_s(within_s) if shuts_down else 0.0
+
+    def order(name: str, cloud: "Cloud") -> "Awaitable[VmSpec]":
+        return cloud.power(name, action, force=force, shutdown_timeout_s=timeout_s)
+
+    if name := selection.single(settings):
+        carry_out(
+            settings,
+            name,
+            partial(order, name),
+            within_s,
+            wait=wait,
+            takes_room=action == "start",
+            shuts_down=shuts_down,
+        )
+        return ExitCode.OK
+
+    async def work(cloud: "Cloud") -> int:
+        batch = Batch(selection.resolve(settings, await cloud.inventory(), only_running=action == "restart"))
+        specs = await batch.each(lambda name: order(name, cloud))
+        results = await batch.each(
+            lambda name: _complete(
+                settings,
+                cloud,
+                name,
+                lambda _: asyncio.sleep(0, specs[name]),
+                within_s,
+                wait=wait,
+                shuts_down=shuts_down,
+            )
+        )
+        if action == "start":
+            await warn_of_risk(cloud)
+        if settings.output != "table":
+            emit(
+                [*results.values(), *({"name": vm, "error": str(it)} for vm, it in batch.failed.items())],
+                settings.output,
+            )
+        return batch.exit_code
+
+    return settings.run(work)
 
 
 @vm.command(epilog=examples("plasma vm pause web1", "plasma vm resume web1"))
@@ -136,13 +160,10 @@ def restart(settings: CloudSettings, name: str, within: float, wait: bool) -> No
 def pause(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
     """Pause a VM's CPUs until `plasma vm resume`. The VM keeps its memory and its host.
 
-    Alias: `plasma vm suspend`. If its host dies, the VM boots on another host and is paused there immediately.
+    If its host dies, the VM boots on another host and is paused there immediately.
     """
 
     carry_out(settings, name, lambda cloud: cloud.power(name, "pause"), within, wait=wait)
-
-
-vm.add_command(pause, "suspend")
 
 
 @vm.command(epilog=examples("plasma vm resume web1"))
@@ -158,14 +179,18 @@ def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> Non
 @vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power the VM off first if it is running.")
+@yes_option
 @wait_options
 @project_command("name")
-def delete(settings: CloudSettings, name: str, force: bool, within: float, wait: bool) -> None:
-    """Permanently delete a stopped VM and its disk.
+def delete(settings: CloudSettings, name: str, force: bool, yes: bool, within: float, wait: bool) -> None:
+    """Permanently delete a stopped VM with its disks and snapshots.
 
     Its name stays in the security groups, load balancers and floating addresses in which you have declared it.
     """
     from plasmacloud.common.network_model.references import describe_references
+    from plasmacloud.vmc.service.convergence import has_converged
+
+    confirm_loss(settings, lambda cloud: losses.of_vm(cloud, name), yes=yes)
 
     async def order(cloud: "Cloud") -> "VmSpec":
         before = await _references(cloud, name)
@@ -177,7 +202,10 @@ def delete(settings: CloudSettings, name: str, force: bool, within: float, wait:
                 errors.say(safe(f"{name} was removed from {describe_references(ended)}"))
         return spec
 
-    carry_out(settings, name, order, within, wait=wait)
+    def is_gone(vm: "Vm | None", ordered: "VmSpec") -> bool:
+        return has_converged(vm, ordered) if ordered.uuid else vm is None  # The mirror may lag behind the response.
+
+    carry_out(settings, name, order, within, wait=wait, arrived=is_gone)
 
 
 async def _references(cloud: "Cloud", name: str) -> "set[Reference] | None":
@@ -286,40 +314,43 @@ def carry_out(
     ``arrived`` decides when the request is complete, and defaults to `has_converged`. With ``takes_room``, warn if the
     cluster can no longer survive the loss of a host. With ``shuts_down``, the default wait covers the guest's shutdown.
     """
-    from plasmacloud.vmc.service.vm_state import state_of, was_powered_off
 
-    if not wait:
-
-        async def only_order(cloud: "Cloud") -> "VmSpec":
-            ordered = await order(cloud)
-            if takes_room:
-                await warn_of_risk(cloud)
-            return ordered
-
-        spec = settings.run(only_order)
-        if settings.output == "table":
-            click.echo(f"{name}: requested")
-        else:
-            emit({"name": name, "uuid": spec.uuid, "state": "ordered"}, settings.output)
-        return
-
-    add_stop_timeout = shuts_down and not _shutdown_timeout_s(within_s)
-
-    async def order_and_follow(cloud: "Cloud") -> "tuple[Inventory, float]":
-        followed = await follow(cloud, name, order, within_s, arrived, add_stop_timeout=add_stop_timeout)
+    async def work(cloud: "Cloud") -> None:
+        result = await _complete(settings, cloud, name, order, within_s, arrived, wait=wait, shuts_down=shuts_down)
         if takes_room:
             await warn_of_risk(cloud)
-        return followed
+        if settings.output != "table":
+            emit(result, settings.output)
 
-    inventory, took_s = settings.run(order_and_follow)
-    vm = inventory.vms.get(name)
-    state = "deleted" if vm is None else state_of(vm, inventory)
-    host = vm.owner.host if vm is not None and vm.owner is not None else ""
-    if settings.output != "table":
+    settings.run(work)
+
+
+async def _complete(
+    settings: CloudSettings,
+    cloud: "Cloud",
+    name: str,
+    order: "Callable[[Cloud], Awaitable[VmSpec]]",
+    within_s: float,
+    arrived: "Callable[[Vm | None, VmSpec], bool] | None" = None,
+    *,
+    wait: bool,
+    shuts_down: bool,
+) -> dict[str, object]:
+    """Submit a request and follow it. Return the result as plain data, and print it if the output is a table."""
+    from plasmacloud.vmc.service.vm_state import state_of, was_powered_off
+
+    result: dict[str, object]
+    if wait:
+        add_stop_timeout = shuts_down and not _shutdown_timeout_s(within_s)
+        inventory, took_s = await follow(cloud, name, order, within_s, arrived, add_stop_timeout=add_stop_timeout)
+        vm = inventory.vms.get(name)
+        state = "deleted" if vm is None else state_of(vm, inventory)
+        host = vm.owner.host if vm is not None and vm.owner is not None else ""
         outcome = {"powered_off": vm is not None and was_powered_off(vm)} if shuts_down else {}
-        emit(
-            {"name": name, "state": state, **outcome, "host": host or None, "seconds": round(took_s, 3)},
-            settings.output,
-        )
-        return
-    click.echo(f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}")
+        result = {"name": name, "state": state, **outcome, "host": host or None, "seconds": round(took_s, 3)}
+        text = f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}"
+    else:
+        result, text = {"name": name, "uuid": (await order(cloud)).uuid, "state": "ordered"}, f"{name}: requested"
+    if settings.output == "table":
+        click.echo(text)
+    return result

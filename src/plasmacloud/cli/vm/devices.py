@@ -8,9 +8,11 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
-from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
+from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Duration, Size
+from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC_MODEL, VLAN, GivenNic, NicOption
 from plasmacloud.cli.vm.options import wait_options
 from plasmacloud.cli.vm.progress import change_devices, safe
@@ -23,11 +25,13 @@ _vm_argument = click.argument("vm", shell_complete=completion.vms)
 
 
 @click.group(
+    cls=LazyGroup,
+    aliases="vm disk",
     epilog=examples(
-        "plasma vm disk add db1 100GiB --name data",
+        "plasma vm disk create db1 100GiB --name data",
         "plasma vm disk grow db1 root +10GiB",
         "plasma vm disk detach db1 data && plasma vm disk delete db1 data",
-    )
+    ),
 )
 def disk() -> None:
     """Add, grow and remove a VM's disks.
@@ -65,7 +69,9 @@ def list_disks(settings: CloudSettings, vm: str) -> None:
     )
 
 
-@disk.command("add", epilog=examples("plasma vm disk add db1 100GiB --name data", "plasma vm disk add db1 --image old"))
+@disk.command(
+    "create", epilog=examples("plasma vm disk create db1 100GiB --name data", "plasma vm disk create db1 --image old")
+)
 @_vm_argument
 @click.argument("size", type=Size(), required=False)
 @click.option("--name", default="", help="Its name and serial number. Default: disk1, disk2 and so on.")
@@ -183,15 +189,19 @@ def detach_disk(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> 
 @disk.command("delete", epilog=examples("plasma vm disk delete db1 data"))
 @_vm_argument
 @click.argument("name")
+@yes_option
 @project_command("vm")
-def delete_disk(settings: CloudSettings, vm: str, name: str) -> None:
+def delete_disk(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
     """Permanently delete a detached disk. A stopped VM frees the space at its next start."""
 
+    confirm_loss(settings, lambda cloud: losses.of_disk(cloud, vm, name), yes=yes)
     settings.run(lambda cloud: cloud.delete_disk(vm, name))
     _print(settings, vm, f"deleted the disk {name}", [])
 
 
-@click.group(epilog=examples("plasma vm nic add web1 bridge:br0 --vlan 20", "plasma vm nic remove web1 nic1"))
+@click.group(
+    cls=LazyGroup, epilog=examples("plasma vm nic add web1 bridge:br0 --vlan 20", "plasma vm nic remove web1 nic1")
+)
 def nic() -> None:
     """Add and remove a VM's NICs.
 

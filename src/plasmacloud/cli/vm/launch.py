@@ -1,4 +1,4 @@
-"""`plasma vm launch`: create a VM."""
+"""`plasma vm create`: create a VM."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 @click.command(
     epilog=examples(
-        "plasma vm launch ticker web1",
-        "plasma vm launch linux db1",
-        "plasma vm launch debian db2 --cpus 2 --memory 4GiB --disk 20GiB --disk 100GiB,name=data",
-        "plasma vm launch debian web3 --network bridge:br0,vlan=20 --ssh-key ~/.ssh/id_ed25519.pub",
-        "plasma vm launch blank new1 --disk 20GiB --cdrom debian-netinst --firmware uefi --screen",
-        "plasma vm launch ticker later --stopped",
-        "plasma vm launch debian web2 --memory 1GiB --network lan --cloud-init web.yaml",
-        "plasma vm launch ticker shop1 --after db1 --spread shop --priority 10",
+        "plasma vm create ticker web1",
+        "plasma vm create linux db1",
+        "plasma vm create debian db2 --cpus 2 --memory 4GiB --disk 20GiB --disk 100GiB,name=data",
+        "plasma vm create debian web3 --network bridge:br0,vlan=20 --ssh-key ~/.ssh/id_ed25519.pub",
+        "plasma vm create blank new1 --disk 20GiB --cdrom debian-netinst --firmware uefi --screen",
+        "plasma vm create ticker later --stopped",
+        "plasma vm create debian web2 --memory 1GiB --network lan --cloud-init web.yaml",
+        "plasma vm create ticker shop1 --after db1 --spread shop --priority 10",
     )
 )
 @click.argument("image")

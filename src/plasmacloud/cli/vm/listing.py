@@ -33,9 +33,10 @@ _OPTIONAL = ("HEALTH", "TAGS")
 )
 @click.option("--host", help="List only the VMs on this host.")
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="List only the VMs that have this tag. Repeatable.")
+@click.option("--addresses", is_flag=True, help="Add the IP addresses: assigned, static or from the guest agent.")
 @click.option("--watch", is_flag=True, help="After the list, print host and VM events until Ctrl-C.")
 @project_command()
-def list_vms(settings: CloudSettings, host: str | None, tags: tuple[str, ...], watch: bool) -> None:
+def list_vms(settings: CloudSettings, host: str | None, tags: tuple[str, ...], addresses: bool, watch: bool) -> None:
     """List the VMs.
 
     \b
@@ -47,12 +48,14 @@ def list_vms(settings: CloudSettings, host: str | None, tags: tuple[str, ...], w
     """
 
     if watch:
-        settings.run(lambda cloud: _watch(cloud, settings, host, tags))
+        settings.run(lambda cloud: _watch(cloud, settings, host, tags, addresses))
         return
-    _show(settings.run(lambda cloud: cloud.protections()), settings, host, tags)
+    _show(settings.run(lambda cloud: cloud.protections()), settings, host, tags, addresses)
 
 
-def _show(protections: "Protections", settings: CloudSettings, host: str | None, tags: tuple[str, ...]) -> None:
+def _show(
+    protections: "Protections", settings: CloudSettings, host: str | None, tags: tuple[str, ...], addresses: bool
+) -> None:
     from plasmacloud.vmc.service.vms import no_such_host
 
     inventory, output = protections.inventory, settings.output
@@ -66,7 +69,17 @@ def _show(protections: "Protections", settings: CloudSettings, host: str | None,
     header = ["NAME", "STATE", "HOST", "GEN", "PROTECTED", "CPUS", "MEMORY", "IMAGE", "HEALTH", "TAGS", "WHY"]
     rows = [_cells(vm, protections) for vm in vms]
     shown = [at for at, name in enumerate(header) if name not in _OPTIONAL or any(row[at] != "-" for row in rows)]
+    if addresses:
+        shown.insert(3, len(header))
+        header, rows = [*header, "ADDRESSES"], [[*row, _addresses(vm)] for row, vm in zip(rows, vms, strict=True)]
     table([header[at] for at in shown], [[row[at] for at in shown] for row in rows])
+
+
+def _addresses(vm: "Vm") -> str:
+    from plasmacloud.vmc.service.vm_devices import list_nics
+
+    assigned = [*(nic.address for nic in list_nics(vm)), *vm.spec.ip] if vm.spec else []
+    return safe(",".join(dict.fromkeys(it.partition("/")[0] for it in (*assigned, *vm.guest.addresses) if it))) or "-"
 
 
 def _cells(vm: "Vm", protections: "Protections") -> list[object]:
@@ -137,7 +150,9 @@ def _wanted(spec: "VmSpec") -> str:
     return "stopped" if not spec.running else "paused" if spec.paused else "running"
 
 
-async def _watch(cloud: "Cloud", settings: CloudSettings, host: str | None, tags: tuple[str, ...]) -> None:
+async def _watch(
+    cloud: "Cloud", settings: CloudSettings, host: str | None, tags: tuple[str, ...], addresses: bool
+) -> None:
     """Print the list, then one line per event."""
     from plasmacloud.vmc.model.inventory import InventoryReader
     from plasmacloud.vmc.service.events import events_between
@@ -146,7 +161,7 @@ async def _watch(cloud: "Cloud", settings: CloudSettings, host: str | None, tags
     async with cloud.mirror("inventory") as mirror:
         before = reader.read(mirror.view)
         if output == "table":
-            _show(await cloud.protections(), settings, host, tags)
+            _show(await cloud.protections(), settings, host, tags, addresses)
         while True:
             revision = mirror.revision
             now = reader.read(mirror.view)

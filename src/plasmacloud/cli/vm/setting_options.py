@@ -1,4 +1,4 @@
-"""Derives the options of `plasma vm launch` and `plasma vm set` from the declared VM settings."""
+"""Derives the options of `plasma vm create` and `plasma vm set` from the declared VM settings."""
 
 import sys
 from collections.abc import Callable, Iterable, Mapping

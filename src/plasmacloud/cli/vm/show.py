@@ -10,7 +10,7 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.vm.listing import MIB, vm_plain
 from plasmacloud.cli.vm.progress import safe
 
@@ -273,10 +273,9 @@ def _seconds(move: "Move") -> dict[str, float | None]:
 
 
 def _cells(move: "Move") -> list[object]:
-    when = datetime.fromtimestamp(move.detected_ns / 1e9).astimezone() if move.detected_ns else None
     return [
         move.generation,
-        f"{when:%Y-%m-%d %H:%M:%S}" if when else "-",
+        format_time(move.detected_ns / 1e9 or None),
         f"{safe(move.cause)}, not done" if move.problem else safe(move.cause),
         safe(move.from_host) or "-",
         safe(move.to_host) or "-",

@@ -2,7 +2,6 @@
 
 import contextlib
 import time
-from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -12,10 +11,12 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
+from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
+from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.progress import follow, safe
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
     rows = [
         [
             safe(each.name),
-            datetime.fromtimestamp(each.created_ns / 1e9).astimezone().strftime("%Y-%m-%d %H:%M:%S"),
+            format_time(each.created_ns / 1e9),
             each.state,
             format_size(sum(each.disks.values())),
             _consistency(each.quiesced),
@@ -101,8 +102,9 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
 @click.option(
     "--within", type=Duration(), default="5m", show_default=True, metavar="TIME", help="How long to wait for progress."
 )
+@yes_option
 @project_command("vm")
-def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bool, within: float) -> None:
+def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bool, within: float, yes: bool) -> None:
     """Return a stopped VM's disks to a snapshot. Everything written since then is permanently lost.
 
     All snapshots are kept, including later ones. Disks keep their current size, and a disk that was added later keeps
@@ -121,6 +123,7 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
             await follow(cloud, vm, already_ordered, within, None)
         return ordered.running
 
+    confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name, "everything written since "), yes=yes)
     began_s = time.monotonic()
     state = "running" if settings.run(work) else "stopped"
     took_s = time.monotonic() - began_s
@@ -133,8 +136,9 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
 @snapshot.command(epilog=examples("plasma vm snapshot delete web1 before-upgrade"))
 @_vm_argument
 @click.argument("name")
+@yes_option
 @project_command("vm")
-def delete(settings: CloudSettings, vm: str, name: str) -> None:
+def delete(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
     """Permanently delete a snapshot. The VM, its other snapshots and its clones are unaffected."""
 
     from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
@@ -147,6 +151,7 @@ def delete(settings: CloudSettings, vm: str, name: str) -> None:
             return bool(spec and owner and owner.host and inventory.pools[spec.pool].full)
         return False
 
+    confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name), yes=yes)
     is_pending = settings.run(run)
     if settings.output != "table":
         emit({"vm": vm, "name": name, "state": "deleted", **({"pending": True} if is_pending else {})}, settings.output)

@@ -10,7 +10,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
@@ -96,13 +96,13 @@ def show(settings: CloudSettings, task_id: str) -> None:
         click.echo(f"{label + ':':<15}{value}")
     click.echo()
     for line in details.log:
-        click.echo(f"{_timestamp(line.at_ns)}  {safe(line.text)}")
+        click.echo(f"{format_time(line.at_ns / 1e9)}  {safe(line.text)}")
 
 
 def _fields(record: "TaskRecord") -> dict[str, str]:
     fields = {
         "id": record.id,
-        "started (UTC)": _timestamp(record.started_ns),
+        "started": format_time(record.started_ns / 1e9),
         "task": record.kind,
         "object": record.subject,
         "user": record.started_by,
@@ -111,10 +111,6 @@ def _fields(record: "TaskRecord") -> dict[str, str]:
         "message": record.message,
     }
     return {label: safe(value) for label, value in fields.items()}
-
-
-def _timestamp(at_ns: int) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at_ns // 10**9))
 
 
 @task.command()

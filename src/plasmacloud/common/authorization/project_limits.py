@@ -95,7 +95,7 @@ def limits_in(view: Mapping[str, KeyValue], project: str) -> ProjectLimits:
     """Return a project's limits. Raises `ProjectError`."""
     if project != DEFAULT_PROJECT and PROJECTS + project not in view:
         raise ProjectError(
-            f"there is no project {project!r}", hint=f"create it with `plasma iam project put {project}`"
+            f"there is no project {project!r}", hint=f"create it with `plasma iam project create {project}`"
         )
     stored = view.get(LIMITS + project)
     try:

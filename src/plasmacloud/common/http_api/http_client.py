@@ -67,7 +67,7 @@ def parse_url(text: str, *, what: str = "URL") -> Url:
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ConfigError(f"{what} {text!r} is not an http or https URL", hint=_EXAMPLE)
     if parts.username is not None or parts.password is not None:
-        raise ConfigError(f"{what} contains a user name", hint="authenticate with --token-file instead")
+        raise ConfigError(f"{what} contains a user name", hint="remove USER:PASSWORD@, which is not supported")
     secure = parts.scheme == "https"
     target = parts.path + (f"?{parts.query}" if parts.query else "")
     return Url(full, secure, parts.hostname, port or (443 if secure else 80), target or "/", parts.netloc)

@@ -139,7 +139,7 @@ def _tidy(group: SecurityGroup) -> SecurityGroup:
 
 def _check_network(name: str, network: Network) -> None:
     if short_name(name) in ("none", "user"):
-        raise InvalidNetwork("this name is reserved by `plasma vm launch --network`")
+        raise InvalidNetwork("this name is reserved by `plasma vm create --network`")
     if not 8 <= network.addresses.prefixlen <= 29:
         raise InvalidNetwork(f"{network.subnet} must have a prefix length from /8 to /29", hint="example: 10.0.0.0/24")
     if any(map(network.addresses.overlaps, _SPECIAL)):

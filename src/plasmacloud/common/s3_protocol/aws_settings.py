@@ -29,7 +29,9 @@ _SPELLINGS: Final = {
 }
 """The names that rclone and the environment use, without ``aws_``, and botocore's names for them."""
 _LIKE_ENDPOINT: Final = re.compile(r"(aws_)?(s3_)?(end_?point(_?url)?(_s3)?|host(_base)?|url|server)")
-_KEYS_HINT: Final = "set AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as `plasma s3 user add` prints"
+_KEYS_HINT: Final = (
+    "set AWS_ENDPOINT_URL, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as `plasma s3 user create` prints"
+)
 
 
 def read_settings(file: Path | None) -> dict[str, Any]:

@@ -54,7 +54,7 @@ def read_metadata(data: bytes, issuer: str) -> Metadata:
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise ProviderFailed(f"{issuer} serves an invalid OpenID discovery document: {error}") from None
     if found.issuer != issuer:
-        hint = "if this is the right provider, run `plasma iam provider put` with exactly that --issuer"
+        hint = "if this is the right provider, run `plasma iam provider set` with exactly that --issuer"
         raise ProviderFailed(f"{issuer} reports a different issuer: {found.issuer[:200]!r}", hint=hint)
     here = not parse_url(issuer).secure
     endpoints = (found.authorization_endpoint, found.token_endpoint, found.jwks_uri)

@@ -157,7 +157,7 @@ class ProviderClient:
                 max_answer_bytes=MAX_ANSWER_BYTES,
             )
         except HttpFailed as failed:
-            hint = f"{failed.hint} of `plasma iam provider put`" if failed.hint else None  # a missing CA
+            hint = f"{failed.hint} of `plasma iam provider set`" if failed.hint else None  # a missing CA
             raise ProviderFailed(f"request to provider {self.provider.name} failed: {failed}", hint=hint) from None
 
     def _expect(self, answer: Answer) -> bytes:
@@ -201,7 +201,7 @@ def _explain(refusal: _Refusal, name: str) -> LoginRefused | ProviderFailed:
                 f"the login has expired or is unknown at {name}{more}", hint="start again: plasma login"
             )
         case "invalid_client" | "unauthorized_client":
-            hint = "compare --client-id and --client-secret-file of `plasma iam provider put` with the provider's"
+            hint = "compare --client-id and --client-secret-file of `plasma iam provider set` with the provider's"
             return ProviderFailed(f"{name} rejected the client credentials{more}", hint=hint)
     return ProviderFailed(f"{name} refuses the request: {refusal.error[:60]!r}{more}")
 

@@ -31,7 +31,7 @@ def read_external_user(claims: Mapping[str, Any], provider: Provider) -> Externa
     if not isinstance(name, str) or not name:
         raise LoginRefused(
             f"{provider.name} did not send the user name claim {provider.user_claim}",
-            hint="choose another claim with `plasma iam provider put --user-claim`, or have the provider send it",
+            hint="choose another claim with `plasma iam provider set --user-claim`, or have the provider send it",
         )
     # Some providers send this claim as a string, and some not at all.
     if provider.user_claim == "email" and claims.get("email_verified", True) not in (True, "true"):
@@ -42,7 +42,7 @@ def read_external_user(claims: Mapping[str, Any], provider: Provider) -> Externa
     try:
         check_name(name.lower(), "user")
     except BadName as error:
-        hint = "choose another claim: plasma iam provider put --user-claim"
+        hint = "choose another claim: plasma iam provider set --user-claim"
         raise LoginRefused(f"{provider.name} sent an unusable user name: {error}", hint=hint) from None
     return ExternalUser(subject=str(claims["sub"]), name=name.lower(), groups=ours)
 
@@ -72,7 +72,7 @@ def _first_login(directory: Directory, provider: Provider, external: ExternalUse
     user = directory.users.get(name)
     if user is None:
         if not provider.make_users:
-            hint = f"an administrator can create the user: plasma iam user add {name} --provider {provider.name}"
+            hint = f"an administrator can create the user: plasma iam user create {name} --provider {provider.name}"
             raise LoginRefused(f"{provider.name} identifies you as {name}, but there is no such user", hint=hint)
         made = User(name=name, epoch=secrets.token_hex(8), created_s=now_s, without_password=True)
         return msgspec.structs.replace(made, issuer=provider.issuer, subject=external.subject)

@@ -75,7 +75,7 @@ async def _admit_notifications(request: S3Request, text: str) -> None:
     for name in {rule.webhook for rule in notifications.read_notifications(text)}:
         if not (await request.catalog.client.get(records.WEBHOOKS + name.encode())).kvs:
             raise S3Error(
-                "InvalidArgument", f"there is no webhook {name}; an operator adds it with plasma s3 webhook add"
+                "InvalidArgument", f"there is no webhook {name}; an operator adds it with plasma s3 webhook set"
             )
 
 

@@ -194,7 +194,7 @@ def _to_begin(inventory: Inventory) -> Iterator[Advice]:
         yield Advice(
             subject="VMs",
             says="are missing: launch a demo VM",
-            command="plasma vm launch ticker clock",
+            command="plasma vm create ticker clock",
             runbook="empty-cluster",
         )
 

@@ -14,7 +14,7 @@ from plasmacloud.operations.local_cluster.server_process import ServerProcess
 _PORTS: Final = {"s3": (9000, 4), "flaredb": (7400, 6)}
 """The first server's default port and its offset from --port-base, by service."""
 _TO_TRY: Final = {
-    "s3": 'eval "$(plasma s3 user add ann)"  # then: aws s3 mb s3://photos',
+    "s3": 'eval "$(plasma s3 user create ann)"  # then: aws s3 mb s3://photos',
     "flaredb": "plasma flaredb query up           # Grafana reads from {url}, Prometheus writes to …/api/v1/write",
 }
 

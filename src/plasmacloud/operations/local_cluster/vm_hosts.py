@@ -144,7 +144,7 @@ class VmsSupervisor:
             self._reporter.say(f"Sign in with this link, which works once: {link}", color="green")
         self._reporter.say("Three hosts and their storage are ready. Try, in another terminal:")
         self._reporter.say(f"  export PLASMA_ENDPOINTS={endpoints}")
-        self._reporter.say("  plasma vm launch ticker t1        # a guest that counts on its disk")
+        self._reporter.say("  plasma vm create ticker t1        # a guest that counts on its disk")
         self._reporter.say("  plasma vm console t1              # watch it tick")
         self._reporter.say("  plasma vm show t1                 # its host and placement history")
         self._reporter.say("  kill -9 PID                       # that host's PID, from above, cuts its power")

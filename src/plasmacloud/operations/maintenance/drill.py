@@ -25,7 +25,7 @@ async def check_drill(site: Site, max_vms: int) -> list[str]:
         raise NotNow(f"cannot run a drill now: {problem}", hint="plasma status")
     vms = site.guests()
     if not vms:
-        hint = f"plasma vm launch ticker probe; plasma vm migrate probe --to {site.name}"
+        hint = f"plasma vm create ticker probe; plasma vm migrate probe --to {site.name}"
         raise NotNow(f"no VM runs on {site.name}, so a drill would show nothing", hint=hint)
     if len(vms) > max_vms:
         raise NotNow(f"{len(vms)} VMs run on {site.name}, and --max-vms allows {max_vms}: {join_names(vms)}")

@@ -19,7 +19,7 @@ Connect = Callable[[Sequence[str]], Client]
 """Creates a client for other endpoints, with the credentials of the main store."""
 
 SKEW_S: Final = 900
-_HINT: Final = "create a key with: plasma s3 user add NAME --iam"
+_HINT: Final = "create a key with: plasma s3 user create NAME --iam"
 _HEADER: Final = re.compile(
     rf"{ALGORITHM} +Credential=(?P<key>[\w.@+-]{{1,128}})/"
     r"(?P<scope>\d{8}/(?P<region>[\w-]{1,64})/(?P<service>\w+)/aws4_request),"

@@ -95,6 +95,7 @@ DISK_STALL, QEMU_STALL = "disk", "qemu"
 NO_IMAGE = "none:"
 """The `Volume.origin` of a restored volume that began blank."""
 
+DEFAULT_MEMORY_MIB = 64
 MAX_SHUTDOWN_TIMEOUT_S = 24 * 3600.0
 
 MAX_PRIORITY = 100
@@ -237,7 +238,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     uuid: str
     image: str
     cpus: Annotated[int, msgspec.Meta(ge=1)] = 1
-    memory_mib: Annotated[int, msgspec.Meta(ge=1)] = 64
+    memory_mib: Annotated[int, msgspec.Meta(ge=1)] = DEFAULT_MEMORY_MIB
     disk_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0  # 0: as large as the image
     pool: str = "default"
     replicas: Annotated[int, msgspec.Meta(ge=0)] = 0

@@ -1,6 +1,6 @@
 """Every VM setting, with its type, default, validation, help and need for a restart.
 
-The options of `plasma vm launch` and `plasma vm set`, the API's bodies, the keys of spec files, the console's forms and
+The options of `plasma vm create` and `plasma vm set`, the API's bodies, the keys of spec files, the console's forms and
 the reference are derived from these declarations. To add a setting, declare it in `Configuration`, and give `VmSpec` or
 `Devices` a field of the same name, whose default is the value for existing VMs.
 """
@@ -22,7 +22,7 @@ from plasmacloud.vmc.model.hardware import HardwareVersion
 from plasmacloud.vmc.model.host_selectors import check_selectors
 from plasmacloud.vmc.model.network_names import NetworkName
 from plasmacloud.vmc.model.nic_names import check_nic_names
-from plasmacloud.vmc.model.records import MAX_PRIORITY, MAX_SHUTDOWN_TIMEOUT_S, CloudInit
+from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, MAX_PRIORITY, MAX_SHUTDOWN_TIMEOUT_S, CloudInit
 from plasmacloud.vmc.model.storage_records import MAX_REPLICAS
 
 Memory = Annotated[int, Meta(ge=1)]
@@ -360,7 +360,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     image: Annotated[str, Setting("Image", "Source image of the root disk, or blank for an installer.", immutable=True)]
     cpus: Annotated[int, Meta(ge=1, le=1024), Setting("vCPUs", "Number of vCPUs.", restart=True)] = 1
-    memory_mib: Annotated[Memory, Setting("Memory", "Memory size, such as 4GiB.", restart=True)] = 64
+    memory_mib: Annotated[Memory, Setting("Memory", "Memory size, such as 4GiB.", restart=True)] = DEFAULT_MEMORY_MIB
     disk_bytes: Annotated[
         DiskSize,
         Setting(

@@ -42,7 +42,7 @@ class ObjectService(SiteService):
         # This command bypasses the operator's log, because it prints the secret.
         added = await site.cloud.run("s3", "user", "add", _USER, "--access-key", _USER, "--secret-file", secret_file)
         if added.status:
-            raise WaitTimeout(f"plasma s3 user add failed at site {site.name}: {added.output.strip()[-500:]}")
+            raise WaitTimeout(f"plasma s3 user create failed at site {site.name}: {added.output.strip()[-500:]}")
         await site.plasma(*self.command, "create", self.subject, "--owner", _USER)
 
     async def replicate(self, source: Site, destination: Site) -> None:

@@ -202,7 +202,7 @@ def _plan_nic(nic: SourceNic, target: NicTarget, source: SourceVm, choices: Choi
 
 
 def launch_options(source: SourceVm, images: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the device options of `plasma vm launch` for a VM whose files have become these images."""
+    """Return the device options of `plasma vm create` for a VM whose files have become these images."""
     choices = Choices(networks={ANY_NETWORK: NicTarget("bridge:BRIDGE")})
     plan = plan_import(source, "", {disk.key: disk.size_bytes for disk in source.disks}, choices)
     words = ["--firmware", source.firmware, "--tpm" if source.tpm else "--no-tpm"]

@@ -8,10 +8,11 @@ VMs are addressed by their full names. The images, networks and other VMs that a
 project, and the project's limits apply to every caller. Errors and hints never name another project's objects.
 """
 
+from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB
 from plasmacloud.vmc.service.vms.actions import delete, migrate, pause, restart, start, stay, stop
 from plasmacloud.vmc.service.vms.changes import change
 from plasmacloud.vmc.service.vms.checks import Warn, check_name
-from plasmacloud.vmc.service.vms.creation import DEFAULT_MEMORY_MIB, create, create_like, launch
+from plasmacloud.vmc.service.vms.creation import create, create_like, launch
 from plasmacloud.vmc.service.vms.errors import (
     BadName,
     Busy,

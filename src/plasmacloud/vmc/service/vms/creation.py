@@ -27,7 +27,7 @@ from plasmacloud.vmc.model.health_check import parse_check
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.network_names import network_of, new_uuid
 from plasmacloud.vmc.model.quotas import image_refusals
-from plasmacloud.vmc.model.records import CloudInit, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, moved_to
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.checks import (
@@ -58,7 +58,6 @@ from plasmacloud.vmc.tasks.goals import record_vm_request
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-DEFAULT_MEMORY_MIB: Final = 64
 _INSTALLER_MEMORY_MIB: Final = 1024
 _NOT_COPIED: Final = (
     *("name", "image", "running", "deleted", "force", "paused", "starts", "restarts", "migrations", "migrate_to"),

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import asdict
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
+from plasmacloud.cli.common.cloud.transport import ApiRefused
 from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.common.tasks.records import TaskDetails, TaskRecord
 from plasmacloud.vmc.service.task_history import TaskFilter
@@ -28,6 +29,14 @@ class ClusterOperations(CloudAccess):
         from plasmacloud.operations.health.advice import Advice
 
         return await self._api.get("/v1/doctor", list[Advice])
+
+    async def has_prompts(self) -> bool:
+        try:
+            return (await self._api.get("/v1/cluster/prompts", dict[str, bool]))["ask"]
+        except ApiRefused as refused:
+            if refused.kind not in ("not-found", "forbidden"):  # A server of release 0.4.0 lacks the route.
+                raise
+            return False
 
     async def quotas(self) -> "list[ProjectQuota]":
         from plasmacloud.vmc.service.projects import limits

@@ -1,5 +1,6 @@
 """The storm's client for the HTTP APIs of a deployment. It uses each machine's own certificate, as root does there."""
 
+import asyncio
 import base64
 import ssl
 from collections.abc import Mapping
@@ -10,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.tls import ClientTls
+from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 from plasmacloud.lab.targets.cluster.storm.deployment import Deployment
 
 _READ_S: Final = 30.0
@@ -47,25 +49,13 @@ class Response(NamedTuple):
             return f"{self.status} {self.body[:200].decode(errors='replace')}"
 
 
-async def _without_retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Keep aiohttp from repeating a PUT or DELETE whose connection broke, which the server may have executed."""
-    try:
-        return await handler(request)
-    except aiohttp.ClientConnectorError:
-        raise
-    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise aiohttp.ClientConnectionError(str(error)) from error
-
-
 class Api:
     """Sends each change once, over a new connection, so a failure to connect proves that it was not executed."""
 
     def __init__(self, deployment: Deployment) -> None:
         self._deployment = deployment
-        self._changes = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(force_close=True), middlewares=(_without_retry,)
-        )
-        self._reads = aiohttp.ClientSession(connector=aiohttp.TCPConnector(keepalive_timeout=4))
+        self._changes = open_session(aiohttp.TCPConnector(force_close=True))
+        self._reads = open_session(aiohttp.TCPConnector(keepalive_timeout=4))
         self._tls: dict[str, ClientTls] = {}
 
     async def close(self) -> None:
@@ -86,18 +76,20 @@ class Api:
         self, method: str, path: str, body: object = None, *, role: str = "api", timeout_s: float = _READ_S
     ) -> Response:
         """Send a request to the first machine with the role that accepts a connection."""
-        content: Mapping[str, Any] = {"data": body} if isinstance(body, bytes) else {"json": body}
-        timeout = aiohttp.ClientTimeout(total=timeout_s)
+        data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
+        headers = {"content-type": "application/octet-stream" if data is body else "application/json"} if data else {}
         session = self._reads if method == "GET" or role == "store" else self._changes
         for machine in self._deployment.with_role(role):
-            url = self.url(machine, role) + path
+            attempt = Attempt(self.url(machine, role).partition("://")[2])
             try:
-                async with session.request(method, url, ssl=self.tls(machine), timeout=timeout, **content) as it:
+                async with (
+                    asyncio.timeout(timeout_s),
+                    attempt.send(session, method, path, headers, data, self.tls(machine)) as it,
+                ):
                     return Response(it.status, await it.read())
-            except (aiohttp.ClientConnectorError, ConfigError):
-                continue
-            except (aiohttp.ClientError, OSError) as error:
-                return Response(0, f"{machine} did not answer: {type(error).__name__}".encode())
+            except (HttpFailed, ConfigError, OSError) as error:
+                if isinstance(error, TimeoutError) or (attempt.sent and method != "GET"):
+                    return Response(0, f"{machine} did not answer: {type(error).__name__}".encode())
         return Response(0, f"no {role} server accepts connections".encode())
 
     async def get(self, path: str, *, role: str = "api") -> Any:

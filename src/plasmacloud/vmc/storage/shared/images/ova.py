@@ -29,7 +29,7 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     cpus: int = 0
     memory_mib: int = 0
     uefi: bool = False
-    launch_options: tuple[str, ...] = ()  # the options of `plasma vm launch` for its devices
+    launch_options: tuple[str, ...] = ()  # the options of `plasma vm create` for its devices
 
 
 def parse_envelope(text: bytes) -> ElementTree.Element:

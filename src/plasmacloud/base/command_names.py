@@ -1,0 +1,25 @@
+"""The former names of commands, which remain as hidden aliases in the CLI and in the console's command bar."""
+
+from typing import Final
+
+ALIASES: Final = {
+    "backup job": {"put": "set"},
+    "cluster zone": {"unset": "remove"},
+    "iam group": {"put": "set"},
+    "iam policy": {"put": "set"},
+    "iam project": {"put": "create"},
+    "iam provider": {"put": "set"},
+    "iam user": {"add": "create"},
+    "s3 user": {"add": "create", "remove": "delete"},
+    "s3 webhook": {"add": "set", "remove": "delete"},
+    "token": {"revoke": "delete"},
+    "vm": {"launch": "create", "shutdown": "stop", "suspend": "pause"},
+    "vm disk": {"add": "create"},
+}
+"""For each group, the current name of each alias."""
+
+
+def current_name(command: str) -> str:
+    """Return a command such as ``iam user add`` under its current name."""
+    group, _, verb = command.rpartition(" ")
+    return f"{group} {ALIASES.get(group, {}).get(verb, verb)}".lstrip()

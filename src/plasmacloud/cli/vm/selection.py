@@ -1,0 +1,89 @@
+"""Selects several VMs by name or tag, and tracks a command's outcome for each."""
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+import click
+
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common.cloud.command import CloudSettings
+from plasmacloud.cli.common.settings import Command
+
+if TYPE_CHECKING:
+    from plasmacloud.vmc.model.inventory import Inventory
+
+T = TypeVar("T")
+
+
+def selection_options(command: Command) -> Command:
+    """Add the parameters of `Selection`."""
+    text = "Select the project's VMs that have all of these tags."
+    tag = click.option("--tag", "tags", multiple=True, metavar="TAG", allow_from_autoenv=False, help=text)
+    more = click.argument("more", nargs=-1, metavar="...", shell_complete=completion.vms)
+    return click.argument("name", required=False, shell_complete=completion.vms)(more(tag(command)))
+
+
+class Selection(NamedTuple):
+    """The names or tags that the user has given."""
+
+    name: str | None
+    more: tuple[str, ...]
+    tags: tuple[str, ...]
+
+    def single(self, settings: CloudSettings) -> str:
+        """Return the full name if exactly one was given, and otherwise an empty string."""
+        if bool(self.name) == bool(self.tags) or (self.tags and self.name is not None):
+            raise click.UsageError("give either the names of VMs or --tag")
+        return settings.qualify(self.name) if self.name and not self.more else ""
+
+    def resolve(self, settings: CloudSettings, inventory: "Inventory", *, only_running: bool) -> list[str]:
+        """Return the full names in start order. Raises `NoSuchVm`. A tag never selects another project's VMs."""
+        from plasmacloud.vmc.service.vms import NoSuchVm, no_such_vm
+
+        specs = {
+            name: vm.spec for name, vm in inventory.vms.items() if vm.spec and not (vm.spec.deleted or vm.spec.staging)
+        }
+        project = settings.project or "default"
+        if self.name:
+            names = [settings.qualify(name) for name in (self.name, *self.more)]
+        else:
+            eligible = (it for it in specs.values() if it.project == project and (it.running or not only_running))
+            names = [it.name for it in eligible if inventory.vms[it.name].has_tags(self.tags)]
+        if not names:
+            raise NoSuchVm(
+                f"no {'running ' * only_running}VM of the project {project} has the tag {' and '.join(self.tags)}"
+            )
+        for unknown in (name for name in names if name not in specs):
+            raise no_such_vm(unknown, specs)
+        pending, ordered = sorted(dict.fromkeys(names), key=lambda name: -specs[name].priority), []
+        while pending:
+            ordered.append(next((name for name in pending if set(specs[name].after).isdisjoint(pending)), pending[0]))
+            pending.remove(ordered[-1])
+        return ordered
+
+
+class Batch:
+    """The VMs of one command, and the errors of those that have dropped out."""
+
+    def __init__(self, names: list[str]) -> None:
+        self._names = names
+        self.failed: dict[str, PlasmaError] = {}
+
+    async def each(self, step: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+        """Run a step for each remaining VM in turn, report the errors, and return the other results."""
+        results = {}
+        for name in (name for name in self._names if name not in self.failed):
+            try:
+                results[name] = await step(name)
+            except PlasmaError as error:
+                errors.say(f"error: {name}: {error}", color="red")
+                self.failed[name] = error
+        return results
+
+    @property
+    def exit_code(self) -> int:
+        codes = {self.failed[name].exit_code if name in self.failed else ExitCode.OK for name in self._names}
+        if ExitCode.OUTCOME_UNKNOWN in codes:
+            return ExitCode.OUTCOME_UNKNOWN
+        return codes.pop() if len(codes) == 1 else ExitCode.INCOMPLETE

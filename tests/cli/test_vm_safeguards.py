@@ -1,0 +1,80 @@
+"""The question before a deletion, and commands for several VMs."""
+
+import json
+import os
+import pty
+import subprocess
+import sys
+
+import pytest
+
+from plasmacloud.client import SyncClient
+from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
+from support.wait import DEADLINE_S
+
+
+@pytest.fixture
+def wanted(kv, store):
+    """Store four stopped VMs, and return a function that lists the requested state of each."""
+    settings = {"web": {"after": ("db",)}, "db": {"ip": ("192.0.2.7/24",)}, "erp@shop": {}, "test": {"tags": ()}}
+    with SyncClient([store.address]) as client:
+        for number, (name, own) in enumerate(settings.items()):
+            uuid = f"0000000{number}-0000-4000-8000-000000000000"
+            spec = VmSpec(
+                name=name, uuid=uuid, image="ticker", running=False, disk_bytes=1 << 30, **{"tags": ("prod",), **own}
+            )
+            client.put(VMS + name, encode_record(spec))
+        yield lambda: {vm["name"]: vm["wanted"] for vm in kv.json("vm", "list")}
+        client.delete("/plasmacloud/", prefix=True)
+
+
+@pytest.mark.parametrize(
+    ("setting", "typed", "flags", "asks"),
+    [
+        ("--ask", True, [], True),
+        ("--ask", True, ["--yes"], False),
+        ("--ask", False, [], False),
+        ("--no-ask", True, [], False),
+    ],
+)
+def test_a_deletion_asks_only_a_person_in_a_cluster_with_prompts(kv, wanted, monkeypatch, setting, typed, flags, asks):
+    kv.ok("cluster", "prompts", setting)
+    monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
+    result = kv("vm", "delete", "test", "--no-wait", *flags, input="n\n")
+    assert ("permanently deletes the VM test with the disks root (1" in result.stderr) == asks
+    assert wanted()["test"] == ("stopped" if asks else "deleted")
+
+
+@pytest.mark.parametrize("job_control", [True, False])
+def test_a_script_that_has_a_terminal_is_not_taken_for_a_person(job_control):
+    probe = "from plasmacloud.cli.common.confirmation import seems_typed; print(seems_typed())"
+    shell = ["setsid", "--wait", "--ctty", "bash", "--norc", "-ic" if job_control else "-c", '"$@"; true', "bash"]
+    ours, terminal = pty.openpty()
+    try:
+        argv = [*shell, sys.executable, "-c", probe]
+        output = subprocess.check_output(argv, stdin=terminal, stderr=terminal, text=True, timeout=DEADLINE_S)
+    finally:
+        os.close(ours)
+        os.close(terminal)
+    assert output.strip() == str(job_control)
+
+
+def test_a_tag_selects_the_vms_of_one_project_in_start_order(kv, wanted):
+    assert [vm["name"] for vm in kv.json("vm", "start", "--tag", "prod", "--no-wait")] == ["db", "web"]
+    assert wanted() == {"db": "running", "web": "running", "erp@shop": "stopped", "test": "stopped"}
+    assert "192.0.2.7 " in kv.ok("vm", "list", "--addresses")
+
+
+def test_a_wrong_selection_changes_nothing(kv, wanted):
+    assert "did you mean 'web'" in kv.fails("vm", "start", "db", "wbe", exit_code=1)
+    kv.fails("vm", "start", "--tag", "none", exit_code=1)
+    kv.fails("vm", "start", exit_code=2)
+    kv.fails("vm", "start", "db", "--tag", "prod", exit_code=2)
+    assert set(wanted().values()) == {"stopped"}
+
+
+def test_a_refusal_for_one_vm_does_not_stop_the_others(kv, wanted):
+    kv.ok("vm", "start", "db", "--no-wait")
+    result = kv("vm", "restart", "test", "db", "--no-wait", "-o", "json")
+    assert result.exit_code == 9
+    assert {vm["name"]: vm.get("error") for vm in json.loads(result.stdout)} == {"db": None, "test": "test is stopped"}

@@ -1,0 +1,89 @@
+"""All commands use the same verbs, consent flag and time format. Former spellings remain as hidden aliases."""
+
+import re
+import time
+
+import click
+import pytest
+
+from plasmacloud.base.command_names import ALIASES
+from plasmacloud.cli.common.auditing import AUDITED
+from plasmacloud.cli.common.output import format_time
+from plasmacloud.cli.main import cli
+
+LIKE_ETCDCTL = ("kv", "chainfire")
+SYNONYMS = {
+    *("ls", "get", "describe", "info", "new", "make", "launch", "put", "update", "edit", "change", "modify"),
+    *("del", "rm", "destroy", "drop", "forget", "revoke", "unset"),
+}
+MEMBERSHIPS = {"vm nic", "pool", "host", "cluster zone", "s3"}
+"""The groups in which something joins or leaves, and no data is deleted."""
+UNAUDITED = {
+    *("serve", "run", "list", "status", "lost", "compare", "replication", "query", "sql", "export", "salvage"),
+    *("verify", "fetch", "restore"),
+}
+"""Servers, readers, and commands that write only backups or files."""
+
+
+def walk(group, path=""):
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from walk(command, f"{path} {name}".strip())
+        else:
+            yield (path, name), command
+
+
+COMMANDS = dict(walk(cli))
+VISIBLE = {key: it for key, it in COMMANDS.items() if not it.hidden and not key[0].startswith(LIKE_ETCDCTL)}
+
+
+def flags(command):
+    return {flag for it in command.params if isinstance(it, click.Option) and not it.hidden for flag in it.opts}
+
+
+def test_visible_commands_use_the_common_verbs_and_consent_flag():
+    assert [key for key in VISIBLE if key[1] in SYNONYMS] == []
+    assert {group for group, verb in VISIBLE if verb in ("add", "remove")} == MEMBERSHIPS
+    assert [key for key, it in VISIBLE.items() if flags(it) & {"--confirm", "--assume-yes", "--no-prompt"}] == []
+
+
+@pytest.mark.parametrize("group", ALIASES)
+def test_a_former_name_runs_the_same_command_and_is_not_in_the_help(plasma, group):
+    listed = re.findall(r"(?m)^  (\S+)", plasma.ok(*group.split(), "--help").partition("Commands:")[2])
+    for old, new in ALIASES[group].items():
+        assert COMMANDS[group, old].callback is VISIBLE[group, new].callback
+        assert (new in listed, old in listed) == (True, False)
+
+
+def test_the_manual_and_the_messages_use_no_former_name(pytestconfig):
+    former = re.compile("|".join(rf"plasma {group} {old}\b" for group in ALIASES for old in ALIASES[group]))
+    files = (file for glob in ("README.md", "docs/**/*.md", "src/**/*.py") for file in pytestconfig.rootpath.glob(glob))
+    assert [(file.name, match[0]) for file in files if (match := former.search(file.read_text()))] == []
+
+
+def test_help_begins_with_daily_commands_and_omits_supervised_servers(plasma):
+    listed = re.findall(r"(?m)^  (\S+)", plasma.ok("vm", "--help").partition("Commands:")[2])
+    assert listed[:5] == ["list", "show", "create", "start", "stop"]
+    assert "serve" not in listed
+
+
+def test_every_command_that_changes_a_cloud_without_a_route_is_audited():
+    groups = ("vm", "image", "network", "pool", "host", "backup", "cluster", "s3", "flaredb")
+    direct = {
+        key
+        for key, it in COMMANDS.items()
+        if key[0].startswith(groups) and flags(it) & {"--api", "--endpoints"} == {"--endpoints"}
+    }
+    audited = {(group, verb) for group, verbs in AUDITED.items() for verb in verbs.split()}
+    assert {key for key in direct if key[1] not in UNAUDITED} == audited
+
+
+def test_a_time_is_local_and_names_its_zone(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "JST-9")
+        time.tzset()
+        text = format_time(0)
+    time.tzset()
+    assert text == "1970-01-01 09:00:00 JST"
