@@ -35,7 +35,7 @@ def auditing(settings: "Settings", ctx: click.Context) -> Iterator[None]:
     if words[-1] not in AUDITED.get(" ".join(words[:-1]), "").split() or not has_store or ctx.params.get("dry_run"):
         yield
         return
-    from plasmacloud.common.audit.local import LocalChange
+    from plasmacloud.operations.api.local_audit import LocalChange
 
     given = (ctx.params.get(str(it.name)) for it in ctx.command.params if isinstance(it, click.Argument))
     values = (value for each in given for value in (each if isinstance(each, tuple) else (each,)))

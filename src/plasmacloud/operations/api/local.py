@@ -18,10 +18,10 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.params import QueryParameter
 
 from plasmacloud.client import Client
-from plasmacloud.common.audit.local import audited
 from plasmacloud.common.authorization.guard import requirement_of, resource_of
 from plasmacloud.common.authorization.request_notes import format_check, note_check
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.operations.api.local_audit import audited
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.waits import Waits

@@ -93,7 +93,7 @@ class DirectCloud(Cloud):
 
     @asynccontextmanager
     async def open_disk(self, vm: str, snapshot: str, disk: str) -> "AsyncIterator[tuple[VolumeSource, str]]":
-        from plasmacloud.common.audit.local import audited
+        from plasmacloud.operations.api.local_audit import audited
         from plasmacloud.vmc.service.snapshots.copies import open_volume
 
         async with (
