@@ -7,7 +7,7 @@ import click
 
 from plasmacloud import __version__
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
@@ -19,10 +19,8 @@ def version(settings: Settings) -> None:
 
     number, python = __version__, platform.python_version()
     modules = "compiled" if will_compiled_be_used(os.environ) else "python"
-    if settings.output == "table":
-        click.echo(f"plasma {number} (Python {python}, ChainFire modules: {modules})")
-    else:
-        emit({"version": number, "python": python, "modules": modules}, settings.output)
+    text = f"plasma {number} (Python {python}, ChainFire modules: {modules})"
+    print_result({"version": number, "python": python, "modules": modules}, settings.output, text)
 
 
 @click.command(

@@ -140,9 +140,9 @@ def test_an_administrator_changes_the_cluster_from_a_laptop_and_a_project_admin_
         *("cluster members", "cluster level", "cluster migration set --bandwidth 0", "cluster failover resume"),
         *("cluster prompts --no-ask", "backup include vms/absent"),
     ):
-        assert rig.ann.ok(*command.split()) == rig.root.ok(*command.split())
+        assert rig.admin.ok(*command.split()) == rig.root.ok(*command.split())
         assert rig.sam(*command.split()).exit_code == 3
-    assert "local:" in rig.ann.ok("audit")
+    assert "local:" in rig.admin.ok("audit")
 
 
 def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> None:

@@ -7,7 +7,7 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import emit, format_time, print_result, table
 from plasmacloud.cli.vm.progress import safe
 
 
@@ -70,10 +70,7 @@ def list_destinations(settings: CloudSettings) -> None:
 def rescan(settings: CloudSettings, name: str) -> None:
     """Rebuild the catalogue of the destination with this NAME or ID from its files. The cluster does this daily."""
     result = _call(settings, "POST", "backup-destinations", name, "rescan")
-    if settings.output == "table":
-        click.echo(f"backups found at {name}: {result['backups']}")
-    else:
-        emit(result, settings.output)
+    print_result(result, settings.output, f"backups found at {name}: {result['backups']}")
 
 
 @destination.command(epilog=examples("plasma backup destination delete offsite"))
@@ -85,10 +82,7 @@ def delete(settings: CloudSettings, name: str, yes: bool) -> None:
     if not yes:
         confirm(f"The cluster will no longer take or list backups at {name}. Continue?")
     _call(settings, "DELETE", "backup-destinations", name)
-    if settings.output == "table":
-        click.echo(f"deleted the destination {name}; its files stay")
-    else:
-        emit({"name": name}, settings.output)
+    print_result({"name": name}, settings.output, f"deleted the destination {name}; its files stay")
 
 
 def _call(settings: CloudSettings, method: str, *path: str) -> Any:

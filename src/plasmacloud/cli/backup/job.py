@@ -10,7 +10,7 @@ import click
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.vm.progress import safe
 
 
@@ -103,7 +103,4 @@ def _call(settings: CloudSettings, method: str, *below: str, body: object = None
 
 
 def _show(settings: CloudSettings, result: Any, sentence: str) -> None:
-    if settings.output == "table":
-        click.echo(sentence)
-    else:
-        emit(result, settings.output)
+    print_result(result, settings.output, sentence)

@@ -8,7 +8,7 @@ import click
 from plasmacloud.cli.chainfire.lockout import FORCE, check_enabling
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 
@@ -98,10 +98,7 @@ async def _make_root(client: "Client", password: str | None) -> str:
 def disable(settings: Settings) -> None:
     """Disable authentication, giving every client full access. Users and roles are kept."""
     settings.run(lambda client: client.auth.disable())
-    if settings.output != "table":
-        emit({"enabled": False}, settings.output)
-    else:
-        click.echo("authentication is disabled")
+    print_result({"enabled": False}, settings.output, "authentication is disabled")
 
 
 @auth.command(epilog=examples("plasma chainfire auth status -o json --user root"))
@@ -109,7 +106,5 @@ def disable(settings: Settings) -> None:
 def status(settings: Settings) -> None:
     """Show whether authentication is enabled."""
     found = settings.run(lambda client: client.auth.status())
-    if settings.output != "table":
-        emit({"enabled": found.enabled, "revision": found.revision}, settings.output)
-    else:
-        click.echo(f"authentication is {'enabled' if found.enabled else 'disabled'} (revision {found.revision})")
+    text = f"authentication is {'enabled' if found.enabled else 'disabled'} (revision {found.revision})"
+    print_result({"enabled": found.enabled, "revision": found.revision}, settings.output, text)

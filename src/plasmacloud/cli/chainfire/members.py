@@ -15,7 +15,7 @@ from plasmacloud.cli.chainfire.member_alarms import Alarms, describe_alarms, fin
 from plasmacloud.cli.chainfire.member_versions import describe_version, with_programs
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, hex_id, table
+from plasmacloud.cli.common.output import emit, hex_id, print_result, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_in_cloud
 
@@ -395,10 +395,8 @@ def promote(settings: Settings, who: str) -> None:
 
 
 def _done(settings: Settings, changed: "Member", what: str) -> None:
-    if settings.output != "table":
-        emit(_plain(changed), settings.output)
-    else:
-        click.echo(f"member {changed.name or '(never started)'} ({hex_id(changed.id)}) {what}")
+    text = f"member {changed.name or '(never started)'} ({hex_id(changed.id)}) {what}"
+    print_result(_plain(changed), settings.output, text)
 
 
 async def _find(client: "Client", who: str) -> "Member":

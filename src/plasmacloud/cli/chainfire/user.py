@@ -9,7 +9,7 @@ import click
 from plasmacloud.cli.chainfire.auth import NEW_PASSWORD
 from plasmacloud.cli.chainfire.lockout import FORCE, check_removal
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 
@@ -36,10 +36,7 @@ def user() -> None:
 def done(settings: Settings, work: "Callable[[Client], Awaitable[Any]]", text: str, **fields: Any) -> None:
     """Run a request, then print ``text``, or ``fields`` for JSON and YAML output."""
     settings.run(work)
-    if settings.output != "table":
-        emit(fields, settings.output)
-    else:
-        click.echo(text)
+    print_result(fields, settings.output, text)
 
 
 @user.command(
@@ -133,7 +130,4 @@ def list_users(settings: Settings) -> None:
 def show(settings: Settings, name: str) -> None:
     """Show a user's roles. Every user may view their own."""
     roles = settings.run(lambda client: client.auth.user_get(name))
-    if settings.output != "table":
-        emit({"user": name, "roles": list(roles)}, settings.output)
-    else:
-        click.echo(f"{name}: {', '.join(roles) or 'no roles'}")
+    print_result({"user": name, "roles": list(roles)}, settings.output, f"{name}: {', '.join(roles) or 'no roles'}")

@@ -10,7 +10,7 @@ import click
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_in_cloud
 
@@ -96,10 +96,7 @@ def _leave_and_stop(settings: Settings, own: "MachineConfig") -> None:
 
 
 def _done(settings: Settings, name: str) -> None:
-    if settings.output == "table":
-        click.echo(f"{name} has left the cluster")
-    else:
-        emit({"name": name, "state": "left"}, settings.output)
+    print_result({"name": name, "state": "left"}, settings.output, f"{name} has left the cluster")
 
 
 async def _leave(client: "Client", machine: "MachineConfig") -> None:

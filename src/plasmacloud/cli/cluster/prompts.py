@@ -4,7 +4,7 @@ import click
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 
 
 @click.command(epilog=examples("plasma cluster prompts", "plasma cluster prompts --ask"))
@@ -14,7 +14,5 @@ def prompts(settings: CloudSettings, ask: bool | None) -> None:
     """Show or set whether commands such as `plasma vm delete` ask when they are typed at a terminal."""
     change = None if ask is None else {"ask": ask}
     stored = settings.call("PATCH" if change else "GET", "/v1/cluster/prompts", dict[str, bool], change)
-    if settings.output == "table":
-        click.echo(f"commands {'ask' if stored['ask'] else 'do not ask'} before they destroy data")
-    else:
-        emit(stored, settings.output)
+    text = f"commands {'ask' if stored['ask'] else 'do not ask'} before they destroy data"
+    print_result(stored, settings.output, text)

@@ -6,7 +6,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
 if TYPE_CHECKING:
@@ -35,7 +35,4 @@ def token(settings: Settings, lifetime: float) -> None:
         return await make_token(client, authority, lifetime)
 
     made = settings.run(work)
-    if settings.output == "table":
-        click.echo(made)
-    else:
-        emit({"token": made}, settings.output)
+    print_result({"token": made}, settings.output, made)

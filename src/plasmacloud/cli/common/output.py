@@ -111,6 +111,14 @@ def emit(value: Any, output: str) -> None:
         click.echo(text, nl=False)
 
 
+def print_result(value: Any, output: str, text: str) -> None:
+    """Print ``text`` for people, or ``value`` as JSON or YAML."""
+    if output == "table":
+        click.echo(text)
+    else:
+        emit(value, output)
+
+
 def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, details: Collection[str] = ()) -> None:
     """Print an aligned table with a header. Numeric columns are right-aligned.
 

@@ -10,7 +10,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.host.what_if import choice_cells, choices_plain
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
@@ -73,10 +73,7 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
         return _print_plan(settings, name, keep_disks=keep_disks)
     if wait_s == 0:
         settings.run(lambda cloud: cloud.drain(name, reason, keep_disks=keep_disks))
-        if settings.output == "table":
-            click.echo(f"{name}: drain requested")
-        else:
-            emit({"name": name, "state": "ordered"}, settings.output)
+        print_result({"name": name, "state": "ordered"}, settings.output, f"{name}: drain requested")
         return ExitCode.OK
     following = _DrainWatcher(name)
     try:

@@ -5,7 +5,7 @@ import click
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 
 
 @click.command(epilog=examples("plasma host drain h1 && ssh h1 systemctl stop plasma-host && plasma host remove h1"))
@@ -18,7 +18,4 @@ def remove(settings: CloudSettings, name: str) -> None:
     """
 
     settings.run(lambda cloud: cloud.remove_host(name))
-    if settings.output == "table":
-        click.echo(f"{name} is removed")
-    else:
-        emit({"name": name, "state": "removed"}, settings.output)
+    print_result({"name": name, "state": "removed"}, settings.output, f"{name} is removed")

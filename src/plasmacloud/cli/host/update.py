@@ -5,7 +5,7 @@ import click
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 
 
 @click.command("set", epilog=examples("plasma host set h1 --tags licensed,fast", "plasma host set h1 --tags ''"))
@@ -19,7 +19,5 @@ def set_host(settings: CloudSettings, name: str, tags: str) -> None:
     """
     wanted = [tag for each in tags.split(",") if (tag := each.strip())]
     stored = settings.run(lambda cloud: cloud.set_host_tags(name, wanted))
-    if settings.output == "table":
-        click.echo(f"{name} has the tags {', '.join(stored)}" if stored else f"{name} has no tags")
-    else:
-        emit({"name": name, "tags": list(stored)}, settings.output)
+    text = f"{name} has the tags {', '.join(stored)}" if stored else f"{name} has no tags"
+    print_result({"name": name, "tags": list(stored)}, settings.output, text)

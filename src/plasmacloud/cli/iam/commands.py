@@ -7,7 +7,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import emit, format_time, print_result, table
 from plasmacloud.iam.client.session import at
 
 
@@ -43,10 +43,7 @@ def iam() -> None:
 
 def done(client: IamClient, text: str, said: Any) -> None:
     """Print ``text`` in table mode, or the response in the requested format."""
-    if client.output != "table":
-        emit(said, client.output)
-    else:
-        click.echo(text)
+    print_result(said, client.output, text)
 
 
 @iam.command(

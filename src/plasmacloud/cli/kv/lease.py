@@ -7,7 +7,7 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, hex_id, plain, printable, table
+from plasmacloud.cli.common.output import emit, hex_id, plain, print_result, printable, table
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 from plasmacloud.cli.kv.formatting import emit_one_of_many, parse_lease
 
@@ -59,10 +59,7 @@ def revoke(settings: Settings, lease_id: str) -> None:
     """Revoke a lease and delete its keys."""
     number = parse_lease(lease_id)
     header = settings.run(lambda client: client.lease_revoke(number))
-    if settings.output != "table":
-        emit({"id": hex_id(number), "revision": header.revision}, settings.output)
-    else:
-        click.echo(f"revoked {hex_id(number)}")
+    print_result({"id": hex_id(number), "revision": header.revision}, settings.output, f"revoked {hex_id(number)}")
 
 
 @lease.command(

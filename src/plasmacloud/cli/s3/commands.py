@@ -11,7 +11,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.output import emit, printable, table
+from plasmacloud.cli.common.output import emit, print_result, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
@@ -191,12 +191,8 @@ def status(settings: Settings) -> None:
         _show(settings, settings.run(read_layout))
         return
     sizes = [each.size_bytes for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
-    if settings.output == "table":
-        click.echo(
-            f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; run `ceph status` for its disks"
-        )
-    else:
-        emit({"endpoint": ceph.endpoint, "buckets": len(sizes), "size_bytes": sum(sizes)}, settings.output)
+    text = f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; run `ceph status` for its disks"
+    print_result({"endpoint": ceph.endpoint, "buckets": len(sizes), "size_bytes": sum(sizes)}, settings.output, text)
 
 
 @s3.command(epilog=examples("plasma s3 heal", "plasma s3 heal --scrub --within 48h"))

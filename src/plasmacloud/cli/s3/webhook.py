@@ -6,7 +6,7 @@ import click
 
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.s3.store import on_metadata
@@ -38,10 +38,7 @@ def add(settings: Settings, name: str, url: str, *, token_file: Path | None, ca_
     token, authority = ("" if file is None else read_text_file(file).strip() for file in (token_file, ca_file))
     new = Webhook(name=name, url=url, token=token, authority=authority)
     on_metadata(settings, lambda client: set_webhook(client, new))
-    if settings.output == "table":
-        click.echo(arn_of(name))
-    else:
-        emit({"name": name, "arn": arn_of(name)}, settings.output)
+    print_result({"name": name, "arn": arn_of(name)}, settings.output, arn_of(name))
 
 
 @webhook.command("list", epilog=examples("plasma s3 webhook list"))

@@ -9,7 +9,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, json_text, on_terminal
+from plasmacloud.cli.common.output import emit, json_text, on_terminal, print_result
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -58,10 +58,7 @@ async def _show(cloud: "Cloud", output: str) -> bool:
         click.echo("\n".join(screen(now)))
         return now.verdict.may_die
     report = await cloud.status()
-    if output == "table":
-        click.echo("\n".join(report_lines(report)))
-    else:
-        emit(_plain(report), output)
+    print_result(_plain(report), output, "\n".join(report_lines(report)))
     return report.may_die
 
 

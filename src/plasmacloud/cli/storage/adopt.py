@@ -4,7 +4,7 @@ import click
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 
 
 @click.command(epilog=examples("plasma pool adopt", "plasma pool adopt web-3fa81c07 --as web2"))
@@ -26,10 +26,8 @@ def adopt(settings: CloudSettings, disk: str | None, name: str) -> None:
         adopted = settings.run(lambda cloud: cloud.adopt(disk, name))
         for warning in adopted.warnings:
             click.echo(safe(warning), err=True)
-        if settings.output != "table":
-            emit(msgspec.to_builtins(adopted), settings.output)
-        else:
-            click.echo(f"adopted {adopted.vm}; start it with `plasma vm start {adopted.vm}`")
+        text = f"adopted {adopted.vm}; start it with `plasma vm start {adopted.vm}`"
+        print_result(msgspec.to_builtins(adopted), settings.output, text)
         return
     if name:
         raise click.UsageError("--as needs a DISK")

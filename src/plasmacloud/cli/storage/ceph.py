@@ -7,7 +7,7 @@ import click
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 _FILE = click.File(errors="replace")
@@ -82,10 +82,8 @@ def add(
     record = settings.run(lambda client: add_pool(client, pool, replace=replace, take_over=take_over, progress=say))
     if record is None:
         raise PlasmaError(f"the pool {name} was added, but not every host serves it yet", hint="see `plasma pool list`")
-    if settings.output == "table":
-        click.echo(f"the pool {name} is ready ({record.health}); use it with `plasma vm create --pool {name}`")
-    else:
-        emit(msgspec.to_builtins(record), settings.output)
+    text = f"the pool {name} is ready ({record.health}); use it with `plasma vm create --pool {name}`"
+    print_result(msgspec.to_builtins(record), settings.output, text)
 
 
 @click.command(epilog=examples("plasma pool remove ceph"))

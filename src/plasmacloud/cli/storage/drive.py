@@ -7,7 +7,7 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Duration
 
 if TYPE_CHECKING:
@@ -101,7 +101,4 @@ def _set_draining(settings: CloudSettings, server: str, path: str, wait_s: float
     if wait_s is not None:
         settings.run(lambda cloud: wait_for_drain(cloud, stored.server, stored.path, wait_s))
         state = "drained"
-    if settings.output == "table":
-        click.echo(f"{path} on {server} is {state}")
-    else:
-        emit(msgspec.to_builtins(stored), settings.output)
+    print_result(msgspec.to_builtins(stored), settings.output, f"{path} on {server} is {state}")

@@ -19,7 +19,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.progress import safe
@@ -204,10 +204,7 @@ def delete(settings: CloudSettings, name: str, pool: str, force: bool, yes: bool
     """Delete an image. Disks created from it are unaffected."""
     confirm_loss(settings, f"the image {name} in the pool {pool}", yes=yes)
     settings.run(lambda cloud: cloud.delete_image(name, pool, force=force))
-    if settings.output != "table":
-        emit({"name": name, "pool": pool, "state": "deleted"}, settings.output)
-        return
-    click.echo(f"{name}: deleted")
+    print_result({"name": name, "pool": pool, "state": "deleted"}, settings.output, f"{name}: deleted")
 
 
 def _note(row: Mapping[str, Any]) -> str:

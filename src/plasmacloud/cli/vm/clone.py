@@ -11,7 +11,7 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
@@ -61,10 +61,8 @@ def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: b
     began_s = time.monotonic()
     host = settings.run(work)
     took_s, state = time.monotonic() - began_s, "running" if host else "stopped" if stopped else "requested"
-    if settings.output != "table":
-        emit({"name": name, "state": state, "host": host, "seconds": round(took_s, 3)}, settings.output)
-        return
-    click.echo(f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}")
+    text = f"{name} is {state}{f' on {host}' if host else ''} after {format_duration(took_s)}"
+    print_result({"name": name, "state": state, "host": host, "seconds": round(took_s, 3)}, settings.output, text)
 
 
 @click.command(

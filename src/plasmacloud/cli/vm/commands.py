@@ -13,7 +13,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import (
     DEFAULT_WITHIN_S,
@@ -271,10 +271,7 @@ def rename(settings: CloudSettings, name: str, new_name: str) -> None:
 
     new_name = qualify(new_name, project_of(name))
     settings.run(lambda cloud: cloud.rename(name, new_name))
-    if settings.output == "table":
-        click.echo(f"{name} is now called {new_name}")
-    else:
-        emit({"name": new_name, "renamed_from": name}, settings.output)
+    print_result({"name": new_name, "renamed_from": name}, settings.output, f"{name} is now called {new_name}")
 
 
 @vm.command(hidden=True, context_settings={"ignore_unknown_options": True, "help_option_names": []})

@@ -10,7 +10,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Duration, Size
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC_MODEL, VLAN, GivenNic, NicOption
@@ -151,10 +151,8 @@ def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wai
     spec = settings.run(lambda cloud: _patch_disk(cloud, vm, name, drive_class=drive_class))
     if wait_s is not None:
         settings.run(lambda cloud: wait_for_classes(cloud, spec.disk, wait_s))
-    if settings.output == "table":
-        click.echo(f"{vm}: the disk {name} {'now asks for' if wait_s is None else 'is on'} the class {drive_class}")
-    else:
-        emit({"vm": vm, "disk": name, "drive_class": drive_class}, settings.output)
+    text = f"{vm}: the disk {name} {'now asks for' if wait_s is None else 'is on'} the class {drive_class}"
+    print_result({"vm": vm, "disk": name, "drive_class": drive_class}, settings.output, text)
 
 
 @disk.command("attach", epilog=examples("plasma vm disk attach db1 data"))
@@ -327,7 +325,5 @@ def _run(
 
 
 def _print(settings: CloudSettings, vm: str, result: str, later: list[str]) -> None:
-    if settings.output != "table":
-        emit({"name": vm, "result": result, "needs_restart": later}, settings.output)
-    else:
-        click.echo(f"{vm}: {safe(result)}" + (f" (changes to {', '.join(later)} wait for a restart)" if later else ""))
+    text = f"{vm}: {safe(result)}" + (f" (changes to {', '.join(later)} wait for a restart)" if later else "")
+    print_result({"name": vm, "result": result, "needs_restart": later}, settings.output, text)

@@ -13,7 +13,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.vm.port_forwarder import forward_connections, listen, why_closed
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
@@ -86,10 +86,8 @@ async def _show(cloud: "Cloud", name: str, listener: socket.socket, settings: Cl
     """Forward VNC connections until cancelled."""
     place = await _find(cloud, name)
     address = "{}:{}".format(*listener.getsockname()[:2])
-    if settings.output == "table":
-        click.echo(f"{name} on {safe(place.host)}: point a VNC viewer at {address}; press Ctrl-C to stop")
-    else:
-        emit({"name": name, "host": place.host, "vnc": address}, settings.output)
+    text = f"{name} on {safe(place.host)}: point a VNC viewer at {address}; press Ctrl-C to stop"
+    print_result({"name": name, "host": place.host, "vnc": address}, settings.output, text)
 
     async def reach() -> ClientConnection:
         return await cloud.open_socket(name, await _find(cloud, name), "screen")

@@ -13,7 +13,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import emit, format_time, print_result, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
@@ -127,10 +127,8 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
     began_s = time.monotonic()
     state = "running" if settings.run(work) else "stopped"
     took_s = time.monotonic() - began_s
-    if settings.output != "table":
-        emit({"vm": vm, "snapshot": name, "state": state, "seconds": round(took_s, 3)}, settings.output)
-        return
-    click.echo(f"{vm} is rolled back to {name} and {state} after {format_duration(took_s)}")
+    text = f"{vm} is rolled back to {name} and {state} after {format_duration(took_s)}"
+    print_result({"vm": vm, "snapshot": name, "state": state, "seconds": round(took_s, 3)}, settings.output, text)
 
 
 @snapshot.command(epilog=examples("plasma vm snapshot delete web1 before-upgrade"))

@@ -10,7 +10,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import emit, format_time, print_result, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
@@ -187,7 +187,4 @@ def _no_such_task(name: str) -> PlasmaError:
 
 
 def _say(settings: CloudSettings, name: str, state: str) -> None:
-    if settings.output == "table":
-        click.echo(f"{safe(name)} is {state}")
-    else:
-        emit({"id": name, "state": state}, settings.output)
+    print_result({"id": name, "state": state}, settings.output, f"{safe(name)} is {state}")
