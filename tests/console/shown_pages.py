@@ -19,6 +19,8 @@ def page_file(directory: Path, story: Story, path: str = "/", *events: TimedEven
     assert page is not None, path
     text = document(page, scene)
     for name, (_, content) in ASSETS.items():
+        if (directory / name).exists():
+            continue
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(content)
     text = text.replace(asset_url(""), "")

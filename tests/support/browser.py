@@ -13,7 +13,11 @@ from support.wait import DEADLINE_S, wait_until
 
 _PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 _LOOPBACK_ONLY = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*"]
-_FLAGS = [*_LOOPBACK_ONLY, "--disable-gpu"]  # An emulated GPU costs more CPU time than drawing without one.
+_FLAGS = [
+    *_LOOPBACK_ONLY,
+    "--disable-gpu",  # An emulated GPU costs more CPU time than drawing without one.
+    "--js-flags=--no-turbofan --no-maglev",  # The pages close before optimised code pays for its compilation.
+]
 
 
 def find_chromium():
