@@ -43,7 +43,7 @@ def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, mo
         up.plasma.ok("image", "import", "s3://images/painter", "--as", "painter")
         up.plasma.ok("vm", "launch", "painter", "p", "--screen")
         tab = stack.enter_context(new_page(stack.enter_context(chromium())))
-        tab.goto(facts["page"] + "/vms/p")
+        tab.goto(facts["page"] + "/vms/p/console")
         screen = "document.querySelector('.screen canvas')"
         shows(f"{screen}?.width === 640 && {screen}.height === 400")
         tab.evaluate(f"{screen}.focus()")
@@ -61,7 +61,7 @@ def test_an_image_from_s3_boots_and_shows_its_screen_in_the_console(tmp_path, mo
         shows("document.querySelector('.buckets tbody a')?.textContent === 'images'")
         for page in ("objects", "series"):
             tab.goto(f"{facts['page']}/{page}")
-            shows("document.querySelector('#verdict h1').textContent.endsWith('any one machine may die')")
+            shows("document.querySelector('#verdict .status').textContent.endsWith('any one machine may die')")
             tab.screenshot(path=tmp_path / f"{page}.png")
         wait_until(
             lambda: len(up.plasma.json("flaredb", "query", "count by (instance) (plasma_role_ready)")["result"]) == 5,
