@@ -36,8 +36,10 @@ def test_the_original_file_and_the_export_show_no_change(spec):
     assert described(describe(WantedVm.of(spec))).differences(spec) == {}
 
 
-def test_a_vm_that_was_restored_twice_is_exported_like_the_original():
-    assert describe(WantedVm.of(with_origins(RESTORED_BY_0_4, RESTORED))) == describe(WantedVm.of(ORIGINAL))
+def test_a_vm_that_was_restored_twice_is_exported_with_its_original_images_and_exact_sizes():
+    table = describe(WantedVm.of(with_origins(RESTORED_BY_0_4, RESTORED)))
+    assert (table["image"], table["disk"]) == ("debian", "512B")
+    assert table["disks"] == {"data": {"size": "1MiB"}, "tools": {"image": "tools", "size": "512B"}}
 
 
 @pytest.mark.parametrize("field", ["image", "pool"])

@@ -12,6 +12,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_duration, parse_size
 
 _MIB: Final = 1 << 20
+_SECTOR: Final = 512
 
 
 class Unit(Enum):
@@ -27,7 +28,10 @@ class Unit(Enum):
             return 0.0 if text == "0" else parse_duration(text)
         if self is Unit.BYTES and not text:
             return 0
-        if (size_bytes := parse_size(text)) < _MIB:
+        size_bytes = parse_size(text)
+        # A small number usually lacks its unit. But a tiny image gives a disk such a size, which an export states.
+        is_exported = self is Unit.BYTES and not size_bytes % _SECTOR and text == self.to_text(size_bytes)
+        if size_bytes < _MIB and not is_exported:
             raise ConfigError(f"{key} must be at least 1MiB")
         return size_bytes if self is Unit.BYTES else -(-size_bytes // _MIB)
 

@@ -131,14 +131,12 @@ def describe(vm: WantedVm) -> dict[str, Any]:
     table = {}
     for setting in SETTINGS.values():
         value: Any = getattr(vm, setting.name, None)
-        if setting.name == "disk_bytes":
-            value = _declarable(value)
         if setting.kind is CloudInit or value in (None, "", default_value(setting)):
             continue
         if setting.name == "disks":
             value = {
                 name: DescribedDisk(
-                    size=Unit.BYTES.to_text(_declarable(it.size_bytes)),
+                    size=Unit.BYTES.to_text(it.size_bytes),
                     image=it.image,
                     bus=it.bus,
                     attached=it.attached,
@@ -148,11 +146,6 @@ def describe(vm: WantedVm) -> dict[str, Any]:
             }
         table[setting.key] = setting.unit.to_text(value) if setting.unit else value
     return msgspec.json.decode(msgspec.json.encode(table), type=dict[str, Any])
-
-
-def _declarable(size_bytes: int) -> int:
-    """Return 0 for a size that a file cannot state. Only a tiny image gives a disk such a size."""
-    return size_bytes if size_bytes >= 1 << 20 else 0
 
 
 def toml_value(value: object) -> str:
