@@ -42,6 +42,7 @@ nav:
       - protect/back-up.md
       - protect/restore.md
       - protect/disaster-recovery.md
+      - protect/replicate-vms.md
       - protect/monitoring-and-runbooks.md
   - Data services:
       - data/objects.md

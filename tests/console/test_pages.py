@@ -97,6 +97,7 @@ def test_names_logs_and_reasons_are_html_escaped(tmp_path: Path) -> None:
         "/activity",
         "/images",
         "/backups",
+        "/site",
         "/projects",
     ):
         text = document(draw(path, scene(story)), msgspec.structs.replace(scene(story), actor=Actor(HOSTILE)))  # type: ignore[arg-type]

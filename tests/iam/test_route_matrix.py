@@ -29,7 +29,7 @@ PEOPLE = {
 RANK = {role: rank for rank, role in enumerate(Role)}
 
 OPEN = {
-    "api": r"GET /(livez|readyz)",
+    "api": r"GET /(livez|readyz)|\w+ /v1/site/peer.*",  # The latter check the other site's token themselves.
     "iam": r"GET /(livez|readyz|\.well-known/jwks\.json)|POST /v1/(token|logout|providers/\{name\}/[a-z-]+)",
     "console": r"GET /(login|wall|assets/.*|session/(callback|provider/.*))|POST /session(/(link|renew|wall|end))?",
     "election": r"GET /(livez|readyz|v1/health/[a-z-]+|v1/ha/status)",

@@ -29,6 +29,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.prefer_hosts": 5,
     "shared-object-data": 5,
     "VmSpec.notes": 5,
+    "VmSpec.site": 5,
     "VmSpec.deletion_protection": 5,
     "IPv6": 5,
     "shared-address": 5,

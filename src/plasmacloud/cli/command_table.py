@@ -17,6 +17,7 @@ COMMANDS_BY_TOPIC: Final = {
         "quota": Lazy("plasmacloud.cli.vm.quota:quota", "Show and set the quotas of projects."),
         "task": Lazy("plasmacloud.cli.vm.task:task", "List, watch and cancel long-running VM and host tasks."),
         "backup": Lazy("plasmacloud.cli.backup.commands:backup", "Create, verify and restore backups."),
+        "site": Lazy("plasmacloud.cli.site.commands:site", "Replicate VMs to a second cluster, and fail over to it."),
     },
     "Health": {
         "status": Lazy(

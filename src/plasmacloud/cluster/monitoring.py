@@ -76,6 +76,14 @@ ALERTS: Final = (
         "plasma vm list",
     ),
     Alert(
+        "PlasmaVmReplicationFailing",
+        "max(plasma_vmc_site_problems) > 0",
+        "1m",
+        False,
+        "{{ $value }} replicated VMs exceed the lag target or need an operator",
+        "plasma site status",
+    ),
+    Alert(
         "PlasmaNetworksUnsafe",
         "max(plasma_network_safe) == 0",
         "5m",

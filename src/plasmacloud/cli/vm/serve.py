@@ -67,7 +67,9 @@ def serve(
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.common.http_api.http_client import parse_url
     from plasmacloud.operations.api.app import make_app
+    from plasmacloud.operations.api.site_services import read_services
     from plasmacloud.vmc.api import server
+    from plasmacloud.vmc.sites.coordinator import coordinate
 
     if iam and token_file:
         raise ConfigError("--iam and --token-file cannot be used together: the token would bypass role checks")
@@ -93,6 +95,7 @@ def serve(
             pool_tls=settings.tls,
             application=application,
             advertise=url,
+            background=lambda: coordinate(client, settings.tls, read_services),
             connect=connector(settings, service=True),
         ),
         service=True,

@@ -27,6 +27,7 @@ GROUPS: Final = {
     "Cluster": (
         _of_cluster("/hosts", "Hosts"),
         _of_cluster("/storage", "Storage"),
+        _of_cluster("/site", "Second site"),
         _of_cluster("/store", "Control plane"),
         _of_cluster("/incidents", "Incidents"),
     ),

@@ -17,6 +17,7 @@ from plasmacloud.console.web.networks_page import networks_page
 from plasmacloud.console.web.overview_page import overview_page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.projects_page import projects_page
+from plasmacloud.console.web.site_page import site_page
 from plasmacloud.console.web.task_pages import task_page
 from plasmacloud.console.web.vm_list_page import vms_page
 from plasmacloud.console.web.vm_pages import vm_page
@@ -27,6 +28,7 @@ _LISTS: Final[Mapping[str, Callable[[PageContext], Page]]] = {
     "/vms": vms_page,
     "/images": images_page,
     "/backups": backups_page,
+    "/site": site_page,
     "/projects": projects_page,
     "/identity": identity_page,
     "/tokens": tokens_page,

@@ -23,6 +23,7 @@ from plasmacloud.lab.targets.patroni.scenarios import PatroniEtcdSuite, PatroniS
 from plasmacloud.lab.targets.prismnet.migration import NetworkMigration
 from plasmacloud.lab.targets.prismnet.scenarios import NETWORK_SUITES
 from plasmacloud.lab.targets.sites.scenario import SiteLoss
+from plasmacloud.lab.targets.sites.vm_suites import SiteRehearsal, VmSiteLoss
 from plasmacloud.lab.targets.vmc.disk_scenarios import (
     VmSharedDirectory,
     VmStoragelessMigration,
@@ -96,6 +97,7 @@ _ALL: tuple[Suite, ...] = (
     ClusterStorm(),
     RbdClusterStorm(),
     SiteLoss(),
+    VmSiteLoss(),
     IamFailover(),
     IamAskingService(),
     Val13(),
@@ -107,7 +109,9 @@ _ALL: tuple[Suite, ...] = (
 )
 SUITES: dict[str, Suite] = {suite.name: suite for suite in _ALL}
 """The suites that `plasma lab run` offers."""
-JUDGED_SUITES: Mapping[str, Suite] = ChainMap(SUITES, {Acceptance.name: Acceptance()})
+JUDGED_SUITES: Mapping[str, Suite] = ChainMap(
+    SUITES, {Acceptance.name: Acceptance(), SiteRehearsal.name: SiteRehearsal()}
+)
 """All suites whose evidence the lab can judge."""
 
 

@@ -14,6 +14,8 @@ from plasmacloud.operations.api.backup_job_routes import BackupJobRoutes
 from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
 from plasmacloud.operations.api.cluster_routes import ClusterRoutes
 from plasmacloud.operations.api.network_routes import TopologyToolRoutes
+from plasmacloud.operations.api.site_peer_routes import SITE_PEER_ROUTES
+from plasmacloud.operations.api.site_routes import OwnSite, SiteRoutes
 from plasmacloud.operations.api.state_routes import STATE_ROUTES
 from plasmacloud.operations.api.status_routes import STATUS_ROUTES
 from plasmacloud.vmc.api.app import make_app as make_vm_api
@@ -40,6 +42,8 @@ def make_app(
         BackupCoverageRoutes,
         ClusterRoutes,
         TopologyToolRoutes,
+        SiteRoutes,
+        *SITE_PEER_ROUTES,
     ]
-    values = {"backups": Backups(backups)}
+    values = {"backups": Backups(backups), "own_site": OwnSite(access, pool_tls)}
     return make_vm_api(client, waits, access, verifier, audit, pool_tls, routes=routes, values=values)

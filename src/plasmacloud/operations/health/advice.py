@@ -20,6 +20,7 @@ from plasmacloud.operations.health.incidents import Incident, RecoveryState
 from plasmacloud.operations.health.links import has_link_fault
 from plasmacloud.operations.health.pool_backends import backend_problems
 from plasmacloud.operations.health.risks import Kind, Risk
+from plasmacloud.operations.health.sites import SITE
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.space import space_conditions
 from plasmacloud.operations.health.verdict import is_down, unsafe_services
@@ -102,6 +103,12 @@ def _of_suspension(snapshot: Snapshot) -> Iterator[Advice]:
 def _of_conditions(snapshot: Snapshot) -> Iterator[Advice]:
     for condition in find_conditions(snapshot):
         if condition.effect is Effect.NOTE:
+            continue
+        if condition.kind == SITE:
+            subject, says = "the replication", condition.message.removeprefix("the replication ")
+            yield Advice(
+                subject=subject, says=says, command=condition.command, down=condition.down, runbook="second-site"
+            )
             continue
         is_host = condition.machine in snapshot.inventory.hosts
         details = f"plasma host show {quote(condition.machine)}" if is_host else "plasma cluster members"

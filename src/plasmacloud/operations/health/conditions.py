@@ -6,6 +6,7 @@ from typing import Final
 from plasmacloud.control.conditions import SPACE, Condition, Effect
 from plasmacloud.operations.health.drive_conditions import drive_conditions
 from plasmacloud.operations.health.links import find_link_conditions
+from plasmacloud.operations.health.sites import site_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.storage_links import storage_link_conditions
 from plasmacloud.vmc.model.devices import STATE_PROCESS_DIED
@@ -39,6 +40,7 @@ _FINDERS: Final[tuple[Callable[[Snapshot], Iterable[Condition]], ...]] = (
     storage_link_conditions,
     find_link_conditions,
     drive_conditions,
+    site_conditions,
 )
 
 

@@ -25,6 +25,8 @@ from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.store_health import Member as Member
 from plasmacloud.vmc.service.store_health import StoreHealth as StoreHealth
 from plasmacloud.vmc.service.store_health import read_store_health as read_store_health
+from plasmacloud.vmc.sites.records import PREFIX as SITES
+from plasmacloud.vmc.sites.records import SiteState
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -46,6 +48,7 @@ PREFIXES: Final = (
     OBJECTS,
     METRICS,
     NETWORKS,
+    SITES,
 )
 """The key prefixes from which a `Snapshot` is built."""
 _KINDS: Final[Mapping[str, type[Any]]] = {
@@ -81,6 +84,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     objects: DiskLayout = DiskLayout({})
     metrics: RegionMap = RegionMap({})
     networks: NetworkState = NetworkState({})
+    site: SiteState = SiteState()
     machines: int = 0
     statuses: tuple[MachineStatus, ...] = ()
 
@@ -138,6 +142,7 @@ class SnapshotReader:
             objects=DiskLayout(of_data),
             metrics=RegionMap(of_data),
             networks=NetworkState(view),
+            site=SiteState.of(view),
             failover_suspended=SUSPENSION_KEY in view,
             silent=SILENT in view,
             machines=sum(key.startswith(MACHINES) for key in view),

@@ -50,8 +50,10 @@ class Callers:
             await self._identities.admit(connection, handler)
             return
         refuse_web_pages(connection, only_here=self._only_here)
+        if OPEN.items() <= handler.opt.items():
+            return
         if (roster := roster_of(self._certificate)).closed:
-            if not (OPEN.items() <= handler.opt.items() or roster.machine_of(client_certificate(connection.scope))):
+            if not roster.machine_of(client_certificate(connection.scope)):
                 self._admit_by_token(connection)
         elif connection.scope.get("method") not in ("GET", "HEAD") or SECRET.items() <= handler.opt.items():
             self._authenticator.admit(

@@ -1,6 +1,7 @@
 """``/metrics``: the state of all VMs, hosts and pools in one scrape, plus this server's request counts."""
 
 import asyncio
+import time
 from collections import Counter as Count
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -27,7 +28,11 @@ from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.host_status import HOST_STATES, host_statuses
 from plasmacloud.vmc.service.vm_state import VM_STATES, is_too_large, state_of
 from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.reads import read_keys
 from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
+from plasmacloud.vmc.sites.records import PREFIX as SITES
+from plasmacloud.vmc.sites.records import SiteState, linked_vms
+from plasmacloud.vmc.sites.status import site_status
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _PREFIX: Final = "plasma_vmc_"
@@ -100,7 +105,24 @@ async def _cluster_metrics(client: Client, actor: Actor, inventory: Inventory) -
     for server in (await read_replica_status(client)).servers.values():
         for usage in server.file_systems:
             levels.add_metric([server.pool, server.name, usage.mount], usage.level)
-    return [*plane_metrics(inventory, await simulate_host_loss(client)), safe, levels]
+    return [
+        *plane_metrics(inventory, await simulate_host_loss(client)),
+        safe,
+        levels,
+        *await _site_metrics(client, inventory),
+    ]
+
+
+async def _site_metrics(client: Client, inventory: Inventory) -> list[Metric]:
+    if not linked_vms(inventory):
+        return []
+    status = site_status(inventory, SiteState.of(await read_keys(client, SITES)), time.time_ns(), ())
+    items = [item for item in status.items if item.kind == "vm"]
+    lag_s, problems = max(item.lag_s or 0.0 for item in items), sum(bool(item.problem) for item in items)
+    return [
+        GaugeMetricFamily(_PREFIX + "site_lag_seconds", "The highest lag of a standby at either site", lag_s),
+        GaugeMetricFamily(_PREFIX + "site_problems", "Replicated VMs that lag or need an operator", problems),
+    ]
 
 
 def plane_metrics(inventory: Inventory, outlook: Outlook) -> Iterator[Metric]:

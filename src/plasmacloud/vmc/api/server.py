@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 
 from litestar.types import ASGIApp
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.signals import stop_on_signals
+from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.common.audit.writer import open_audit
@@ -33,6 +34,7 @@ async def serve(
     application: Callable[..., ASGIApp] = make_app,
     advertise: str = "",
     connect: Connect | None = None,
+    background: Callable[[], Coroutine[None, None, None]] | None = None,
 ) -> None:
     """Serve the API until a stop signal arrives, then give open requests two seconds. Raises `ConfigError`.
 
@@ -53,6 +55,8 @@ async def serve(
             application(client, waits, access, verifier, audit, pool_tls), client, verifier, audit, pool_tls, connect
         )
         stack.push_async_callback(app.jobs.cancel)
+        if background is not None:
+            stack.push_async_callback(cancel_all, asyncio.create_task(background()))
         http = HttpServer(app, access.tls)
 
         def stop() -> None:

@@ -52,6 +52,7 @@ import msgspec
 from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
+from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.model.storage_records import Copies as Copies
 from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
 from plasmacloud.vmc.model.storage_records import Export as Export
@@ -316,7 +317,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     rollback: str = ""
     """``NUMBER:SNAPSHOT-ID``. Whenever it changes, the pool restores that snapshot before the next start."""
     last_rollback: str = ""
-    """The latest ``rollback``, which stays after the pool has cleared that. The generation ID depends on it."""
+    """The latest ``rollback`` or promotion of a standby. It is never cleared, and the generation ID depends on it."""
     original_name: str = ""
     """If the VM has been renamed or moved to another pool: the name under which its disk was created."""
     origin: str = ""
@@ -325,6 +326,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The pools that it has been moved from. A description that names one of them still matches."""
     staging: str = ""
     """If set, it only holds a copy for the VM with the same UUID, which is moving. See `vmc.service.moving.plan`."""
+    site: SiteLink | None = None
+    """If the VM is replicated between two sites: its role at this one."""
     created_ns: int = 0
 
     @property

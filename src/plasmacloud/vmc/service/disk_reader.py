@@ -122,7 +122,7 @@ async def on_primary(
         try:
             for place in places:
                 if place.server == copies.server:
-                    return await _while_registered(client, copies, attempt(place, disk))
+                    return await while_registered(client, copies, attempt(place, disk))
             raise ConnectionLost(f"the storage server {copies.server} is offline", hint="see `plasma pool list`")
         except ImageRefused as error:
             deadline = deadline or time.monotonic() + _FAILOVER_S
@@ -136,7 +136,7 @@ async def on_primary(
         await asyncio.sleep(_RETRY_S)
 
 
-async def _while_registered(client: "Client", copies: Copies, work: Awaitable[T]) -> T:
+async def while_registered(client: "Client", copies: Copies, work: Awaitable[T]) -> T:
     """Await ``work`` until the primary loses its lease, since a machine without power closes no connection."""
     task = asyncio.ensure_future(work)
     try:

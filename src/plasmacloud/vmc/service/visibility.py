@@ -25,6 +25,7 @@ from plasmacloud.vmc.model.inventory import Inventory, View
 from plasmacloud.vmc.model.records import Copies, DiskServer, PoolRecord
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import ScrubRun, ScrubStatus
+from plasmacloud.vmc.model.site_roles import OBSERVATIONS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.service.events import InventoryEvent
 
@@ -160,7 +161,19 @@ def _visible_value(view: View, key: str, value: bytes, actor: Actor, project: st
             return rewritten(Rebalance, lambda rebalance: _visible_rebalance(rebalance, sees_disk))
     except msgspec.MsgspecError:
         pass
-    return value if sees_cluster(actor) else None
+    return _of_cluster(key, value, actor) if sees_cluster(actor) else None
+
+
+def _of_cluster(key: str, value: bytes, actor: Actor) -> bytes:
+    """Return a record about the whole cluster without the hidden VMs that a second site has reported."""
+    if key != OBSERVATIONS:
+        return value
+    observed = msgspec.json.decode(value)
+    peer = observed["peer"]
+    peer["vms"] = {uuid: vm for uuid, vm in peer["vms"].items() if sees_vm(actor, vm["name"])}
+    for progress in (observed["progress"], peer["progress"]):
+        progress["standbys"] = {uuid: each for uuid, each in progress["standbys"].items() if uuid in peer["vms"]}
+    return msgspec.json.encode(observed)
 
 
 def _with_value(kv: KeyValue, value: bytes) -> KeyValue:

@@ -65,6 +65,8 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"these records cannot be read: {', '.join(vm.illegible)}"
     if vm.spec is None:
         return "its record was deleted, so it is being stopped"
+    if vm.spec.site is not None and not vm.spec.site.is_writable and not (vm.spec.deleted or vm.pool_says):
+        return f"its role at this site is {vm.spec.site.role}; see `plasma site status`"
     if vm.owner is None:
         if not vm.spec.running:
             return ""

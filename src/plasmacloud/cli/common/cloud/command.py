@@ -42,6 +42,14 @@ class CloudSettings:
         project = self._given_project or (self._api.project if self._api is not None else "")
         return "" if project in ("", "*") else check_project(project)
 
+    def api_servers(self) -> "ApiTarget":
+        """Return the API servers for work that only they can do. On a cluster machine, that is its own server."""
+        from plasmacloud.cli.common.cloud.choice import own_api
+
+        if (target := self._api or own_api(self._settings)) is None:
+            raise ConfigError("this command works only through the API", hint="run `plasma login` or pass --api")
+        return target
+
     def qualify(self, name: str, *, beside: str = "") -> str:
         """Return the full name of an object that the user has named. A copy defaults to the project of ``beside``."""
         from plasmacloud.common.authorization.projects import project_of, qualify

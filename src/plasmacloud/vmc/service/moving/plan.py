@@ -35,6 +35,7 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS, decode_snapshots, is_roll
 from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, ROOT
 from plasmacloud.vmc.model.transactions import unchanged
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.errors import check_writable
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 _STORAGE_FIELDS: Final = ("uuid", "created_ns", "pool", "image", "disk_bytes", "disk_class", "replicas", "volumes")
@@ -86,6 +87,7 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
     """Raise `VmError` unless the VM may move to ``pool``. ``view`` must include the VM's snapshots."""
     assert vm.spec is not None
     name, inventory = vm.name, placement.inventory
+    check_writable(vm.spec)
     if vm.spec.running or vm.illegible or (vm.owner is not None and vm.owner.phase is not Phase.STOPPED):
         raise vms.VmRuns(f"{name} is not stopped, so it has not been moved", hint=f"stop it: `plasma vm stop {name}`")
     snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(snapshot_prefix(vm.spec)))

@@ -59,7 +59,7 @@ def clone_template(spec: VmSpec, snapshot: Snapshot) -> VmSpec:
         image=snapshot_image(snapshot.id, ROOT),
         disk_bytes=snapshot.sizes[ROOT],
         volumes=tuple(volumes),
-        devices=_attached_to(spec.devices, {volume.name for volume in volumes}),
+        devices=attached_to(spec.devices, {volume.name for volume in volumes}),
     )
 
 
@@ -78,7 +78,7 @@ def with_pending_changes(template: VmSpec, spec: VmSpec) -> VmSpec:
     )
 
 
-def _attached_to(devices: Devices, volumes: set[str]) -> Devices:
+def attached_to(devices: Devices, volumes: set[str]) -> Devices:
     gone = {disk.volume for disk in devices.disks} - volumes
     return msgspec.structs.replace(
         devices,

@@ -35,7 +35,7 @@ from plasmacloud.vmc.service.disk_reader import find_copies, on_primary
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.operations import find_snapshot, read_spec
-from plasmacloud.vmc.service.vms.errors import refuse_if_protected
+from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, ask
 from plasmacloud.vmc.storage.shared.images.protocol import CheckRollback
 from plasmacloud.vmc.tasks.goals import record_vm_request
@@ -89,6 +89,7 @@ async def _request_once_stopped(client: "Client", spec: VmSpec, snapshot: Snapsh
                 _, copies = await find_copies(client, now)
                 latest = max(now.rollback, copies.restoring, copies.restored, key=rollback_number)
                 rollback = next_rollback(latest, snapshot.id, time.time_ns() // 10**6)
+                check_writable(now)
                 wanted = msgspec.structs.replace(now, rollback=rollback, last_rollback=rollback)
                 if start:
                     wanted = msgspec.structs.replace(

@@ -29,6 +29,7 @@ from plasmacloud.vmc.model.network_names import network_of, new_uuid
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, moved_to
+from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.checks import (
     UNCHANGED,
@@ -197,6 +198,7 @@ async def create(
     exempt: bool = False,
     preferred_address: str = "",
     groups: Mapping[str, SecurityGroup] | None = None,
+    site: SiteLink | None = None,
 ) -> VmSpec:
     """Store a complete spec, whose references are full names, as a new VM, and return it. Raises `VmError`.
 
@@ -204,13 +206,14 @@ async def create(
     network, the VM keeps it if it is free. For disaster recovery, ``exempt`` lifts the project's limits
     and accepts volumes whose images are gone.
     The VM joins ``groups`` in the transaction that creates it. Without an address, it tries ``preferred_address``.
+    Its role between two sites is ``site``, because a clone or a restored VM must not inherit its original's.
     """
     name, card = check_name(spec.name), parse_nic(spec.segment)
     key, owner = records.VMS + name, records.OWNERS + name
     if has_network_settings(spec):
         spec, cloud_init = msgspec.structs.replace(spec, managed_network=True), cloud_init or CloudInit(user_data="")
     spec = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
-    spec = msgspec.structs.replace(spec, vendor_data=cloud_init is not None)
+    spec = msgspec.structs.replace(spec, vendor_data=cloud_init is not None, site=site)
     for refusal in image_refusals(None, spec, None):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     async with in_turn(client):

@@ -111,3 +111,12 @@ def refuse_if_protected(spec: "VmSpec") -> None:
             f"{spec.name} has deletion protection",
             hint=f"turn it off first: plasma vm set {spec.name} --no-deletion-protection",
         )
+
+
+def check_writable(spec: "VmSpec") -> None:
+    """Raise `VmError` for a replicated VM of which this site is not in charge."""
+    if spec.site is not None and not spec.site.is_writable:
+        raise VmError(
+            f"{spec.name} cannot be started or changed, because its role at this site is {spec.site.role}",
+            hint="see `plasma site status`; `plasma site switchover` and `plasma site promote` change the role",
+        )

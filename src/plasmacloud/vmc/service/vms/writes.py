@@ -3,13 +3,15 @@
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from plasmacloud.client import OutcomeUnknown, Txn, mod_revision, put, still_unknown
 from plasmacloud.common.network_model.addresses import back_off
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Owner, VmSpec
 from plasmacloud.vmc.service.vms.checks import check_name
-from plasmacloud.vmc.service.vms.errors import Busy, NoSuchVm, VmError, no_such_vm, staging_only
+from plasmacloud.vmc.service.vms.errors import Busy, NoSuchVm, VmError, check_writable, no_such_vm, staging_only
 from plasmacloud.vmc.service.vms.reads import decode_or_none, read_inventory, read_keys
 
 if TYPE_CHECKING:
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
 
 ATTEMPTS: Final = 60
 _UNKNOWN_ATTEMPTS: Final = 5
+_OF_STANDBYS: Final = ("force", "shutdown_timeout_s", "deletion_protection", "replicas", "hosts", "prefer_hosts")
+"""The fields that users may change while the other site has the VM."""
 Also = Callable[[VmSpec], Txn] | None
 """Returns further conditions and writes for the transaction that stores a spec. It is called for each attempt."""
 
@@ -66,6 +70,8 @@ async def write_spec(
             sent, txn = await change(spec, decode_or_none(view.get(owner_key), Owner))
         if spec.staging and not sent.deleted:
             raise staging_only(name)
+        if not sent.deleted and replace(sent, **{name: getattr(spec, name) for name in _OF_STANDBYS}) != spec:
+            check_writable(spec)
         if dry_run:
             return sent
         txn = txn.when(mod_revision(key) == view[key].mod_revision).then(put(key, rewrite(view[key], sent)))

@@ -39,12 +39,15 @@ from plasmacloud.vmc.storage.shared.images.listener import serving_requests
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
     DeleteImage,
+    ImageRefused,
     ImportImage,
     InspectImage,
     ListImages,
     ReadImage,
+    ReceiveRounds,
     Request,
     SaveImage,
+    SendRounds,
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
 
@@ -139,6 +142,8 @@ class PoolContents:
                 await self._images.send(request, session)
             case DeleteImage():
                 await self._images.delete(request.name)
+            case SendRounds() | ReceiveRounds():
+                raise ImageRefused(f"{request.vm} cannot be replicated in a Ceph pool; use rbd-mirror")
             case InspectImage():
                 return await call(inspect_image, self._pool.ceph, request.name)
             case _:

@@ -3,8 +3,10 @@
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, Export, Phase, VmSpec
+from plasmacloud.vmc.model.site_roles import AWAITS_PEER
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.phases import Health, Role, Situation
+from plasmacloud.vmc.storage.builtin.decisions.site_steps import may_start, with_journal
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Attach,
@@ -144,9 +146,11 @@ def _admit_guest(now: Situation, opening: Step | None, move: Commit | None) -> S
             return Attach(copies.link_epoch(name), name, server.alive[name], name in copies.synced)
     if replica.mirrors_in(MirrorState.CONNECTING).intersection(copies.synced):
         return None
-    spec, has_run = _live_spec(now.vm), _guest_has_run(now)
+    spec, has_run = with_journal(_live_spec(now.vm), copies, replica, server.store_id), _guest_has_run(now)
     if volume_step := next_volume_step(spec, copies, replica, guest_has_run=has_run):
         return volume_step
+    if opening is not None and not has_run and not may_start(spec, now.owner, server.store_id):
+        return steps.report_problem(now.vm, AWAITS_PEER)
     if opening is not None:
         return opening if has_run or not is_unfinished(spec, copies, replica) else _report_progress(now)
     if move is not None and (server.guest_is_idle or not move.takes_over):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from plasmacloud.vmc.model.devices import CD_PREFIX
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.model.snapshots import is_rollback_pending, rollback_number
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, MirrorState, ReplicaState, Step
@@ -89,7 +90,7 @@ def _wanted_rollback(spec: VmSpec | None, copies: Copies) -> str:
 def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
     """Add the recovered volumes to the spec as detached disks. A CD is only a copy of an image, so it is deleted."""
     volumes = {volume.name: volume for volume in spec.volumes}
-    for name in sorted(copies.volumes.keys() & copies.recovered):
+    for name in sorted((copies.volumes.keys() & copies.recovered) - {JOURNAL}):
         if name not in volumes or volumes[name].deleted:
             volumes[name] = Volume(name=name, size_bytes=copies.volumes[name], deleted=name.startswith(CD_PREFIX))
     amended = replace(spec, volumes=tuple(volumes.values()))
@@ -98,8 +99,9 @@ def _list_recovered(spec: VmSpec, copies: Copies) -> Step:
 
 
 def is_unfinished(spec: VmSpec | None, copies: Copies, replica: ReplicaState) -> bool:
-    """Return whether a guest that starts now would miss a volume or a rollback that is about to be ready."""
-    return bool(replica.task or replica.made - copies.volumes.keys()) or needs_rollback(spec, copies)
+    """Return whether a guest that starts now would miss a volume, a rollback or the replay of a journal."""
+    is_busy = bool(replica.task or replica.made - copies.volumes.keys())
+    return is_busy or JOURNAL in replica.sizes or needs_rollback(spec, copies)
 
 
 def next_volume_step(spec: VmSpec | None, copies: Copies, replica: ReplicaState, *, guest_has_run: bool) -> Step | None:

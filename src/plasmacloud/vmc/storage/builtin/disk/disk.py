@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import secrets
+import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
@@ -16,7 +17,15 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.vmc.model.records import Copies, export_name
 from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, Commit, MirrorState, ReplicaState, Step, StepDown
+from plasmacloud.vmc.storage.builtin.decisions.state import (
+    Adopt,
+    Commit,
+    MirrorState,
+    OpenIncoming,
+    ReplicaState,
+    Step,
+    StepDown,
+)
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
@@ -25,10 +34,13 @@ from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment, parse_checkpoint
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
 from plasmacloud.vmc.storage.builtin.replication.mirrors import MirrorStatus
+from plasmacloud.vmc.storage.builtin.sites.journal import capture_between_rounds
+from plasmacloud.vmc.storage.builtin.sites.sender import Sender
+from plasmacloud.vmc.storage.builtin.sites.standby import Standby
 from plasmacloud.vmc.storage.shared.disks import steps
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
-from plasmacloud.vmc.storage.shared.workers import in_thread
+from plasmacloud.vmc.storage.shared.workers import in_thread, spawn
 
 RETRY_S = 2.0
 """The delay before a failed step is retried."""
@@ -67,6 +79,17 @@ class Disk:
         self._problem_of = 0
         self._retry_at = 0.0
         self._making: asyncio.Task[None] | None = None
+        self.site_key = ""
+        self.site_end: Sender | Standby | None = None
+        self.applying = threading.Lock()
+        """It is held while a round from another site changes the volumes."""
+
+    def replace_site_end(self, key: str = "", end: Sender | Standby | None = None) -> None:
+        """Cut the connection that replicates this disk between sites, so that it begins no further write."""
+        if self.site_end is not None:
+            self.site_end.closed = True
+            spawn(self.site_end.close)
+        self.site_key, self.site_end = key, end
 
     def state(self) -> DiskState:
         """Return the state on which `steps.next_step` decides."""
@@ -162,6 +185,8 @@ class Disk:
 
     async def do(self, step: Step, generation: int) -> None:
         """Execute a step for the owner's ``generation``. A failure is recorded, and the step is retried later."""
+        if isinstance(step, OpenIncoming | Adopt | steps.Remove):
+            self.replace_site_end()
         try:
             match step:
                 case steps.Note(seen):
@@ -209,6 +234,7 @@ class Disk:
 
     def disconnect_hosts(self) -> None:
         """Cut the exports at once, so that hosts turn to the new primary while a step still waits for a hung disk."""
+        self.replace_site_end()
         for export in self._exports.values():
             export.cut()
 
@@ -224,7 +250,14 @@ class Disk:
             raise refusal
         try:
             await self._files.update_metadata()
-            moment = await in_thread(self._files.group.capture, list(state.sizes), label, parse_checkpoint(since))
+            moment = await in_thread(
+                capture_between_rounds,
+                self._files.group,
+                self.applying,
+                list(state.sizes),
+                label,
+                parse_checkpoint(since),
+            )
         except (OSError, KeyError) as error:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error}") from error
         with contextlib.ExitStack() as unless_confirmed:
@@ -272,6 +305,8 @@ class Disk:
     async def _open(self, generation: int) -> None:
         assert generation == self._files.metadata.generation, "an export is opened for the highest generation only"
         assert not self._exports, "only one generation may be open"
+        if isinstance(self.site_end, Standby):
+            self.replace_site_end()
         await self.replica.use_again()  # This guest starts from what the files hold now.
         # A shared directory is write-through, because another server may take it over.
         shared = self.pool.files.shared

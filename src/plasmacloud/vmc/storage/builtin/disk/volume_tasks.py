@@ -12,11 +12,13 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
+from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, VolumeStep
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume, verify_source
 from plasmacloud.vmc.storage.builtin.engine.moment import parse_checkpoint
+from plasmacloud.vmc.storage.builtin.sites.journal import Journal
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
 from plasmacloud.vmc.storage.shared.images.formats import SECTOR_BYTES
 from plasmacloud.vmc.storage.shared.workers import in_thread
@@ -82,6 +84,8 @@ class VolumeTasks:
                     await in_thread(group.grow, group.volumes[name], -(-size_bytes // SECTOR_BYTES) * SECTOR_BYTES)
                     log.info("grew a volume", disk=self._files.name, volume=name, size=format_size(size_bytes))
                 case RemoveVolume(name):
+                    if name == JOURNAL:  # A restored store may have forgotten that this disk was a standby.
+                        await in_thread(Journal(group, run).recover)
                     await in_thread(self._files.remove_volume, name, run)
                     self._made -= {name}
                     log.info("deleted a volume", disk=self._files.name, volume=name)

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -31,8 +31,11 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     InspectImage,
     ListImages,
     ReadImage,
+    ReceiveRounds,
     Request,
     SaveImage,
+    SendRounds,
+    SiteRequest,
     SnapshotRequest,
     check_image_name,
 )
@@ -45,6 +48,9 @@ _CONFLICT: Final = "the servers have different files of this name; import the ri
 
 
 log = get_logger("pool")
+
+
+SiteHandler = Callable[[SiteRequest, Session], Awaitable[None]]
 
 
 class SnapshotHandler(Protocol):
@@ -68,13 +74,14 @@ async def receiving_images(
     name: str = "",
     snapshots: SnapshotHandler | None = None,
     stored: Verifier | None = None,
+    sites: SiteHandler | None = None,
 ) -> AsyncIterator[None]:
     """Serve image requests until the block ends. Port 0 means any free port, and ``tls=None`` means plaintext.
 
     ``name`` is the name of this storage server. Raises `ConfigError`.
     """
     catalog = ImageCatalog(client, pool, directory, Peers(client, pool, name, peer_tls or PoolTls()), stored)
-    handler = _RequestHandler(catalog, qemu, snapshots)
+    handler = _RequestHandler(catalog, qemu, snapshots, sites)
     record = ImageServer(pool=pool, address="", server=name)
     async with serving_requests(client, record, handler.answer, listen=listen, advertise=advertise, tls=tls):
         following = asyncio.create_task(catalog.follow())
@@ -87,7 +94,10 @@ async def receiving_images(
 class _RequestHandler:
     """Answers requests from the pool's directory."""
 
-    def __init__(self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler | None) -> None:
+    def __init__(
+        self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler | None, sites: SiteHandler | None = None
+    ) -> None:
+        self._sites = sites
         self._catalog = catalog
         self._directory = catalog.directory
         self._qemu = qemu
@@ -111,6 +121,10 @@ class _RequestHandler:
                 await session.serve_volumes(self._catalog.open(request))
             case ImportImage() | SaveImage():
                 return Answer(images=(await self._add(request, session),))
+            case SendRounds() | ReceiveRounds():
+                if self._sites is None:
+                    raise ImageRefused(NOT_HERE)
+                await self._sites(request, session)
             case _ if self._snapshots is None:
                 raise ImageRefused(NOT_HERE)
             case _:

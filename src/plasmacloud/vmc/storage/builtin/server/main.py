@@ -31,6 +31,7 @@ from plasmacloud.vmc.storage.builtin.files.shared_directory import take_director
 from plasmacloud.vmc.storage.builtin.images.server import receiving_images
 from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer, log
+from plasmacloud.vmc.storage.builtin.server.site_sessions import SiteSessions
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
@@ -188,5 +189,6 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             name=files.server_name(),
             snapshots=server.snapshots,
             stored=server.stored,
+            sites=SiteSessions(client, server.disks).serve,
         ):
             await run_until_first_ends(server.run(), keep_level(client))

@@ -112,6 +112,15 @@ class Connection:
         except (OSError, EOFError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
             raise self._lost(error) from error
 
+    async def exchange(self, frame: bytes, within_s: float) -> bytes:
+        """Send a frame with its four-byte length, and return the frame that answers it."""
+        try:
+            async with asyncio.timeout(within_s):
+                self._writer.write(len(frame).to_bytes(4) + frame)
+                return await self._reader.readexactly(int.from_bytes(await self._reader.readexactly(4)))
+        except (OSError, EOFError, RuntimeError) as error:
+            raise self._lost(error) from error
+
     def _lost(self, error: Exception) -> ConnectionLost:
         why = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
         return ConnectionLost(f"the pool's server at {self._address}: {why}", hint="check the connection to it")

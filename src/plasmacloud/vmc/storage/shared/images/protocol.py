@@ -98,6 +98,22 @@ class ReadDisk(msgspec.Struct, frozen=True, kw_only=True, tag="read-disk"):
     """Whether a later request may name this moment. In Ceph, a checkpoint takes space."""
 
 
+class SendRounds(msgspec.Struct, frozen=True, kw_only=True, tag="send-rounds"):
+    """Open the disk of a VM that is replicated to a second site, on its primary. See `rounds`."""
+
+    vm: str
+    disk: str
+
+
+class ReceiveRounds(msgspec.Struct, frozen=True, kw_only=True, tag="receive-rounds"):
+    """Open the disk of a standby with this `SiteLink.term`, on its primary, and replay its journal. See `rounds`."""
+
+    vm: str
+    disk: str
+    term: str
+    promotes: bool = False
+
+
 class TakeSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="take-snapshot"):
     """A request to the primary of a disk. The fields are those of the snapshot's record.
 
@@ -184,7 +200,8 @@ class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
 GAVE_WAY: Final = "the disk was needed for a move or a failover meanwhile"
 NOT_HERE: Final = "no server can copy its disk now: the VM has never run, or its second copy is being made"
 SnapshotRequest = ReadSnapshot | ReadDisk | TakeSnapshot | ImportSnapshot | CheckRollback
-Request = ImportImage | DeleteImage | ListImages | ReadImage | SaveImage | InspectImage | SnapshotRequest
+SiteRequest = SendRounds | ReceiveRounds
+Request = ImportImage | DeleteImage | ListImages | ReadImage | SaveImage | InspectImage | SnapshotRequest | SiteRequest
 
 
 class ImageInfo(msgspec.Struct, frozen=True, kw_only=True):

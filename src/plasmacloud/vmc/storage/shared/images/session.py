@@ -53,6 +53,13 @@ class Session:
                 raise ValueError(f"a part of {length} bytes exceeds the limit")
             return bytes(length) if is_hole else await self._reader.readexactly(length)
 
+    async def receive_frame(self, limit_bytes: int) -> bytes:
+        """Read a four-byte length and that many bytes."""
+        async with asyncio.timeout(_READER_IDLE_S):
+            if (length := int.from_bytes(await self._reader.readexactly(4))) > limit_bytes:
+                raise ValueError(f"a frame of {length} bytes exceeds the limit")
+            return await self._reader.readexactly(length)
+
     async def receive_bytes(self, length: int) -> bytes:
         async with asyncio.timeout(IDLE_S):
             return await self._reader.readexactly(length)

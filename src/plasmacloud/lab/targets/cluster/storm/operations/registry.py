@@ -19,7 +19,28 @@ class Operation(NamedTuple):
 
 OPERATIONS: Final[dict[str, Operation]] = {}
 _NEEDS_OVN: Final = "It acts on OVN's own processes, which the storm's machines do not run."
+_SITE_REQUESTS: Final = (
+    "token",
+    "pair",
+    "peer",
+    "add",
+    "remove",
+    "switchover",
+    "promote",
+    "demote",
+    "compare",
+    "rehearsal",
+)
 EXEMPT_ROUTES: Final = {
+    **dict.fromkeys(
+        [
+            "PATCH /v1/site",
+            "DELETE /v1/site/pair",
+            "DELETE /v1/site/rehearsal",
+            *(f"POST /v1/site/{name}" for name in _SITE_REQUESTS),
+        ],
+        "It needs a second cluster; see the scenario vm-site-loss.",
+    ),
     "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",
     "PATCH /v1/cluster/prompts": "It affects only commands that are typed at a terminal.",
     "PATCH /v1/cluster/level": "The level rises only once, which the upgrade scenarios cover.",

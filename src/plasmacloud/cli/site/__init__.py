@@ -1,0 +1,1 @@
+"""`plasma site`: replication to a second cluster."""

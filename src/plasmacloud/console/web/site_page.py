@@ -1,0 +1,50 @@
+"""The page that shows what the loss of either site would cost now."""
+
+from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.console.web import components, paging
+from plasmacloud.console.web.layout import Page
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.vmc.sites.records import Replicated
+from plasmacloud.vmc.sites.status import site_status
+
+_UNPAIRED = "This cluster is not paired with another. The Objects and Metrics pages show their own replication."
+
+
+def site_page(scene: PageContext) -> Page:
+    """Render the replicated VMs, buckets and metrics, starting with those that have a problem."""
+    now = scene.snapshot
+    status = site_status(now.inventory, now.site, now.now_ns).reduced_to(lambda name: scene.may("vm.read", name))
+    summary = status.summary if status.settings.paired or status.items else _UNPAIRED
+
+    def row(item: Replicated) -> list[Child]:
+        is_local_vm = item.kind == "vm" and item.name in now.inventory.vms
+        sign, level = ("✕", "fail") if item.is_urgent else ("!", "warn") if item.problem else ("✓", "pass")
+        return [
+            components.link("vms", item.name) if is_local_vm else item.name,
+            item.kind,
+            item.role or "-",
+            item.other_role or "-",
+            item.lag_text,
+            el("b", f"{sign} {item.state_text}", class_=level),
+            item.problem,
+        ]
+
+    return Page(
+        title="Second site",
+        at="/site",
+        said=f"Replicated items with a problem: {sum(bool(item.problem) for item in status.items)}",
+        top={
+            "verdict": components.heading("Second site", summary),
+            "pair": el("p", el("b", f"! {status.problem}", class_="warn")) if status.problem else Markup(),
+            "tools": el("div", paging.search_box(scene, "Search replicated data"), class_="tools"),
+            "replicated": paging.paged_table(
+                scene,
+                "Replicated data",
+                ["name", "kind", "role here", "role there", "lag", "state", "problem"],
+                sorted(status.items, key=lambda item: (not item.is_urgent, not item.problem)),
+                words=lambda item: (item.name, item.kind, item.role),
+                row=row,
+                nothing="No VM is replicated. Begin with plasma site pair and plasma site add.",
+            ),
+        },
+    )

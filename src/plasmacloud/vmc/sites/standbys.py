@@ -1,0 +1,205 @@
+"""Keeps the spec of a standby in line with its source's definition.
+
+Volumes are added and grown before a round, and attached or deleted only after its commit. A promotion applies the
+definition in the journal once more, so the VM starts with the settings that belong to its data.
+"""
+
+import contextlib
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from plasmacloud.base.waiting import Polling
+from plasmacloud.client import Client, Txn, mod_revision, put
+from plasmacloud.client.ops import Compare
+from plasmacloud.common.network_model.changes import change as change_topology
+from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic
+from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.topology import Topology
+from plasmacloud.control.cluster_level import require_settings
+from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.model.admission import BLANK
+from plasmacloud.vmc.model.network_names import network_of, requested_network, stored
+from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, SEEDS, VMS, Copies, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
+from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.model.vm_definitions import VmDefinition
+from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.snapshots.copies import attached_to
+from plasmacloud.vmc.service.vms.checks import allocate_address
+from plasmacloud.vmc.sites.records import SiteError, SiteSettings, decode, refusal_of_pool
+from plasmacloud.vmc.storage.shared.images.rounds import Contents
+
+_OF_THIS_SITE: Final = (
+    *("name", "uuid", "original_name", "created_ns", "site", "deleted", "deletion_protection", "staging"),
+    *("image", "origin", "disk_bytes", "pool", "former_pools", "replicas", "disk_class", "local_disk"),
+    *("running", "force", "paused", "shutdown_timeout_s", "starts", "restarts", "migrations", "migrate_to"),
+    *("hosts", "prefer_hosts", "rollback", "last_rollback"),
+)
+"""The fields of `VmSpec` that are not replicated, because they describe this cluster or requests to it."""
+_VOLUMES_S: Final = 60.0
+_ATTEMPTS: Final = 5
+
+
+class RoleChanged(SiteError):
+    """A VM no longer has the link on which a decision was based."""
+
+
+async def update(client: Client, seen: VmSpec, change: Callable[[VmSpec], VmSpec], also: Txn | None = None) -> VmSpec:
+    """Change a spec if it still has the role and the history of ``seen``. Raises `RoleChanged`."""
+
+    def basis(spec: VmSpec) -> object:
+        link = spec.site
+        return spec.uuid, spec.created_ns, spec.deleted, link and (link.role, link.promotions, link.term, link.store_id)
+
+    key = VMS + seen.name
+    for _ in range(_ATTEMPTS):
+        record = (await client.get(key)).first
+        if record is None or (spec := decode(record, VmSpec)) is None or basis(spec) != basis(seen):
+            break
+        if (changed := change(spec)) == spec:
+            return spec
+        await require_settings(client, spec, changed)
+        txn = (also or Txn()).when(mod_revision(key) == record.mod_revision).then(put(key, rewrite(record, changed)))
+        if (await client.txn(txn)).succeeded:
+            return changed
+    raise RoleChanged(f"{seen.name} was changed meanwhile", hint="try again")
+
+
+async def set_link(client: Client, seen: VmSpec, link: SiteLink | None) -> VmSpec:
+    """Replace the link of ``seen``. Fields that this does not change keep any newer value."""
+
+    def change(spec: VmSpec) -> VmSpec:
+        if link is None or spec.site is None:
+            return with_link(spec, link)
+        changed = {name: value for name, value in asdict(link).items() if value != getattr(seen.site, name)}
+        return with_link(spec, replace(spec.site, **changed))
+
+    return await update(client, seen, change)
+
+
+async def delete_copy(client: Client, copy: VmSpec) -> None:
+    """Delete the copy of a rehearsal, but never another VM that has taken its name."""
+    with contextlib.suppress(RoleChanged):
+        await update(client, copy, lambda spec: replace(spec, running=False, force=True, deleted=True))
+
+
+def with_link(spec: VmSpec, link: SiteLink | None) -> VmSpec:
+    """Return the spec with another link. This also stops a VM that loses its role, and starts one that gains it."""
+    was_writable, is_writable = (each is None or each.is_writable for each in (spec.site, link))
+    if link is None or (was_writable and is_writable):
+        return replace(spec, site=link)
+    if is_writable:
+        return replace(spec, site=link, running=link.resume, force=False, paused=False, starts=spec.starts + 1)
+    link = replace(link, resume=spec.running) if was_writable else link
+    rollback = "" if link.role is Role.STANDBY else spec.rollback
+    return replace(spec, site=link, running=False, force=link.role is not Role.DRAINING, rollback=rollback)
+
+
+async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], settings: SiteSettings) -> VmSpec:
+    """Create a standby with blank volumes. Raises `PlasmaError`."""
+    assert source.site is not None
+    inventory, pool = await vms.read_inventory(client), settings.pools.get(source.pool, source.pool)
+    for vm in inventory.vms.values():
+        if vm.name == source.name or (vm.spec is not None and vm.spec.uuid == source.uuid):
+            raise SiteError(f"the VM {vm.name} at the second site has the same name or UUID; rename or delete that VM")
+    if pool not in inventory.pools:
+        raise SiteError(f"the second site has no pool {pool!r}; map it there with `plasma site set --pool`")
+    if refusal := refusal_of_pool(inventory, source.name, pool):
+        raise SiteError(refusal)
+    spec = VmSpec(
+        name=source.name,
+        uuid=source.uuid,
+        image=BLANK,
+        origin=source.declared_image,
+        pool=pool,
+        running=False,
+        deletion_protection=source.deletion_protection,
+        created_ns=time.time_ns(),
+    )
+    if (earlier := await client.get(COPIES + spec.disk)).first is not None:
+        raise SiteError(f"the disk of an earlier {spec.name} is still being deleted at the second site")
+    store_id, term = f"{earlier.header.cluster_id:x}", secrets.token_hex(8)
+    link = SiteLink(role=Role.STANDBY, promotions=source.site.promotions, store_id=store_id, term=term)
+    return await vms.create(client, _with_volumes(spec, sizes), exempt=True, site=link)
+
+
+async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+    """Add and grow volumes, and wait until they and the journal exist."""
+    copies = decode((await client.get(COPIES + spec.disk)).first, Copies)
+    for volume in spec.volumes:
+        if volume.deleted and volume.name in sizes and copies is not None and volume.name in copies.volumes:
+            raise SiteError(f"an earlier disk {volume.name} of the standby is still being deleted")
+    spec = await update(client, spec, lambda now: _with_volumes(now, sizes))
+    async for _ in Polling(_VOLUMES_S, 0.2):
+        copies = decode((await client.get(COPIES + spec.disk)).first, Copies)
+        existing = {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
+        if JOURNAL in existing and all(existing.get(name, -1) >= size for name, size in sizes.items()):
+            return spec
+    raise SiteError(f"the pool has not created the volumes of the standby; see `plasma vm show {spec.name}` there")
+
+
+def _with_volumes(spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+    volumes = {volume.name: volume for volume in spec.volumes}
+    for name in sorted(sizes.keys() - {ROOT}):
+        volume = volumes[name] if name in volumes and not volumes[name].deleted else Volume(name=name)
+        volumes[name] = replace(volume, size_bytes=max(volume.size_bytes, sizes[name]))
+    return replace(spec, disk_bytes=max(spec.disk_bytes, sizes.get(ROOT, 0)), volumes=tuple(volumes.values()))
+
+
+async def apply_definition(
+    client: Client, spec: VmSpec, contents: Contents, settings: SiteSettings, fence: Compare
+) -> VmSpec:
+    """Give a standby the definition of a committed round. Raises `PlasmaError` if this site lacks its network."""
+    if not contents.definition:  # It is a former primary that has received nothing yet.
+        return spec
+    definition = msgspec.json.decode(contents.definition, type=VmDefinition)
+    source, nic = definition.spec, parse_nic(definition.spec.segment)
+    network = stored(settings.networks.get(requested_network(source), requested_network(source)))
+    topology = (await read_state(client)).confirmed
+    if nic is not None and nic.network not in settings.networks and nic.network not in topology.network:
+        raise SiteError(f"the network {nic.network} is missing; create it, or map it with `plasma site set --network`")
+    if _with_groups(topology, definition, spec.name) != topology:
+        await change_topology(client, lambda old: _with_groups(old, definition, spec.name), trial_s=0)
+    address = nic.address if nic else source.static_address
+    segment, txn = await allocate_address(client, spec.name, network.segment, address)
+    if definition.groups and not is_on_ovn(segment):
+        raise SiteError(f"the network {network_of(segment) or network} cannot enforce its security groups")
+    if definition.seed is not None:
+        txn = txn.then(put(SEEDS + spec.name, encode_record(definition.seed)))
+    nics = tuple(replace(it, network=settings.networks.get(it.network, it.network)) for it in source.devices.nics)
+    source = replace(source, network=network.network, segment=segment, devices=replace(source.devices, nics=nics))
+    return await update(client, spec, lambda own: merged(own, source, contents.sizes), txn.when(fence))
+
+
+def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+    """Return a standby's spec with its source's settings and the volumes in ``sizes``."""
+    assert own.site is not None
+    assert source.site is not None
+    wanted = {volume.name: volume for volume in source.volumes if not volume.deleted}
+    volumes = {name: wanted[name] for name in source.devices.state_volumes if name in wanted}
+    for volume in own.volumes:
+        if volume.name in sizes:
+            image = wanted.get(volume.name, volume).declared_image
+            is_same = image == volume.declared_image
+            volumes[volume.name] = volume if is_same else replace(volume, origin=image or NO_IMAGE)
+        else:
+            volumes.setdefault(volume.name, replace(volume, deleted=True))
+    present = {name for name, volume in volumes.items() if not volume.deleted}
+    spec = replace(source, **{field: getattr(own, field) for field in _OF_THIS_SITE})
+    link = replace(own.site, resume=source.running if source.site.is_writable else source.site.resume)
+    return replace(spec, site=link, volumes=tuple(volumes.values()), devices=attached_to(source.devices, present))
+
+
+def _with_groups(topology: Topology, definition: VmDefinition, vm: str) -> Topology:
+    """Return the topology with the VM in exactly its source's security groups. Existing groups keep their rules."""
+    for name in topology.groups_of(vm).keys() ^ definition.groups.keys():
+        group = topology.group.get(name) or replace(definition.groups[name], members=())
+        others = tuple(member for member in group.members if member != vm)
+        members = (*others, vm) if name in definition.groups else others
+        topology = topology.with_one("group", name, replace(group, members=members))
+    return topology

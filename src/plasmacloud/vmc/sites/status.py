@@ -1,0 +1,202 @@
+"""Answers "what would we lose if this site died now?" from the records. This module is pure.
+
+A lag is measured on the standby's clock, from when it asked for its last committed round. It is shown as it was last
+measured, and grows with the age of that measurement once the next one is overdue.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.base.units import format_size
+from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.records import POWER_CUT, VmSpec
+from plasmacloud.vmc.model.site_roles import AWAITS_PEER, SOURCES, Role, SiteLink, knows
+from plasmacloud.vmc.sites.records import (
+    Replicated,
+    SiteSettings,
+    SiteState,
+    StandbyProgress,
+    format_lag,
+    linked_vms,
+    live_hosts,
+    refusal_of_pool,
+)
+
+_OVERDUE_S: Final = 10.0
+_SENDING_ROLES: Final = (*SOURCES, "promoted")
+
+
+class SiteStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The replication of VMs, buckets and metrics. ``problem`` concerns the pair as a whole."""
+
+    summary: str
+    problem: str
+    settings: SiteSettings
+    items: tuple[Replicated, ...]
+    unreplicated_vms: tuple[str, ...]
+    rehearsal_vms: tuple[str, ...]
+
+    @property
+    def is_healthy(self) -> bool:
+        return not self.problem and not any(item.problem for item in self.items)
+
+    def reduced_to(self, sees_vm: Callable[[str], bool]) -> "SiteStatus":
+        return replace(
+            self,
+            items=tuple(item for item in self.items if item.kind != "vm" or sees_vm(item.name)),
+            unreplicated_vms=tuple(filter(sees_vm, self.unreplicated_vms)),
+            rehearsal_vms=tuple(filter(sees_vm, self.rehearsal_vms)),
+        )
+
+
+def site_status(
+    inventory: Inventory, state: SiteState, now_ns: int, services: tuple[Replicated, ...] | None = None
+) -> SiteStatus:
+    """Assess the site. ``services`` replaces the coordinator's last description of the buckets and metrics."""
+    observed = state.observed
+    items = [vm_status(inventory, state, spec, link, now_ns) for spec, link in linked_vms(inventory)]
+    others = [it.spec for it in inventory.vms.values() if it.spec and not (it.spec.site or it.spec.deleted)]
+    refusals = {it.name: refusal_of_pool(inventory, it.name, it.pool) for it in filter(state.settings.selects, others)}
+    items += [Replicated(kind="vm", name=name, role="refused", problem=why) for name, why in refusals.items() if why]
+    for uuid in sorted(observed.peer.vms.keys() - {spec.uuid for spec, _ in linked_vms(inventory)}):
+        if (theirs := observed.peer.vms[uuid]).link.role in SOURCES:
+            problem = observed.progress.standbys.get(uuid, StandbyProgress()).problem
+            items.append(Replicated(kind="vm", name=theirs.name, role="missing", other_role="primary", problem=problem))
+    reported = {(item.kind, item.name): item for item in observed.peer.progress.services}
+    own = {(kind, name): Replicated(kind=kind, name=name, role="") for kind, name in reported}
+    own |= {(item.kind, item.name): item for item in (observed.progress.services if services is None else services)}
+    items += [_with_other_side(own[key], reported.get(key), state, now_ns) for key in sorted(own)]
+    links = {name: vm.spec.site for name, vm in inventory.vms.items() if vm.spec and vm.spec.site}
+    unreplicated = tuple(spec.name for spec in others if not spec.staging)
+    return SiteStatus(
+        summary=_summarize(items, len(unreplicated)),
+        problem=_pair_problem(state, now_ns),
+        settings=state.settings,
+        items=tuple(items),
+        unreplicated_vms=unreplicated,
+        rehearsal_vms=tuple(name for name, link in links.items() if link.role is Role.REHEARSAL),
+    )
+
+
+def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLink, now_ns: int) -> Replicated:
+    observed, is_source = state.observed, link.role in SOURCES
+    theirs = observed.peer.vms.get(spec.uuid)
+    other = theirs.link if theirs else None
+    side, standby = (observed.peer.progress, other) if is_source else (observed.progress, link)
+    progress = side.standbys.get(spec.uuid, StandbyProgress())
+    lag_s = None
+    if progress.data_ns and standby is not None and progress.term == standby.term and knows(link, standby):
+        overdue_s = _peer_overdue_s(state, now_ns) if is_source else _overdue_s(now_ns - side.at_ns)
+        lag_s = round(max(0.0, (side.at_ns - progress.data_ns) / 1e9) + overdue_s, 1)
+    is_running = inventory.vms[spec.name].matches_spec
+    is_held = spec.running and not is_running and set(link.hosts).isdisjoint(live_hosts(inventory))
+    is_held |= inventory.vms[spec.name].pool_says == AWAITS_PEER
+    urgent = _role_problem(spec.name, link, other, is_held=is_held)
+    item = Replicated(
+        kind="vm",
+        name=spec.name,
+        role=link.role.value,
+        other_role=other.role.value if other else "",
+        lag_s=lag_s,
+        activity=progress.activity,
+        is_urgent=bool(urgent),
+        is_running=is_running if is_source else theirs is not None and theirs.is_running,
+        was_powered_off=(owner := inventory.vms[spec.name].owner) is not None and owner.reason == POWER_CUT,
+        should_run=spec.running if link.is_writable else link.resume,
+        cannot_run=progress.unfit or side.cannot_run.get(spec.uuid, ""),
+        received_bytes=progress.received_bytes,
+        differing_bytes=progress.compared.get(link.comparison),
+    )
+    return replace(item, problem=urgent or _copy_problem(item, link, other, progress, state.settings))
+
+
+def _role_problem(name: str, own: SiteLink, other: SiteLink | None, *, is_held: bool) -> str:
+    """Describe a state in which both sites may be writing, or in which the VM waits for an operator."""
+    if own.role is Role.FENCED:
+        return (
+            "it is fenced after a promotion or a restore, and may have writes that the other site lacks; save them "
+            f"with `plasma vm clone`, and release them with `plasma site demote {name}`"
+        )
+    if own.role not in SOURCES:
+        return ""
+    if other is not None and other.role in SOURCES and not knows(own, other):
+        return f"both sites are its primary; run `plasma site demote {name}` at the site whose data you give up"
+    if other is not None and other.role in SOURCES:
+        return "it was promoted, and the other site has not acknowledged that; it may still be running there"
+    if is_held:
+        return f"it waits for the other site, which may have taken over; if not, run `plasma site promote {name}`"
+    return ""
+
+
+def _copy_problem(
+    item: Replicated, own: SiteLink, other: SiteLink | None, progress: StandbyProgress, settings: SiteSettings
+) -> str:
+    if own.role is Role.PROMOTING:
+        return progress.problem
+    if other is None and own.role is Role.STANDBY:
+        return "the other site no longer replicates it; promote or delete the standby"
+    if other is not None and other.role is Role.FENCED:
+        return "it is not replicated, because it is fenced at the other site; see `plasma site status` there"
+    if other is not None and not knows(own, other) and not knows(other, own):
+        return "its standby is from an earlier source; to overwrite the standby, run `plasma site demote` at its site"
+    if item.lag_s is None:
+        return "it has no complete standby yet" + (progress.problem and f": {progress.problem}")
+    if item.lag_s > settings.lag_target_s:
+        cause = progress.problem and f": {progress.problem}"
+        return f"its standby is more than {settings.lag_target_s:g}s behind{cause}"
+    if item.differing_bytes and not own.repair:
+        return f"{format_size(item.differing_bytes)} of its standby differ; run `plasma site compare --repair`"
+    return item.cannot_run and f"its standby could not run: {item.cannot_run}"
+
+
+def _with_other_side(item: Replicated, theirs: Replicated | None, state: SiteState, now_ns: int) -> Replicated:
+    """Only the site that sends metrics knows their lag."""
+    if theirs is None:
+        return item
+    if item.lag_s is None and theirs.lag_s is not None and item.role not in _SENDING_ROLES:
+        item = replace(item, lag_s=round(theirs.lag_s + _peer_overdue_s(state, now_ns), 1))
+    return replace(item, other_role=theirs.role)
+
+
+def _pair_problem(state: SiteState, now_ns: int) -> str:
+    observed, tolerated_ns = state.observed, max(_OVERDUE_S, state.settings.lag_target_s) * 1e9
+    if not state.settings.paired:
+        return ""
+    if now_ns - observed.progress.at_ns > tolerated_ns:
+        return "no API server of this site coordinates the replication of VMs"
+    return observed.peer_problem if now_ns - observed.heard_ns > tolerated_ns else ""
+
+
+def _overdue_s(age_ns: int) -> float:
+    return age_ns / 1e9 if age_ns / 1e9 > _OVERDUE_S else 0.0
+
+
+def _peer_overdue_s(state: SiteState, now_ns: int) -> float:
+    observed = state.observed
+    age_ns = now_ns - observed.heard_ns + observed.peer.now_ns - observed.peer.progress.at_ns
+    return max(0.0, age_ns / 1e9) if observed.peer_problem else _overdue_s(age_ns)
+
+
+def _summarize(items: list[Replicated], unreplicated: int) -> str:
+    sent = [item for item in items if item.role in _SENDING_ROLES]
+    received = [item for item in items if item.role == Role.STANDBY or item.other_role in _SENDING_ROLES]
+    sentences = [f"If this site died now, {_loss(sent)}."] if sent else ["This site replicates nothing to another."]
+    if unreplicated:
+        sentences.append(f"VMs that are not replicated: {unreplicated}.")
+    if received := [item for item in received if item not in sent]:
+        sentences.append(f"If the other site died now, {_loss(received)}.")
+    if vms := [item for item in (*sent, *received) if item.kind == "vm"]:
+        ready = sum(item.lag_s is not None and not item.cannot_run for item in vms)
+        sentences.append(f"Standbys that could run: {ready} of {len(vms)}.")
+    return " ".join(sentences)
+
+
+def _loss(items: list[Replicated]) -> str:
+    lags = [item.lag_s for item in items if item.lag_s is not None]
+    parts = [f"the last {format_lag(max(lags))} of its replicated data would be lost"] if lags else []
+    if len(lags) < len(items):
+        parts.append(f"{len(items) - len(lags)} of its {len(items)} replicated items would have no current copy")
+    return ", and ".join(parts)

@@ -1,0 +1,166 @@
+"""A standby's journal, which makes a round atomic across all volumes.
+
+The journal is a volume of the disk, and everything here is an ordinary replicated write or flush. Whichever replica
+is the primary after a crash therefore has a usable journal::
+
+    0 and 1 MiB   two slots for the `Header`, which are written in turn; the valid one with the higher number counts
+    2 MiB         the parts of one round
+
+A round takes four steps, and each is flushed before the next begins:
+
+1. Append the parts. The volumes still hold the previous round.
+2. Write a header that names the parts. This is the commit.
+3. Apply the parts. After a crash they are applied again, which has the same result.
+4. Write a header without parts. Only then may the next round overwrite them.
+"""
+
+import errno
+import os
+import struct
+import threading
+import zlib
+from collections.abc import Collection, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from plasmacloud.vmc.model.site_roles import JOURNAL
+from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
+from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer
+from plasmacloud.vmc.storage.builtin.engine.moment import Moment
+from plasmacloud.vmc.storage.builtin.engine.volume import Volume
+from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
+from plasmacloud.vmc.storage.builtin.sites.parts import Write, unpack
+from plasmacloud.vmc.storage.shared.chunks import REGION_BYTES
+from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES, Contents, Part
+from plasmacloud.vmc.storage.shared.nbd import wire
+
+_SLOT_BYTES: Final = 1 << 20
+_PARTS_AT: Final = 2 * _SLOT_BYTES
+_PREFIX: Final = struct.Struct("<II")
+"""The length and the CRC-32 of a record."""
+
+
+class Header(msgspec.Struct, frozen=True):
+    number: int = 0
+    term: str = ""  # `SiteLink.term`
+    contents: Contents = Contents()
+    parts_end: int = 0  # where the committed parts end, or 0 once they are applied
+    sealed: bool = False  # the VM is promoted, so a guest may have written to the volumes
+
+
+class Journal:
+    """The journal of a disk on its primary replica. Methods block, and raise ``OSError``."""
+
+    def __init__(self, group: VolumeGroup, writer: Writer) -> None:
+        self._group, self._writer = group, writer
+        self._volume = group.volumes[JOURNAL]
+        self._end = _PARTS_AT
+        self.header = Header()
+
+    def recover(self) -> None:
+        """Complete a committed round, and discard any other."""
+        self.flush(self._volume)  # A process that has crashed may have left a header that is not durable yet.
+        self.header = _read_header(self._volume)
+        if self.header.parts_end:
+            self._apply()
+        self._end = self._volume.size_bytes
+        self.discard()
+
+    def append(self, part: Part) -> None:
+        record = _encode(part)
+        if self._end + len(record) > self._volume.size_bytes:
+            self.check_open()
+            self._group.grow(self._volume, 2 * self._volume.size_bytes)
+        self.write(self._volume, [(self._end, len(record), record)])
+        self._end += len(record)
+
+    def commit(self, contents: Contents) -> None:
+        self.flush(self._volume)
+        self.save(replace(self.header, contents=contents, parts_end=self._end))
+        self._apply()
+        self.discard()
+
+    def discard(self) -> None:
+        """Free the space of parts that are applied, or that will never be committed."""
+        for offset in range(_PARTS_AT, self._end, REGION_BYTES):
+            self.write(self._volume, [(offset, min(REGION_BYTES, self._end - offset), None)])
+        self._end = _PARTS_AT
+
+    def save(self, header: Header) -> None:
+        header = replace(header, number=self.header.number + 1)
+        if len(record := _encode(header)) > _SLOT_BYTES:
+            raise OSError(errno.EFBIG, "the definition of the VM is too large")
+        self.write(self._volume, [(header.number % 2 * _SLOT_BYTES, len(record), record)])
+        self.flush(self._volume)
+        self.header = header
+
+    def _apply(self) -> None:
+        offset, written = _PARTS_AT, dict[str, Volume]()
+        while offset < self.header.parts_end:
+            if not (payload := _read_record(self._volume, offset)):
+                raise OSError(errno.EIO, "the journal of the standby is damaged")
+            part = msgspec.msgpack.decode(payload, type=Part)
+            volume = written[part.volume] = self._group.volumes[part.volume]
+            self.write(volume, unpack(part.data, volume.size_bytes))
+            offset += _padded_bytes(payload)
+        for volume in written.values():
+            self.flush(volume)
+        self.save(replace(self.header, parts_end=0))
+
+    def write(self, volume: Volume, writes: Sequence[Write]) -> None:
+        """Write to all replicas, and wait for them."""
+        answer = Answer()
+        batch = [(wire.WRITE if data else wire.WRITE_ZEROES, 0, at, length, data) for at, length, data in writes]
+        self._group.write_batch(self._writer, volume, batch, lambda error: answer.set_result(bytes([error])))
+        if error := answer.result(ANSWER_S)[0]:
+            raise OSError(error, os.strerror(error))
+
+    def flush(self, volume: Volume) -> None:
+        self._group.flush_and_wait(volume)
+        self.check_open()  # A primary that steps down completes its flushes without the secondaries.
+
+    def check_open(self) -> None:
+        if self._writer.closed:
+            raise OSError(errno.ECANCELED, "the standby has another primary replica or another connection now")
+
+
+def capture_between_rounds(
+    group: VolumeGroup, applying: threading.Lock, names: Collection[str], label: str, since: int
+) -> Moment:
+    """Call `VolumeGroup.capture`. For a standby, capture only a complete round, and leave the journal out."""
+    if JOURNAL not in names:
+        return group.capture(names, label, since)
+    if not applying.acquire(timeout=ANSWER_S):
+        raise OSError(errno.EBUSY, "the standby is applying a large round")
+    try:
+        header = _read_header(group.volumes[JOURNAL])
+        if header.parts_end or not header.contents.sizes:
+            raise OSError(errno.EBUSY, "the standby has no complete copy yet")
+        complete = [name for name in names if name != JOURNAL and (header.sealed or name in header.contents.sizes)]
+        return group.capture(complete, label, since)
+    finally:
+        applying.release()
+
+
+def _read_header(volume: Volume) -> Header:
+    payloads = filter(None, (_read_record(volume, offset) for offset in (0, _SLOT_BYTES)))
+    headers = (msgspec.msgpack.decode(payload, type=Header) for payload in payloads)
+    return max(headers, key=lambda header: header.number, default=Header())
+
+
+def _read_record(volume: Volume, offset: int) -> bytes:
+    """Return the payload of a record, or nothing if the record is missing or torn."""
+    length, crc = _PREFIX.unpack(volume.read(offset, _PREFIX.size))
+    payload = volume.read(offset + _PREFIX.size, length) if 0 < length <= MAX_FRAME_BYTES else b""
+    return payload if zlib.crc32(payload) == crc else b""
+
+
+def _encode(record: Header | Part) -> bytes:
+    payload = msgspec.msgpack.encode(record)
+    return (_PREFIX.pack(len(payload), zlib.crc32(payload)) + payload).ljust(_padded_bytes(payload), b"\0")
+
+
+def _padded_bytes(payload: bytes) -> int:
+    return -(-(_PREFIX.size + len(payload)) // BLOCK_BYTES) * BLOCK_BYTES

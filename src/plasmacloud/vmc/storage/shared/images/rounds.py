@@ -1,0 +1,116 @@
+"""The messages that carry a VM's disk to a second site. `plasmacloud.vmc.sites.transfer` shows their order.
+
+After `SendRounds` or `ReceiveRounds`, a connection carries MessagePack frames, each with a four-byte length. Every
+call has one reply, and replies keep the order of the calls. Any failure ends the connection.
+"""
+
+from typing import Annotated, Final
+
+import msgspec
+
+MAX_FRAME_BYTES: Final = 2 << 20
+PAGE_CHUNKS: Final = 2048
+"""How many chunks a catch-up compares in one round trip."""
+
+Count = Annotated[int, msgspec.Meta(ge=0)]
+Page = Annotated[list[Count], msgspec.Meta(max_length=PAGE_CHUNKS)]
+
+
+class Message(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
+    """The base of all calls and replies."""
+
+
+class Describe(Message, frozen=True):
+    """Ask either side for its `Contents`."""
+
+
+class Contents(Message, frozen=True):
+    """The volumes and the encoded `VmDefinition`. A standby describes its last commit, and has no sizes before it."""
+
+    sizes: dict[str, int] = {}
+    definition: bytes = b""
+    checkpoints: dict[str, list[int]] = {}
+    began_ns: int = 0
+
+
+class Begin(Message, frozen=True):
+    """Ask the source for the next `Round`. This confirms that the previous round is committed."""
+
+    checkpoints: dict[str, list[int]] | None = None  # those of the standby, if they have changed
+    compare: bool = False  # keep all data of this moment until `End`
+
+
+class Round(Message, frozen=True):
+    """One point in time of the source. The writes to the volumes in ``catch_up`` are unknown."""
+
+    has_writes: bool = False
+    catch_up: dict[str, int] = {}  # by volume: the last common checkpoint, or 0
+    allocated_bytes: int = 0  # of the volumes that are compared completely
+    checkpoint: int = 0
+    definition: bytes = b""  # empty if it is unchanged
+    drained: str = ""  # the term of the switchover for which the guest had stopped before this round
+
+
+class Read(Message, frozen=True):
+    """Ask the source for the next `Part`: of the round's writes or, from now on, of these ``chunks``."""
+
+    volume: str = ""
+    chunks: Page = []
+
+
+class Part(Message, frozen=True):
+    """Compressed writes to one volume. As a call, it asks the standby to store them."""
+
+    volume: str = ""
+    data: bytes = b""
+    remaining: int = 0  # an estimate of the parts that follow, which is 0 only after the last
+
+
+class Survey(Message, frozen=True):
+    """Ask for the next page of the chunks that were written ``since`` a checkpoint, or that hold data.
+
+    The standby replies with `Chunks`. The source adds the standby's ``chunks`` to its own, and replies with `Digests`.
+    """
+
+    volume: str
+    since: Count
+    start: Count
+    chunks: Page = []
+
+
+class Chunks(Message, frozen=True):
+    chunks: Page = []
+
+
+class Digests(Message, frozen=True):
+    """The hashes of chunks. As a call, it asks the standby for the `Chunks` that differ."""
+
+    volume: str
+    digests: dict[Count, bytes]
+
+
+class End(Message, frozen=True):
+    """Tell the source that a catch-up or a comparison needs no more data."""
+
+
+class Commit(Message, frozen=True):
+    """Ask the standby to apply the stored parts atomically, and for its new `Contents`."""
+
+    contents: Contents
+    checkpoint: int = 0
+
+
+class Seal(Message, frozen=True):
+    """Ask the standby to accept no further round, and for its `Contents`."""
+
+
+class Done(Message, frozen=True):
+    """The reply to a call without a result."""
+
+
+class Failure(Message, frozen=True):
+    problem: str
+
+
+Call = Describe | Begin | Read | Part | Survey | Digests | End | Commit | Seal
+Reply = Contents | Round | Part | Chunks | Digests | Done | Failure

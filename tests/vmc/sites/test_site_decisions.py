@@ -1,0 +1,132 @@
+"""The pure decisions around standbys: their status, their specs, their starts and their rehearsal copies."""
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.operations.health.sites import site_conditions
+from plasmacloud.operations.health.snapshot import Snapshot
+from plasmacloud.vmc.model.devices import Devices, Disk, Nic
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.network_names import ip_address, network_of, nics_of, uses_switch
+from plasmacloud.vmc.model.records import DiskServer, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.replica_status import ReplicaStatus
+from plasmacloud.vmc.model.site_roles import Role, SiteLink, with_survivors
+from plasmacloud.vmc.service.visibility import _visible_value
+from plasmacloud.vmc.sites import records, rehearsal, standbys
+from plasmacloud.vmc.sites.coordinator import unplaceable
+from plasmacloud.vmc.sites.promotion import in_start_order
+from plasmacloud.vmc.sites.status import site_status
+from plasmacloud.vmc.sites.transfer import Throttle
+from plasmacloud.vmc.storage.builtin.decisions.site_steps import may_start
+
+S = 10**9
+PRIMARY = SiteLink(role=Role.PRIMARY, promotions=("p",), store_id="1", hosts=("h1",))
+STANDBY = replace(PRIMARY, role=Role.STANDBY, term="t", resume=True)
+SPEC = VmSpec(name="db", uuid="0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5", image="debian", running=False, site=PRIMARY)
+
+
+def inventory_of(spec, **fields):
+    return Inventory(hosts={}, pools={}, vms={spec.name: Vm(name=spec.name, spec=spec)}, **fields)
+
+
+def state_with(other, now_s, **progress):
+    """Return records in which the other site, whose clock is far ahead, has reported a lag of 2 s at 100 s."""
+    standby = records.StandbyProgress(**{"term": "t", "data_ns": 9998 * S} | progress)
+    theirs = records.SiteProgress(at_ns=10_000 * S, standbys={SPEC.uuid: standby})
+    report = records.SiteReport(now_ns=10_000 * S, vms={SPEC.uuid: records.ReportedVm("db", other)}, progress=theirs)
+    observed = records.Observations(progress=records.SiteProgress(at_ns=now_s * S), peer=report, heard_ns=100 * S)
+    return records.SiteState(records.SiteSettings(paired=True), observed)
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "now_s", "progress", "lag_s", "problem", "is_failure"),
+    [
+        (PRIMARY, STANDBY, 101, {}, 2, "", False),
+        (PRIMARY, STANDBY, 160, {}, 62, "more than 30s behind", False),
+        (PRIMARY, STANDBY, 101, {"term": "earlier"}, None, "no complete standby", False),
+        (PRIMARY, STANDBY, 101, {"unfit": "no network"}, 2, "could not run: no network", False),
+        (replace(PRIMARY, promotions=("new",)), STANDBY, 101, {}, None, "earlier source", False),
+        (replace(PRIMARY, promotions=("p", "q")), PRIMARY, 101, {}, None, "has not acknowledged", True),
+        (replace(PRIMARY, promotions=("q",)), PRIMARY, 101, {}, None, "both sites", True),
+        (replace(PRIMARY, role=Role.FENCED), PRIMARY, 101, {}, None, "fenced", True),
+    ],
+)
+def test_the_status_reports_the_lag_and_raises_a_condition(own, other, now_s, progress, lag_s, problem, is_failure):
+    inventory, state = inventory_of(replace(SPEC, site=own)), state_with(other, now_s, **progress)
+    (item,) = site_status(inventory, state, now_s * S).items
+    assert item.lag_s == lag_s
+    assert problem in item.problem
+    now = Snapshot(inventory=inventory, disks=inventory.replicas, moves={}, store=None, now_ns=now_s * S, site=state)
+    assert [condition.down for condition in site_conditions(now)] == [is_failure] * bool(problem)
+
+
+def test_the_summary_has_the_highest_lag_of_all_services_and_hidden_vms_are_left_out():
+    services = (records.Replicated(kind="bucket", name="photos", role="primary", lag_s=7.0),)
+    status = site_status(inventory_of(SPEC), state_with(STANDBY, 101), 101 * S, services)
+    assert "the last 7.0s" in status.summary
+    assert status.reduced_to(lambda _: False).items == services
+
+
+def test_the_raw_records_name_no_hidden_vm():
+    actor = SimpleNamespace(may=lambda *_: False, may_in=lambda *_: True)
+    value = msgspec.json.encode(state_with(STANDBY, 101, problem="db has no disk").observed)
+    assert b'"db' not in _visible_value({}, records.OBSERVATIONS, value, actor, None)
+
+
+def test_a_selected_vm_on_ceph_is_refused_by_name():
+    replicas = ReplicaStatus({"s": DiskServer(name="s", pool="default", address="", backend="Ceph")}, {})
+    state = records.SiteState(records.SiteSettings(projects=("default",)))
+    (item,) = site_status(inventory_of(replace(SPEC, site=None), replicas=replicas), state, 0).items
+    assert item.problem.startswith("db ")
+    assert "rbd-mirror" in item.problem
+
+
+def test_a_standby_whose_pool_is_offline_cannot_run():
+    assert "offline" in unplaceable(inventory_of(replace(SPEC, site=STANDBY)))[SPEC.uuid]
+
+
+def test_a_disk_opens_only_for_a_primary_that_this_store_has_confirmed_or_for_a_migration():
+    owner = Owner(uuid=SPEC.uuid, generation=2, phase=Phase.FENCING)
+    assert may_start(SPEC, owner, 1)
+    assert not may_start(SPEC, owner, 2)
+    assert not may_start(replace(SPEC, site=STANDBY), owner, 1)
+    assert may_start(SPEC, replace(owner, next_generation=2), 2)
+
+
+def test_a_restarted_host_is_allowed_only_once_an_allowed_host_has_outlived_any_stale_lease():
+    assert with_survivors(PRIMARY, {"h1", "h2"}, set()) == PRIMARY
+    assert with_survivors(PRIMARY, {"h2"}, {"h2"}) == PRIMARY
+    assert with_survivors(PRIMARY, {"h1", "h2"}, {"h2"}).hosts == ("h1", "h2")
+
+
+def test_a_standby_attaches_only_the_volumes_of_its_last_round():
+    own = replace(SPEC, site=STANDBY, pool="far", volumes=(Volume(name="data"), Volume(name="old")))
+    devices = Devices(disks=(Disk(volume="data", slot=1), Disk(volume="pending", slot=2)))
+    source = replace(SPEC, cpus=4, running=True, devices=devices, volumes=(Volume(name="data"), Volume(name="pending")))
+    spec = standbys.merged(own, source, {"": 1, "data": 1})
+    assert (spec.cpus, spec.pool, spec.running, spec.devices.drive_volumes) == (4, "far", False, ("data",))
+    assert {volume.name: volume.deleted for volume in spec.volumes} == {"data": False, "old": True}
+
+
+@pytest.mark.parametrize("segment", ["ovn:lan:10.0.0.5/24", "bridge:br0", "lan"])
+def test_a_rehearsal_copy_keeps_its_addresses_and_has_no_nic_with_an_uplink(segment):
+    nics = Nic(slot=1, network="user"), Nic(slot=2, network="bridge:br0", vlan=7)
+    spec = replace(SPEC, segment=segment, devices=Devices(nics=nics))
+    copy = rehearsal.isolated(spec, "token", {spec.uuid[:8]})
+    assert all(uses_switch(nic) and network_of(nic.network).startswith("rehearsal-") for nic in nics_of(copy))
+    assert [it.mac_address(copy.uuid) for it in nics_of(copy)] == [it.mac_address(spec.uuid) for it in nics_of(spec)]
+    assert ip_address(spec) in ("", ip_address(copy))
+    assert copy.uuid != copy.instance_id == spec.uuid
+
+
+def test_vms_are_promoted_after_their_dependencies():
+    web = replace(SPEC, name="web", after=("db", "gone"), priority=5)
+    assert in_start_order([web, SPEC]) == [SPEC, web]
+
+
+def test_the_bandwidth_limit_is_shared_and_saves_up_no_idle_time():
+    throttle = Throttle(1000)
+    assert [round(throttle.delay_s(1000, now_s)) for now_s in (50, 50, 90)] == [1, 2, 1]

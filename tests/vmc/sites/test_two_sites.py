@@ -1,0 +1,169 @@
+"""Two real clusters, each with two storage servers. The tests continue each other's state."""
+
+import json
+import os
+import signal
+import ssl
+import urllib.error
+import urllib.request
+
+import pytest
+
+from plasmacloud.guests import scribe
+from plasmacloud.sandbox.cloud.plan import roles
+from plasmacloud.vmc.sites.records import PEER
+from support.cloud import Cloud, cloud_timeout
+from support.wait import wait_until
+
+pytestmark = [pytest.mark.release("scenarios"), cloud_timeout]
+
+
+class Site:
+    def __init__(self, cloud):
+        self.cloud, self.first = cloud, next(iter(cloud.machines))
+        self.run = cloud.on(self.first)
+        self.ok = self.run.ok
+
+    def item(self):
+        items = json.loads(self.run("site", "status", "-o", "json").stdout or '{"items": []}')["items"]
+        return items[0] if items else {}
+
+    def wait(self, what, condition):
+        wait_until(condition, what, explain=lambda: self.run("site", "status").output + self.run("vm", "list").output)
+
+    def wait_for(self, **fields):
+        self.wait(f"the status has {fields}", lambda: fields.items() <= self.item().items())
+
+    def record(self, key):
+        output = self.run("kv", "get", key).stdout
+        return json.JSONDecoder().raw_decode(output, output.index("{"))[0]
+
+    def spec(self):
+        return self.record("/plasmacloud/vmc/v1/vms/db")
+
+    def primary(self):
+        server = self.record(f"/plasmacloud/vmc/v1/copies/db-{self.spec()['uuid'][:8]}")["server"]
+        return self.record(f"/plasmacloud/vmc/v1/servers/default/{server}")["host"]
+
+    def reports(self):
+        consoles = self.cloud.directory.glob("*/host/vms/db-????????.console")
+        return [report for file in consoles for report in scribe.read_reports(file.read_bytes()) if not report.drive]
+
+    def wait_until_equal(self):
+        self.wait_for(problem="")
+        self.ok("site", "compare", "db", "--within", "90s")
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory):
+    def cloud(name):
+        machines = {f"{name}1": roles("store", "pool", "host", "api"), f"{name}2": roles("pool", "host")}
+        return Cloud(tmp_path_factory.mktemp(name), machines)
+
+    with cloud("a") as first, cloud("b") as second:
+        first.start()
+        second.start()
+        yield Site(first), Site(second)
+
+
+def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_started(sites, tmp_path):
+    a, b = sites
+    token = a.run("site", "token").stdout.strip()
+    b.ok("site", "pair", token, "--network", "lan=far")
+    assert "used or expired" in b.run("site", "pair", token).output
+    a.ok("site", "add", "--tag", "prod")
+    (image := tmp_path / "scribe.raw").write_bytes(scribe.disk_content())
+    a.ok("image", "import", image, "--as", "scribe")
+    a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan", "--stop-timeout", "1s")
+    a.wait_for(role="primary", other_role="standby", problem="")
+    print(a.run("site", "status").output, b.run("site", "status").output, b.run("vm", "list").output)
+    assert (b.spec()["uuid"], b.spec()["segment"]) == (a.spec()["uuid"], "far")
+    assert "role at this site is standby" in b.run("vm", "start", "db").output
+    b.wait_until_equal()
+
+
+def test_the_token_of_the_other_site_opens_only_the_peer_routes(sites):
+    address = sites[1].record(PEER)["address"]
+
+    def status(path, secret):
+        request = urllib.request.Request(address["urls"][0] + path, headers={"authorization": f"Bearer {secret}"})
+        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+        try:
+            with urllib.request.build_opener(*handlers).open(request, timeout=30) as response:
+                return response.status
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code
+
+    context, paths = (
+        ssl.create_default_context(cafile=sites[0].cloud.plan.founder.tls.authority),
+        ("/v1/site/peer", "/v1/site/peer/disks/x"),
+    )
+    assert [status(path, address["secret"]) for path in (*paths, "/v1/vms", "/v1/site")] == [200, 404, 401, 401]
+    assert [status(path, "wrong") for path in paths] == [401, 401]
+
+
+def test_replication_continues_through_changed_disks_a_migration_and_a_rollback(sites):
+    a, b = sites
+    a.ok("vm", "snapshot", "create", "db", "before")
+    a.ok("vm", "disk", "add", "db", "4MiB", "--name", "data")
+    a.ok("vm", "disk", "grow", "db", "root", "8MiB")
+    a.ok("vm", "migrate", "db")
+    b.wait(
+        "the standby has the new disk", lambda: b.spec()["devices"].get("disks") and b.spec()["disk_bytes"] == 8 << 20
+    )
+    a.ok("vm", "stop", "db", "--force")
+    a.ok("vm", "snapshot", "rollback", "db", "before")
+    a.ok("vm", "start", "db")
+    a.wait_until_equal()
+
+
+def test_replication_continues_after_each_site_has_lost_its_primary_replica(sites):
+    for site in sites:
+        os.kill(site.cloud.servers[site.primary()].roles()["pool"].pid, signal.SIGKILL)
+        site.wait_until_equal()
+
+
+def test_a_rehearsal_boots_an_isolated_copy_and_deletes_it(sites, tmp_path):
+    result = sites[1].cloud.on("b1", process=True)(
+        "site", "rehearse", "--all", "--expect", "=[0-9A-F]{36}", "--within", "60s", "--out", tmp_path / "out"
+    )
+    print(result.output)
+    assert result.exit_code == 0, result.output
+    assert (tmp_path / "out" / "report.html").exists()
+    assert "db-test" not in sites[1].run("vm", "list").output
+
+
+def test_a_switchover_loses_nothing(sites):
+    a, b = sites
+    earlier = a.reports()
+    a.wait("the guest writes", lambda: len(a.reports()) > len(earlier))
+    boot = next(report.boot for report in a.reports() if report not in earlier)
+    a.ok("site", "switchover", "db", "--yes", "--within", "60s")
+    b.wait("the guest runs at the second site", b.reports)
+    assert b.reports()[0].first_length >= max(report.length for report in a.reports() if report.boot == boot)
+    assert b.reports()[0].previous_writer == boot
+    b.wait_until_equal()
+    assert a.spec()["segment"] == "lan"
+
+
+def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
+    a, b = sites
+    a.ok("site", "promote", "db", "--yes", "--within", "60s")
+    b.wait_for(role="fenced", is_urgent=True)
+    assert "fenced" in b.run("status").output
+    assert not b.spec()["running"]
+    b.ok("vm", "clone", "db", "saved", "--stopped")
+    b.ok("vm", "delete", "saved")
+    b.ok("site", "demote", "--all", "--yes")
+    a.wait_until_equal()
+
+
+def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pair(sites):
+    a, b = sites
+    a.ok("vm", "delete", "db", "--force")
+    b.wait_for(role="standby", other_role="")
+    b.ok("site", "unpair", "--yes")
+    count = len(b.reports())
+    b.ok("site", "promote", "db", "--yes", "--within", "60s")
+    b.wait("it is an ordinary, running VM", lambda: b.spec()["site"] is None and len(b.reports()) > count)

@@ -1,0 +1,180 @@
+"""Rounds make a standby equal to one moment of its source, and send little more than what differs."""
+
+import asyncio
+import contextlib
+import random
+import threading
+
+import pytest
+from msgspec.structs import replace
+from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, write
+
+from plasmacloud.vmc.model.site_roles import JOURNAL
+from plasmacloud.vmc.storage.builtin.engine import change_log
+from plasmacloud.vmc.storage.builtin.sites import parts, sender
+from plasmacloud.vmc.storage.builtin.sites.journal import Journal, capture_between_rounds
+from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images import rounds
+
+SIZE = 16 * CHUNK_BYTES + 512
+NOISE = random.Random(0).randbytes(SIZE)
+
+
+@pytest.fixture
+def disks(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.fdatasync", lambda _: None)
+    source, target = open_disk(tmp_path / "a", SIZE), open_disk(tmp_path / "b", SIZE)
+    for name in NAMES:
+        write(source, name, 0, NOISE)
+    return source, target
+
+
+def cut_at(kind):
+    def cut(call):
+        if isinstance(call, kind):
+            raise ConnectionError
+
+    return cut
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_standby_equals_a_moment_despite_concurrent_writes_overflows_and_cut_links(disks, monkeypatch, seed):
+    (source, target), chance = disks, random.Random(seed)
+    monkeypatch.setattr(sender, "MAX_RANGES", 6)
+    for module in (rounds, parts):
+        monkeypatch.setattr(module, "PAGE_CHUNKS", 7)
+    moments = {}
+
+    def before_call(call):
+        offset = chance.randrange(0, SIZE, 512)
+        length = min(SIZE - offset, chance.choice([512, 4096, 5 * CHUNK_BYTES]))
+        write(source, chance.choice(NAMES), offset, chance.choice([length, chance.randbytes(length)]))
+        if moments.get("committed") and chance.random() < 0.03:
+            raise ConnectionError
+        if isinstance(call, rounds.Begin):
+            moments["begun"] = content(source)
+
+    for _ in range(6):
+        with contextlib.suppress(ConnectionError), Connection(*disks, before_call=before_call) as connection:
+            for _ in range(5):
+                connection.round()
+                moments["committed"] = moments["begun"]
+                assert content(target) == moments["committed"]
+        assert content(target) == moments["committed"]
+    assert not any(volume.observers or volume.tracker for volume in source.volumes.values())
+
+
+def test_scattered_writes_are_sent_without_their_chunks_and_leave_no_view_open(disks):
+    with Connection(*disks) as connection:
+        connection.round()
+        for chunk in range(16):
+            write(disks[0], "", chunk * CHUNK_BYTES, NOISE[(chunk + 1) * 4096 :][:4096])
+        assert 16 * 4096 < connection.round() < 1.02 * 16 * 4096
+        assert not disks[0].volumes[""].observers
+        assert connection.round() < 100
+
+
+def test_an_interrupted_first_copy_cannot_be_promoted_or_captured_and_is_not_sent_again(disks):
+    with pytest.raises(ConnectionError), Connection(*disks, before_call=cut_at(rounds.Commit)) as connection:
+        connection.round()
+    assert not open_standby(disks[1]).call(rounds.Seal()).sizes
+    with pytest.raises(OSError, match="no complete copy"):
+        capture_between_rounds(disks[1], threading.Lock(), disks[1].volumes, "", 0)
+    with Connection(*disks) as connection:
+        assert connection.round() < CHUNK_BYTES
+    with contextlib.closing(capture_between_rounds(disks[1], threading.Lock(), disks[1].volumes, "", 0)) as moment:
+        assert JOURNAL not in moment.sizes
+        assert moment.read("data", 0, SIZE) == NOISE
+
+
+def test_a_failback_compares_only_what_either_site_wrote_even_after_many_checkpoints(disks, monkeypatch):
+    first, second = disks
+    monkeypatch.setattr(change_log, "_KEPT", 2)
+    with Connection(first, second) as connection:
+        connection.round()
+        connection.standby.call(rounds.Seal())
+    write(first, "", 0, b"unsent")
+    write(second, "", 5 * CHUNK_BYTES, b"newer")
+    link, calls = replace(LINK, has_run=True), []
+    for _ in range(10):
+        second.checkpoint()
+        with pytest.raises(ConnectionError), Connection(second, first, link, cut_at(rounds.Commit)) as connection:
+            connection.round()
+    assert content(first)[0].startswith(b"unsent")
+    with Connection(second, first, link, calls.append) as connection:
+        connection.round()
+    assert [chunk for call in calls if isinstance(call, rounds.Digests) for chunk in call.digests] == [0, 5]
+    assert content(first) == content(second)
+
+
+def test_checkpoints_of_rounds_do_not_evict_that_of_a_backup(disks, monkeypatch):
+    monkeypatch.setattr(change_log, "_KEPT", 2)
+    monkeypatch.setattr(sender, "_CHECKPOINT_S", 0)
+    with contextlib.closing(disks[0].capture(NAMES, "", 0)) as backup, Connection(*disks) as connection:
+        for number in range(12):
+            write(disks[0], "", 0, bytes([number]))
+            connection.round()
+    assert int(backup.checkpoint, 16) in disks[0].volumes[""].checkpoints()
+
+
+def test_a_promoted_standby_accepts_no_round_of_its_old_term(disks):
+    with Connection(*disks) as connection:
+        connection.round()
+        connection.standby.call(rounds.Seal())
+    with pytest.raises(OSError, match="promoted"), Connection(*disks) as connection:
+        connection.round()
+
+
+def test_a_half_applied_round_is_not_captured_and_is_completed_by_the_next_connection(disks, monkeypatch):
+    with Connection(*disks) as connection, monkeypatch.context() as patch:
+        connection.round()
+        write(disks[0], "", 0, b"new")
+        patch.setattr(Journal, "_apply", cut_at(Journal))
+        with pytest.raises(ConnectionError):
+            connection.round()
+    with pytest.raises(OSError, match="no complete copy"):
+        capture_between_rounds(disks[1], threading.Lock(), disks[1].volumes, "", 0)
+    open_standby(disks[1])
+    assert content(disks[1]) == content(disks[0])
+
+
+def test_a_full_standby_keeps_its_last_round(disks, monkeypatch):
+    with Connection(*disks) as connection:
+        connection.round()
+        write(disks[0], "", 0, b"new")
+        monkeypatch.setattr(reserve, "spare_bytes", lambda _: 0)
+        with pytest.raises(OSError, match="standby is full"):
+            connection.round()
+    assert open_standby(disks[1]).call(rounds.Seal()).sizes
+    assert content(disks[1]) == (NOISE, NOISE)
+
+
+def test_a_round_that_is_larger_than_the_journal_grows_it(disks):
+    for disk in disks:
+        disk.grow(disk.volumes[""], 20 << 20)
+    with Connection(*disks) as connection:
+        connection.round()
+        write(disks[0], "", 0, random.Random(1).randbytes(17 << 20))
+        connection.round()
+    assert content(disks[1]) == content(disks[0])
+    assert disks[1].volumes[JOURNAL].path.stat().st_blocks < 100
+
+
+def test_a_comparison_finds_and_repairs_a_difference_even_beyond_a_smaller_source(disks):
+    target = disks[1]
+    with Connection(*disks) as connection:
+        connection.round()
+        target.grow(target.volumes[""], 2 * SIZE)
+        for offset in (7, SIZE + 7, 2 * SIZE - 7):
+            write(target, "", offset, b"wrong")
+        for repair, chunks in ((False, 3), (True, 3), (False, 0)):
+            connection.round(compare=True)
+            assert asyncio.run(connection.transfer.compare(repair=repair)) == chunks * CHUNK_BYTES
+    assert content(target) == (NOISE + bytes(SIZE), NOISE)
+
+
+@pytest.mark.parametrize("data", [b"noise", *parts.pack([(SIZE, 1, b"x")]), *parts.pack([(0, 2, b"x")])])
+def test_a_malformed_part_is_refused_before_it_reaches_the_journal(disks, data):
+    with pytest.raises(OSError, match="damaged"):
+        open_standby(disks[1]).call(rounds.Part("", data))
