@@ -75,7 +75,7 @@ class Pool:
             store += ["--tls", str(pki)]
             flags += ("--cacert", str(pki / "ca.crt"), "--cert", str(pki / "n1.crt"), "--key", str(pki / "n1.key"))
         hosts = {port: ["--host", f"bench{number or ''}"] if one_primary else [] for number, port in enumerate(ports)}
-        self._store = ManagedProcess("store", [*plasma, *store], log_path=directory / "store.log")
+        self.store = ManagedProcess("store", [*plasma, *store], log_path=directory / "store.log")
         serve = [*plasma, "pool", "serve", "--endpoints", client, "--replicas", str(count), *flags]
         self.logs = {port: directory / f"pool{number}.log" for number, port in enumerate(ports)}
         self.servers = {
@@ -90,7 +90,7 @@ class Pool:
     @contextlib.contextmanager
     def running(self) -> Iterator["Pool"]:
         with contextlib.ExitStack() as stack:
-            for process in (self._store, *self.servers.values()):
+            for process in (self.store, *self.servers.values()):
                 process.start()
                 stack.callback(process.stop)
             yield self
