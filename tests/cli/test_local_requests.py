@@ -17,6 +17,7 @@ from plasmacloud.operations.api.local import find_route
 from support.cli import Cli
 
 NOT_LOCAL = re.compile(
+    r"/v1/site|"  # Replication between sites needs a running API server anyway.
     r"/v1/(state|events|networks|routers|security-groups|floating|load-bal|ports)|.*/(location|console|screen|usage|ports)"
 )
 """Commands read these from the store and the hosts, or change them through ``/v1/topology/edits``."""

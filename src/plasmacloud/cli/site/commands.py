@@ -10,7 +10,6 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm
-from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.settings import Duration, Size
 from plasmacloud.cli.site import rehearse, roles
@@ -43,7 +42,10 @@ _NETWORKS, _POOLS = (
     for kind in ("network", "pool")
 )
 _URLS = click.option(
-    "--url", "urls", multiple=True, help="Where the other site reaches this API. Repeatable.  [default: all API servers]"
+    "--url",
+    "urls",
+    multiple=True,
+    help="Where the other site reaches this API. Repeatable.  [default: all API servers]",
 )
 _CA = click.option(
     "--url-ca",
