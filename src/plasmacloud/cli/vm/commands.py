@@ -1,6 +1,7 @@
 """`plasma vm`: start, stop, migrate and delete virtual machines."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -129,6 +130,7 @@ def _power(
 
     async def work(cloud: "Cloud") -> int:
         batch = Batch(selection.resolve(settings, await cloud.inventory(), only_running=action == "restart"))
+        began_s = time.monotonic()
         specs = await batch.each(lambda name: order(name, cloud))
         results = await batch.each(
             lambda name: _complete(
@@ -137,6 +139,7 @@ def _power(
                 name,
                 lambda _: asyncio.sleep(0, specs[name]),
                 within_s,
+                began_s=began_s,
                 wait=wait,
                 shuts_down=shuts_down,
             )
@@ -332,6 +335,7 @@ async def _complete(
     *,
     wait: bool,
     shuts_down: bool,
+    began_s: float | None = None,
 ) -> dict[str, object]:
     """Submit a request and follow it. Return the result as plain data, and print it if the output is a table."""
     from plasmacloud.vmc.service.vm_state import state_of, was_powered_off
@@ -340,6 +344,7 @@ async def _complete(
     if wait:
         add_stop_timeout = shuts_down and not _shutdown_timeout_s(within_s)
         inventory, took_s = await follow(cloud, name, order, within_s, arrived, add_stop_timeout=add_stop_timeout)
+        took_s = took_s if began_s is None else time.monotonic() - began_s
         vm = inventory.vms.get(name)
         state = "deleted" if vm is None else state_of(vm, inventory)
         host = vm.owner.host if vm is not None and vm.owner is not None else ""
