@@ -190,7 +190,7 @@ def test_a_vm_moves_there_and_back_with_its_identity_and_data(with_web, store):
         await vms.change(web.client, "web", configuration=Configuration(replicas=0))
         await web.move("default", EXCHANGE, after=lose_response)
         await web.assert_only_in("default", NEW)
-        assert replace((await web.vm()).spec, original_name="") == before
+        assert replace((await web.vm()).spec, original_name="") == replace(before, former_pools=("other",))
 
     with_web(test)
 
@@ -289,7 +289,9 @@ def test_only_a_stopped_vm_moves_and_one_without_a_disk_needs_no_copy(with_web):
             await web.move()
         new = await vms.launch(web.client, "ticker", "new", running=False)
         await move_vm(web.client, "new", "other", None)
-        assert (await vms.read_inventory(web.client)).vms["new"].spec == replace(new, pool="other")
+        assert (await vms.read_inventory(web.client)).vms["new"].spec == replace(
+            new, pool="other", former_pools=("default",)
+        )
 
     with_web(test)
 
