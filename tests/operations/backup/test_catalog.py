@@ -159,6 +159,8 @@ async def test_a_rebuilt_catalog_follows_a_vm_through_a_rename_and_its_deletion(
     assert await cloud.listed("shop") == both
     sources = await administration.list_sources(cloud.client)
     assert [(it.source, it.deleted, it.backups) for it in sources] == [("vms/db1", True, 1), ("vms/shop", False, 2)]
+    await cloud.define("erp", f"{FIRST[:6]}ff{FIRST[8:]}")
+    assert await cloud.listed("erp") == both, "a restore may change two digits of the UUID"
     await cloud.define("db@other", FIRST)
     assert await cloud.listed("db@other") == []
 

@@ -24,16 +24,19 @@ from ec2_requests import (
 )
 
 from plasmacloud.base.release_levels import LevelError
-from plasmacloud.client import Client
+from plasmacloud.client import Client, Txn
 from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.authorization.project_limits import LIMITS, ProjectLimits
 from plasmacloud.common.network_model import records as network
 from plasmacloud.common.network_model.changes import change
+from plasmacloud.common.network_model.references import references_to
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
 from plasmacloud.control.cluster_level import LEVEL_KEY
+from plasmacloud.operations.backup.services import vm_restore
+from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.vmc.ec2 import call as calls
 from plasmacloud.vmc.ec2 import images, instance_changes, jobs, termination_protection
 from plasmacloud.vmc.ec2.authentication import read_key
@@ -499,3 +502,45 @@ def test_deleting_the_last_volume_during_a_termination_leaves_no_vm(cloud, proje
     monkeypatch.setattr(instance_changes, "retire", retire_after_the_deletion)
     ec2.terminate_instances(InstanceIds=[db])
     assert all(spec.deleted for spec in specs(cloud, project).values())
+
+
+def test_a_restored_instance_has_its_ids_and_its_free_elastic_ip_even_with_a_new_uuid(cloud, project, ec2, monkeypatch):
+    lan, name, remarks = subnet(ec2), f"web@{project}", []
+    add_router(cloud, project)
+    group = ec2.create_security_group(GroupName="web", Description="")["GroupId"]
+    web = run(ec2, "web", SubnetId=lan, SecurityGroupIds=[group])
+    address = ec2.allocate_address(Address="192.0.2.201")["AllocationId"]
+    ec2.associate_address(AllocationId=address, InstanceId=web)
+    saved = cloud.do(VmSource(name, None)._settings)
+    saved = msgspec.json.decode(msgspec.json.encode(saved), type=type(saved))
+    monkeypatch.setattr(vm_restore, "list_orphans", mock.AsyncMock(return_value=[mock.Mock(disk=saved.spec.disk)]))
+
+    def terminate():
+        ec2.terminate_instances(InstanceIds=[web])
+        reach(ec2, "terminated", web)
+        assert not references_to(cloud.do(read_state).topology, name)
+
+    async def restore(client):
+        job = vm_restore.VmRestore(client, None, remarks.append)
+        return await job._create(saved, await job._new_spec(saved, name, start=False), Txn())
+
+    def shown():
+        (it,) = instances(ec2, InstanceIds=[web])
+        return it["BlockDeviceMappings"][0]["Ebs"]["VolumeId"], it["SecurityGroups"], it.get("PublicIpAddress")
+
+    before = shown()
+    terminate()
+    assert cloud.do(restore).uuid != saved.spec.uuid
+    assert shown() == before
+
+    terminate()
+    ec2.associate_address(AllocationId=address, InstanceId=run(ec2, "other", SubnetId=lan))
+    cloud.do(restore)
+    assert shown() == (*before[:2], None)
+    assert "it is in use" in remarks[-1]
+
+    adopted = msgspec.structs.replace(saved.spec, name=f"adopted@{project}", running=False, segment="")
+    cloud.put(records.VMS + adopted.name, adopted)
+    assert len(instances(ec2)) == 3
+    assert shown()[0] == before[0]
+    assert len(ec2.describe_volumes()["Volumes"]) == 3

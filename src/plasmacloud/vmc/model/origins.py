@@ -31,3 +31,8 @@ def has_lost_origin(disk: VmSpec | Volume, spec: VmSpec) -> bool:
     """
     image = disk.declared_image
     return bool(spec.instance_id and (parse_snapshot_image(image) or image.startswith(RESTORE_PREFIX)))
+
+
+def is_same_vm(uuid: str, other_uuid: str) -> bool:
+    """Return whether two UUIDs are of one VM. A restore changes two digits if the old disk's name is still in use."""
+    return (uuid[:6], uuid[8:]) == (other_uuid[:6], other_uuid[8:])

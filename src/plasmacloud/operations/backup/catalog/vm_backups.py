@@ -19,6 +19,7 @@ from plasmacloud.operations.backup.destinations import BackupDestination, stored
 from plasmacloud.operations.backup.inventory import project_created_ns
 from plasmacloud.operations.backup.ownership import find_home, read_identity
 from plasmacloud.operations.backup.records import Backup
+from plasmacloud.vmc.model.origins import is_same_vm
 from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service.vms import check_name
 from plasmacloud.vmc.service.vms.reads import decode_or_none
@@ -47,9 +48,9 @@ class VmBackups(NamedTuple):
     backups: list[Located]
 
     def is_own(self, backup: Backup) -> bool:
-        """Return whether a backup is of the current VM. A restore may have changed the first digits of its UUID."""
+        """Return whether a backup is of the current VM."""
         spec = self.spec
-        return spec is None or backup.identity in ("", spec.instance_id) or backup.identity[8:] == spec.uuid[8:]
+        return spec is None or backup.identity in ("", spec.instance_id) or is_same_vm(backup.identity, spec.uuid)
 
 
 async def find_backups(client: Client, destinations: Destinations, vm: str) -> VmBackups:
@@ -82,7 +83,10 @@ async def _read_spec(client: Client, vm: str) -> VmSpec | None:
 
 async def _entries(client: Client, vm: str, spec: VmSpec | None) -> set[Entry]:
     entries = set(await entries_in(client, f"vms/{vm}"))
-    for identity in {spec.uuid} if spec else {each.newest.identity for each in entries} - {""}:
+    identities = {each.newest.identity for each in entries} - {""}
+    if spec is not None:
+        identities = {each for each in (*identities, spec.uuid, spec.instance_id) if is_same_vm(each, spec.uuid)}
+    for identity in identities:
         entries.update(await entries_of(client, identity))
     return entries
 
@@ -130,7 +134,7 @@ def _select(vm: str, spec: VmSpec | None, candidates: Sequence[Located]) -> VmBa
         identity = each.backup.identity
         if not identity or project_of(each.taken_as) != project_of(vm):
             return False
-        return identity == spec.uuid if spec else each.backup.taken_ns <= last_ns.get(identity, 0)
+        return is_same_vm(identity, spec.uuid) if spec else each.backup.taken_ns <= last_ns.get(identity, 0)
 
     return VmBackups(
         vm, spec, [each for each in reversed(oldest_first) if each.taken_as == vm or is_earlier_name(each)]

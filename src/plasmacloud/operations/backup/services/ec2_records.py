@@ -11,6 +11,7 @@ import msgspec
 from plasmacloud.client import Client, put
 from plasmacloud.client.ops import Op
 from plasmacloud.vmc.model.ec2_keys import prefix_of
+from plasmacloud.vmc.model.origins import is_same_vm
 from plasmacloud.vmc.model.records import VmSpec
 
 
@@ -36,7 +37,7 @@ async def restoring_ec2_records(client: Client, spec: VmSpec, saved: Mapping[str
     for name, record in saved.items():
         stored = (await client.get(key := prefix_of(spec.project) + name)).first
         current = record if stored is None else msgspec.json.decode(stored.value)
-        if current.get("vm") == spec.uuid:  # A volume may have moved to another instance.
+        if is_same_vm(current.get("vm", ""), spec.uuid):  # A volume may have moved to another instance.
             alive = {field: value for field, value in current.items() if field not in ("ended_s", "final_starts")}
-            writes.append(put(key, msgspec.json.encode(alive)))
+            writes.append(put(key, msgspec.json.encode(alive | {"vm": spec.uuid})))
     return writes

@@ -8,12 +8,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.common.network_model.changes import change
 from plasmacloud.common.network_model.errors import NetworkError
+from plasmacloud.common.network_model.references import Reference, unassigned
 from plasmacloud.common.network_model.topology import SecurityGroup, Topology
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.backup.destinations import BackupDestination
@@ -29,13 +30,14 @@ from plasmacloud.vmc.model.devices import for_clone
 from plasmacloud.vmc.model.guest_copies import is_bound_to_one_vm, with_own_addresses
 from plasmacloud.vmc.model.guest_network import address_conflicts
 from plasmacloud.vmc.model.network_names import mac_address, new_uuid
-from plasmacloud.vmc.model.origins import with_origins
+from plasmacloud.vmc.model.origins import is_same_vm, with_origins
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import moved_to
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans
+from plasmacloud.vmc.service.vms.associations import begin_associations
 
 _OLD_DISK_S: Final = 15.0
 
@@ -115,10 +117,36 @@ class VmRestore:
 
     async def _create(self, saved: SavedVm, spec: VmSpec, also: Txn) -> VmSpec:
         await self._join_groups(saved, spec.name)
-        if (spec.uuid, spec.project) == (saved.spec.uuid, saved.spec.project):
+        if saved.associations is not None:
+            groups = [it for it in saved.associations if it.kind == "group"]
+            also = also.then(*begin_associations(spec, groups).success)
+        is_original = is_same_vm(spec.uuid, saved.spec.uuid) and spec.project == saved.spec.project
+        if is_original:
             also = also.then(*await restoring_ec2_records(self._client, spec, saved.ec2))
         spec = with_origins(spec, saved.spec)
-        return await vm_service.create(self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt)
+        spec = await vm_service.create(self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt)
+        for reference in saved.associations or ():
+            if is_original and reference.kind == "floating" and reference.name in saved.floating:
+                await self._reassociate(spec, reference, saved.floating[reference.name])
+        return spec
+
+    async def _reassociate(self, spec: VmSpec, reference: Reference, address: str) -> None:
+        """Give the VM its Elastic IP back. It must exist already, or the address could expose another of its name."""
+
+        def associate(topology: Topology) -> Topology:
+            floating = topology.floating.get(reference.name)
+            if floating is None or floating.address != address:
+                raise NetworkError("it has been released")
+            if floating.to not in (unassigned(reference.name), spec.name):
+                raise NetworkError("it is in use")
+            return topology.with_one("floating", reference.name, replace(floating, to=spec.name))
+
+        try:
+            await change(self._client, associate, trial_s=0, also=begin_associations(spec, [reference]))
+        except PlasmaError as error:  # The VM is restored all the same.
+            self._say(f"cannot associate the Elastic IP {address} with {spec.name} again: {error}")
+        else:
+            self._say(f"{spec.name} has its Elastic IP {address} again")
 
     async def _check_limits(self, spec: VmSpec, sizes: Mapping[str, int]) -> None:
         """Refuse before the upload what the creation of the VM would refuse after it."""

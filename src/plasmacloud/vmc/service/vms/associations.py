@@ -5,6 +5,7 @@ the EC2 API or a clone has added for one particular VM. Each has an empty key, `
 written in the same transaction as the topology.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -19,9 +20,9 @@ from plasmacloud.vmc.model.records import VmSpec
 PREFIX: Final = "/plasmacloud/vmc/associations/v1/"
 
 
-def begin_associations(spec: VmSpec) -> Txn:
-    """Return the transaction which says that all associations of a new EC2 instance will be recorded."""
-    return Txn().then(put(_key(spec), b""))
+def begin_associations(spec: VmSpec, existing: Iterable[Reference] = ()) -> Txn:
+    """Return the transaction which says that all associations of a new or restored VM are recorded."""
+    return Txn().then(*(put(_key(spec, it), b"") for it in (None, *existing)))
 
 
 def record_associations(spec: VmSpec, before: Topology, after: Topology) -> Txn:
@@ -32,13 +33,17 @@ def record_associations(spec: VmSpec, before: Topology, after: Topology) -> Txn:
 
 async def end_associations(client: Client, state: NetworkState, spec: VmSpec) -> Txn:
     """Return the transaction that removes a VM's associations from the topology. Raises `ClientError`."""
+    ending = await read_associations(client, state, spec)
+    return release_vm(state, spec.name, ending).then(delete(_key(spec), prefix=True))
+
+
+async def read_associations(client: Client, state: NetworkState, spec: VmSpec) -> set[Reference]:
+    """Return the references that end with a VM. Raises `ClientError`."""
     references = references_to(state.topology, spec.name) | references_to(state.confirmed, spec.name)
     recorded = {kv.key.decode() for kv in await client.get(_key(spec), prefix=True)} if references else set()
     if references and not spec.deleted and _key(spec) not in recorded and await _is_live_ec2_instance(client, spec):
-        ending = {it for it in references if it.kind in ("group", "floating")}  # Up to 0.4.0, none was recorded.
-    else:
-        ending = {it for it in references if _key(spec, it) in recorded}
-    return release_vm(state, spec.name, ending).then(delete(_key(spec), prefix=True))
+        return {it for it in references if it.kind in ("group", "floating")}  # Up to 0.4.0, none was recorded.
+    return {it for it in references if _key(spec, it) in recorded}
 
 
 async def _is_live_ec2_instance(client: Client, spec: VmSpec) -> bool:
