@@ -1,5 +1,6 @@
 """Measures the store, and drives the histories in it to their limits."""
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -15,7 +16,10 @@ _ROOT: Final = "/plasmacloud/"
 _TASKS, _TASK_LOGS, _MOVES, _AUDIT = "tasks/v1/done/", "tasks/v1/logs/", "vmc/v1/moves/", "iam/v1/audit/"
 _KEPT_TASKS, _KEPT_MOVES = 2000, 20
 _OLD_TASK: Final = "00000000"
-_TASKS_PER_TRANSACTION: Final = 50
+_TASKS_PER_TRANSACTION: Final = 40
+_OVERWRITTEN, _OVERWRITTEN_BYTES = "/lab/overwritten/", 1000
+_PAUSE_S: Final = 0.1
+"""At this pace, a checkpoint writes the overwritten values to the database before a compaction removes them."""
 
 
 def count_keys(keys: Collection[str]) -> Counter[str]:
@@ -45,7 +49,11 @@ class StoreMeter:
         self._old_tasks = 0
 
     async def fill_task_history(self) -> None:
-        """Store the tasks of earlier years, because the limit of that history is not a setting."""
+        """Store the tasks of earlier years, because the limit of that history is not a setting.
+
+        Real tasks lie between revisions that are compacted later, so they fill only about a third of their pages. These
+        do too. Otherwise the database would grow for years, while real tasks replace tightly packed ones.
+        """
         now_ns = time.time_ns()
         task = {"kind": "backup", "subject": "store", "subject_type": "backup", "state": "succeeded"}
         log = msgspec.json.encode([{"at_ns": now_ns, "text": "a task of an earlier year".ljust(130, ".")}])
@@ -55,7 +63,9 @@ class StoreMeter:
                 name = f"{_OLD_TASK}{number:08}"
                 record = msgspec.json.encode({"id": name, **task, "started_ns": now_ns, "ended_ns": now_ns})
                 values |= {_ROOT + _TASKS + name: record, _ROOT + _TASK_LOGS + name: log}
+                values[f"{_OVERWRITTEN}{number % _TASKS_PER_TRANSACTION}"] = bytes(_OVERWRITTEN_BYTES)
             await self._year.storm.api.put(values)
+            await asyncio.sleep(_PAUSE_S)
             self._old_tasks += _TASKS_PER_TRANSACTION
 
     async def measure(self) -> tuple[float, Counter[str]]:
