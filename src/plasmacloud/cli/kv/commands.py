@@ -10,7 +10,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, on_terminal, print_result, printable, raw, readable
+from plasmacloud.cli.common.output import emit, on_terminal, printable, raw, readable
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_in_cloud
 from plasmacloud.cli.kv.formatting import KEY, header_fields, key_value_fields, kv_table, parse_lease
@@ -261,8 +261,10 @@ def compact(settings: Settings, revision: int, physical: bool) -> None:
             return (await client.compact(revision, physical=True)).header
 
     header = settings.run(work)
-    text = f"compacted to revision {revision}"
-    print_result({"header": header_fields(header), "compacted": revision}, settings.output, text)
+    if settings.output == "table":
+        click.echo(f"compacted to revision {revision}")
+    else:
+        emit({"header": header_fields(header), "compacted": revision}, settings.output)
 
 
 def _print_txn(result: "TxnResult", indent: str = "") -> None:
