@@ -1,7 +1,8 @@
 """Replication to a second site: its traffic, its memory, and what it adds to the source's CPU time for a commit.
 
 A commit is a random, incompressible write of 4 KiB and a flush, to a disk with two replicas. The CPU time is that of
-the source's storage servers, API server and store, without TLS. The peer is the same disk without replication.
+the source's storage servers, API server and store, without TLS. The peer is an equal source without a second site,
+which gets the same commits in turn.
 """
 
 import argparse
@@ -58,6 +59,15 @@ class Site:
             time.sleep(0.5)
         raise BenchError(f"the sites did not get ready: {items}")
 
+    def create_disk(self) -> Link:
+        export = self.pool.create("disk", _DISK_BYTES)
+        return Link(
+            dial(parse_address(export.address, what="the pool"), export.name, None), lambda _: None, strict=False
+        )
+
+    def cpu_s(self) -> float:
+        return sum(map(process_cpu_s, self.pids()))
+
     def pids(self) -> list[int]:
         pids = [process.pid for process in (self.api, self.pool.store, *self.pool.servers.values())]
         for pid in pids:
@@ -65,21 +75,22 @@ class Site:
         return pids
 
 
-def commit_for(link: Link, site: Site, seconds: float) -> tuple[int, float]:
-    """Return the number of commits, and the source's CPU microseconds for each."""
-    pids, count, end_s = site.pids(), 0, time.monotonic() + seconds
-    before_s = sum(map(process_cpu_s, pids))
+def commit_for(links: dict[Site, Link], seconds: float) -> tuple[int, float]:
+    """Commit to both sources in turn. Return the commits of each, and the ratio of their CPU times."""
+    count, end_s, before_s = 0, time.monotonic() + seconds, {site: site.cpu_s() for site in links}
     while time.monotonic() < end_s:
-        link.ask(
-            wire.WRITE, random.randrange(0, _DISK_BYTES, _BLOCK_BYTES), _BLOCK_BYTES, os.urandom(_BLOCK_BYTES)
-        ).get()
-        link.ask(wire.FLUSH).get()
+        offset, data = random.randrange(0, _DISK_BYTES, _BLOCK_BYTES), os.urandom(_BLOCK_BYTES)
+        for link in links.values():
+            link.ask(wire.WRITE, offset, _BLOCK_BYTES, data).get()
+            link.ask(wire.FLUSH).get()
         count += 1
-    time.sleep(1.5)  # The last round belongs to these commits.
-    cpu_us = 1e6 * (sum(map(process_cpu_s, pids)) - before_s) / count
-    memory_mib = sum(memory_of(pid).resident for pid in pids)
-    print(f"  {count / seconds:.0f} commits/s, {cpu_us:.0f} µs of CPU each, {memory_mib:.0f} MiB resident", flush=True)
-    return count, cpu_us
+    time.sleep(1.2)  # The last round belongs to these commits.
+    plain_us, replicated_us = (1e6 * (site.cpu_s() - before_s[site]) / count for site in links)
+    memory = " and ".join(f"{sum(memory_of(pid).resident for pid in site.pids()):.0f}" for site in links)
+    print(
+        f"{count / seconds:5.0f} commits/s: {plain_us:.0f} and {replicated_us:.0f} µs of CPU; {memory} MiB", flush=True
+    )
+    return count, replicated_us / plain_us
 
 
 async def _act_as_controller(site: Site) -> None:
@@ -87,25 +98,23 @@ async def _act_as_controller(site: Site) -> None:
         await client.put(OWNERS + "disk", encode_record(Owner(uuid=UUID, generation=1, phase=Phase.STOPPED)))
 
 
-def run(first: Site, second: Site, seconds: float, repeats: int) -> None:
-    export = first.pool.create("disk", _DISK_BYTES)
-    link = Link(dial(parse_address(export.address, what="the pool"), export.name, None), lambda _: None, strict=False)
-    for site in (first, second):
+def run(plain: Site, first: Site, second: Site, seconds: float, repeats: int) -> None:
+    links = {site: site.create_disk() for site in (plain, first)}
+    for site in (plain, first, second):
         site.until(lambda _: True)
-    print("without replication")
-    plain = [commit_for(link, first, seconds)[1] for _ in range(repeats)]
     second.call("/pair", first.call("/token", {}))
     first.call("/add", {"all": True})
     second.until(lambda items: items and items[0]["role"] == "standby")
     asyncio.run(_act_as_controller(second))
     (before,) = second.until(lambda items: items[0]["lag_s"] is not None)
-    print("with replication")
-    counts, replicated = zip(*(commit_for(link, first, seconds) for _ in range(repeats)), strict=True)
+    print("without and with replication")
+    counts, cpu_ratios = zip(*(commit_for(links, seconds) for _ in range(repeats)), strict=True)
     time.sleep(5)  # The status is written every three seconds.
     (after,) = second.until(lambda items: items[0]["lag_s"] < 2)
-    link.release()
+    for link in links.values():
+        link.release()
     ratio = (after["received_bytes"] - before["received_bytes"]) / (sum(counts) * _BLOCK_BYTES)
-    added = statistics.median(replicated) / statistics.median(plain) - 1
+    added = statistics.median(cpu_ratios) - 1
     print(f"{ratio:.3f} bytes sent for each byte written; {added:+.0%} of CPU time for a commit")
 
 
@@ -119,4 +128,4 @@ def main() -> None:
         print(warning)
     with tempfile.TemporaryDirectory(dir=arguments.directory) as directory, contextlib.ExitStack() as stack:
         first, second = Site(Path(directory, "a"), 2, stack), Site(Path(directory, "b"), 1, stack)
-        run(first, second, arguments.seconds, arguments.repeats)
+        run(Site(Path(directory, "plain"), 2, stack), first, second, arguments.seconds, arguments.repeats)

@@ -1,5 +1,6 @@
 """Backfill, comparison, promotion and failback, between tenants of one real server and with a real Prometheus."""
 
+import asyncio
 import json
 import shutil
 import time
@@ -8,9 +9,11 @@ import pytest
 from flare_cluster import FlareCluster, SiteTenant
 from prometheus_server import Prometheus
 
+from plasmacloud.client import Client
 from plasmacloud.flaredb import records
+from plasmacloud.operations.api.site_services import read_services
 from served_cluster import http
-from support.wait import wait_until
+from support.wait import DEADLINE_S, wait_until
 
 HISTORY = {(str(n), 1000 * second): float(second) for n in range(4) for second in range(1, 6)}
 
@@ -55,6 +58,15 @@ def prometheus(tmp_path):
 def differences(tenant):
     result = tenant.ask("compare")
     return [result[kind]["samples"] for kind in ("missing", "different", "extra")]
+
+
+def test_the_status_of_the_site_has_the_lag_of_a_forwarded_tenant(flare, first, second):
+    async def read():
+        async with Client([flare.endpoint], timeout=DEADLINE_S) as client:
+            return await read_services(client)
+
+    (item,) = (item for item in asyncio.run(read()) if item.name == first.name)
+    assert (item.kind, item.role, item.lag_s is None) == ("metrics", "primary", False)
 
 
 def test_a_returning_site_overwrites_nothing_and_gets_its_role_back(flare, first, second):

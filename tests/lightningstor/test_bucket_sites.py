@@ -15,6 +15,7 @@ from plasmacloud.client import Client
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.sites.failback import Failback
+from plasmacloud.operations.api.site_services import read_services
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -101,6 +102,8 @@ def test_an_emptied_destination_is_refilled_and_the_lag_covers_the_oldest_change
     first.connect()
     wait_until(lambda: len(keys(s3, second.name)) == 3, "the destination is refilled")
     first.wait_for(pending=0, lag_s=0, problem="")
+    listed = {item.name: item for item in first.on_catalog(lambda catalog: read_services(catalog.client))}
+    assert (listed[first.name].kind, listed[first.name].role) == ("bucket", "primary")
     assert second.contents() == first.contents()
     assert "3 equal" in first.run("compare", "--metadata")
     assert s3.head_object(Bucket=second.name, Key="hot")["Metadata"] == {}

@@ -1,5 +1,6 @@
 """Two real clusters, each with two storage servers. The tests continue each other's state."""
 
+import contextlib
 import json
 import os
 import signal
@@ -41,8 +42,11 @@ class Site:
     def spec(self):
         return self.record("/plasmacloud/vmc/v1/vms/db")
 
+    def copies(self):
+        return self.record(f"/plasmacloud/vmc/v1/copies/db-{self.spec()['uuid'][:8]}")
+
     def primary(self):
-        server = self.record(f"/plasmacloud/vmc/v1/copies/db-{self.spec()['uuid'][:8]}")["server"]
+        server = self.copies()["server"]
         return self.record(f"/plasmacloud/vmc/v1/servers/default/{server}")["host"]
 
     def reports(self):
@@ -72,11 +76,11 @@ def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_start
     b.ok("site", "pair", token, "--network", "lan=far")
     assert "used or expired" in b.run("site", "pair", token).output
     a.ok("site", "add", "--tag", "prod")
+    assert "1.0 MiB/s" in a.ok("site", "set", "--bandwidth", "1MiB", "--lag-target", "1m")
     (image := tmp_path / "scribe.raw").write_bytes(scribe.disk_content())
     a.ok("image", "import", image, "--as", "scribe")
     a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan", "--stop-timeout", "1s")
     a.wait_for(role="primary", other_role="standby", problem="")
-    print(a.run("site", "status").output, b.run("site", "status").output, b.run("vm", "list").output)
     assert (b.spec()["uuid"], b.spec()["segment"]) == (a.spec()["uuid"], "far")
     assert "role at this site is standby" in b.run("vm", "start", "db").output
     b.wait_until_equal()
@@ -120,15 +124,30 @@ def test_replication_continues_through_changed_disks_a_migration_and_a_rollback(
 
 def test_replication_continues_after_each_site_has_lost_its_primary_replica(sites):
     for site in sites:
-        os.kill(site.cloud.servers[site.primary()].roles()["pool"].pid, signal.SIGKILL)
+        site.wait("the disk has two replicas", lambda site=site: site.copies()["in_sync"])
+        before, pid = site.copies()["server"], site.cloud.servers[site.primary()].roles()["pool"].pid
+        os.kill(pid, signal.SIGSTOP)
+        site.wait("the secondary has taken over", lambda site=site, old=before: site.copies()["server"] != old)
         site.wait_until_equal()
+        with contextlib.suppress(ProcessLookupError):  # The supervisor may have replaced it.
+            os.kill(pid, signal.SIGCONT)
+        site.wait_until_equal()
+
+
+def test_a_deleted_disk_leaves_the_standby(sites):
+    a, b = sites
+    a.ok("vm", "stop", "db", "--force")
+    a.ok("vm", "disk", "detach", "db", "data")
+    a.ok("vm", "disk", "delete", "db", "data")
+    a.ok("vm", "start", "db")
+    b.wait("the standby's disk is deleted", lambda: "data" not in b.copies()["volumes"])
+    b.wait_until_equal()
 
 
 def test_a_rehearsal_boots_an_isolated_copy_and_deletes_it(sites, tmp_path):
     result = sites[1].cloud.on("b1", process=True)(
         "site", "rehearse", "--all", "--expect", "=[0-9A-F]{36}", "--within", "60s", "--out", tmp_path / "out"
     )
-    print(result.output)
     assert result.exit_code == 0, result.output
     assert (tmp_path / "out" / "report.html").exists()
     assert "db-test" not in sites[1].run("vm", "list").output
@@ -157,6 +176,16 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
     b.ok("vm", "delete", "saved")
     b.ok("site", "demote", "--all", "--yes")
     a.wait_until_equal()
+
+
+def test_a_source_with_a_new_history_overwrites_its_standby_only_after_a_demotion(sites):
+    a, b = sites
+    assert "selected by its tag" in a.run("site", "remove", "db", "--yes").output
+    a.ok("site", "remove", "--tag", "prod", "--yes")
+    a.ok("site", "add", "db")
+    b.wait("the standby refuses", lambda: "earlier source" in b.item()["problem"])
+    b.ok("site", "demote", "db", "--yes")
+    b.wait_until_equal()
 
 
 def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pair(sites):

@@ -144,6 +144,10 @@ def _names(items: "list[Replicated]") -> list[str]:
     return [item.name for item in items]
 
 
+def _roles(item: "Replicated") -> str:
+    return f"waiting; it is {item.role} here, and was last {item.other_role or 'missing'} there"
+
+
 def _activity(item: "Replicated") -> str:
     return "runs" if item.is_running else "is the primary, and stays stopped,"
 
@@ -171,7 +175,9 @@ def _wait(
             if not (pending := [item for item in items if not is_done(item)]):
                 return items
             if time.monotonic() >= due_s:
-                lines = {f"{it.name}: {it.activity or (not it.is_urgent and it.problem) or it.role}" for it in pending}
+                lines = {
+                    f"{it.name}: {it.activity or (not it.is_urgent and it.problem) or _roles(it)}" for it in pending
+                }
                 for line in sorted(lines - printed):
                     say(safe(line))
                 due_s, printed = time.monotonic() + _PROGRESS_S, lines

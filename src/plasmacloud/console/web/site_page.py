@@ -13,7 +13,7 @@ _UNPAIRED = "This cluster is not paired with another. The Objects and Metrics pa
 def site_page(scene: PageContext) -> Page:
     """Render the replicated VMs, buckets and metrics, starting with those that have a problem."""
     now = scene.snapshot
-    status = site_status(now.inventory, now.site, now.now_ns).reduced_to(lambda name: scene.may("vm.read", name))
+    status = site_status(now.inventory, now.site, now.now_ns)
     summary = status.summary if status.settings.paired or status.items else _UNPAIRED
 
     def row(item: Replicated) -> list[Child]:

@@ -76,7 +76,7 @@ async def read_report(client: Client, reader: InventoryReader) -> SiteReport:
     view = await read_keys(client, VMS, OWNERS, REPORTS, records.PREFIX)
     inventory, state = reader.read(view), SiteState.of(view)
     reported = {
-        spec.uuid: ReportedVm(spec.name, site_roles.reported(link, store_id), inventory.vms[spec.name].matches_spec)
+        spec.uuid: ReportedVm(spec.name, site_roles.reported(link, store_id), records.is_up(inventory.vms[spec.name]))
         for spec, link in linked_vms(inventory)
     }
     return SiteReport(

@@ -9,8 +9,8 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model import site_roles
-from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.inventory import Inventory, Vm
+from plasmacloud.vmc.model.records import Phase, VmSpec
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 
 PREFIX: Final = site_roles.SITES
@@ -160,6 +160,11 @@ def linked_vms(inventory: Inventory, *, rehearsals: bool = False) -> list[tuple[
     """Return the replicated VMs with their links, or else the copies of a rehearsal."""
     specs = (vm.spec for vm in inventory.vms.values() if vm.spec is not None and not vm.spec.deleted)
     return [(spec, spec.site) for spec in specs if spec.site and (spec.site.role is Role.REHEARSAL) == rehearsals]
+
+
+def is_up(vm: Vm) -> bool:
+    """Return whether a VM has a guest. The last report of a VM that waits after a power cut still says so."""
+    return vm.matches_spec and vm.owner is not None and vm.owner.phase in (Phase.RUNNING, Phase.MIGRATING)
 
 
 def live_hosts(inventory: Inventory) -> tuple[str, ...]:

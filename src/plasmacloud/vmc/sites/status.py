@@ -20,6 +20,7 @@ from plasmacloud.vmc.sites.records import (
     SiteState,
     StandbyProgress,
     format_lag,
+    is_up,
     linked_vms,
     live_hosts,
     refusal_of_pool,
@@ -91,9 +92,10 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
     if progress.data_ns and standby is not None and progress.term == standby.term and knows(link, standby):
         overdue_s = _peer_overdue_s(state, now_ns) if is_source else _overdue_s(now_ns - side.at_ns)
         lag_s = round(max(0.0, (side.at_ns - progress.data_ns) / 1e9) + overdue_s, 1)
-    is_running = inventory.vms[spec.name].matches_spec
+    vm = inventory.vms[spec.name]
+    is_running = is_up(vm) and vm.owner is not None and vm.owner.incarnation in live_hosts(inventory)
     is_held = spec.running and not is_running and set(link.hosts).isdisjoint(live_hosts(inventory))
-    is_held |= inventory.vms[spec.name].pool_says == AWAITS_PEER
+    is_held |= vm.pool_says == AWAITS_PEER
     urgent = _role_problem(spec.name, link, other, is_held=is_held)
     item = Replicated(
         kind="vm",
@@ -104,7 +106,7 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
         activity=progress.activity,
         is_urgent=bool(urgent),
         is_running=is_running if is_source else theirs is not None and theirs.is_running,
-        was_powered_off=(owner := inventory.vms[spec.name].owner) is not None and owner.reason == POWER_CUT,
+        was_powered_off=vm.owner is not None and vm.owner.reason == POWER_CUT,
         should_run=spec.running if link.is_writable else link.resume,
         cannot_run=progress.unfit or side.cannot_run.get(spec.uuid, ""),
         received_bytes=progress.received_bytes,

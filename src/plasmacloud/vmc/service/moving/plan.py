@@ -97,6 +97,9 @@ def check_movable(view: View, placement: Placement, vm: Vm, pool: str) -> None:
     if (copies := placement.copies_of(name)) is not None and copies.diverged:
         raise vms.VmError(f"{name} has a diverged replica, which a move would delete", hint=f"plasma vm show {name}")
     unsupported = inventory.pools[pool].unsupported if pool in inventory.pools else ()
+    if vm.spec.site is not None and any(it.pool == pool and it.backend for it in placement.places.servers.values()):
+        hint = f"first run `plasma site remove {name}`, and mirror that pool with rbd-mirror"
+        raise vms.VmError(f"{name} cannot be replicated in the Ceph pool {pool!r}", hint=hint)
     for feature, is_used, remedy in (
         ("replicas", vm.spec.replicas, f"plasma vm set {name} --replicas 0"),
         ("disk-class", vm.spec.drive_classes, f"plasma vm disk move {name} DISK --class any"),
