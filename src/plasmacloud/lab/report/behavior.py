@@ -93,7 +93,6 @@ COMPONENTS: Final = (
             "partial-failures",
             "disaster-recovery",
             "site-loss",
-            "vm-site-loss",
         ),
         "**Not survived**: if all disks are lost, so is everything written since the last backup.\n\n"
         "**What to do**: [restore the cluster](../protect/disaster-recovery.md).",
