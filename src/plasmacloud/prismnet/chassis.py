@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import json
+import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -23,6 +24,7 @@ from plasmacloud.prismnet.router_guard import filter_commands
 TUNNEL_BRIDGE: Final = "br-tunnel"
 _DATABASE: Final = "Open_vSwitch"
 _INDEX: Final = "plasma-ifindex"
+_GUARD_RETRY_S: Final = 10.0
 
 log = get_logger("network")
 
@@ -43,6 +45,7 @@ class Chassis:
         self._relaxed_pid = 0
         self._plugged: dict[str, int] | None = None
         self._guard_errors: dict[tuple[str, int], str] = {}
+        self._guard_retry_s = 0.0
         self.setup_problem = ""
         """Why the switch could not be configured, and so has not been started."""
         self.revision = 0
@@ -86,6 +89,7 @@ class Chassis:
         nics = {name: index for name, index in there.items() if name.startswith(INTERFACE_PREFIX)}
         if nics != self._plugged:
             await self._plug(nics)
+        await self._retry_guards()
         reads = (
             select("Bridge", "external_ids", name=INTEGRATION_BRIDGE),
             select("Interface", "options", "bfd_status", type="geneve"),
@@ -170,8 +174,8 @@ class Chassis:
         plugged = {row["name"]: int(ids[_INDEX]) for row in rows if _INDEX in (ids := as_map(row["external_ids"]))}
         if gone := plugged.items() - nics.items():
             await self._vsctl([["del-port", name] for name, _ in gone], wait=self.vswitchd.answers)
-        guarded = {nic for nic, error in self._guard_errors.items() if not error}
-        self._guard_errors = {nic: "" if nic in guarded else await self._guard(nic[0]) for nic in nics.items()}
+        known = self._guard_errors
+        self._guard_errors = {nic: known[nic] if nic in known else await self._guard(nic[0]) for nic in nics.items()}
         commands = []
         for name, index in nics.items() - plugged.items():
             shield_host(name)
@@ -184,12 +188,23 @@ class Chassis:
             await self._vsctl(commands)
         self._plugged = nics
 
+    async def _retry_guards(self) -> None:
+        """Install the missing filters. The first failure ends the attempt, because the cause is usually the host's."""
+        if time.monotonic() < self._guard_retry_s:
+            return
+        for nic in [nic for nic, error in self._guard_errors.items() if error]:
+            self._guard_errors[nic] = await self._guard(nic[0])
+            if self._guard_errors[nic]:
+                self._guard_retry_s = time.monotonic() + _GUARD_RETRY_S
+                return
+
     async def _guard(self, interface: str) -> str:
         """Install the filter of `router_guard`, and return any error. IPv4 must keep working without the filter."""
         try:
             for command in filter_commands(interface):
                 await self._run(*command)
         except OvnError as error:
-            log.warning("cannot install the filter for router advertisements", interface=interface, error=str(error))
+            if not self.guard_problem:
+                log.warning("cannot filter router advertisements", interface=interface, error=str(error))
             return f"tc needs the kernel modules sch_ingress and cls_bpf ({error})"
         return ""

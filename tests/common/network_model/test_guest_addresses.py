@@ -121,7 +121,7 @@ def test_the_kernel_drops_only_marked_ipv6_packets_from_the_same_link():
     assert subprocess.check_output(argv, text=True, timeout=DEADLINE_S).split() == ["dropped", "sent", "sent", "sent"]
 
 
-def test_an_interface_is_attached_even_if_its_filter_fails_and_the_host_reports_that(tmp_path, monkeypatch):
+def test_an_interface_is_attached_even_if_its_filter_fails_which_is_reported_and_retried(tmp_path, monkeypatch):
     def run(_directory, program, *_words):
         if program == "tc":
             raise OvnError("unknown qdisc")
@@ -133,6 +133,13 @@ def test_an_interface_is_attached_even_if_its_filter_fails_and_the_host_reports_
     asyncio.run(switch._plug({"prism-v1": 7}))
     assert "add-port" in tool.call_args.args
     assert "unknown qdisc" in switch.guard_problem
+
+    tool.side_effect = None  # The operator installs the modules, and no interface changes.
+    switch.conf, switch.vswitchd = mock.Mock(), mock.Mock()
+    monkeypatch.setattr(chassis, "interfaces", lambda: {"prism-v1": 7})
+    monkeypatch.setattr(chassis.JsonRpc, "transact", mock.AsyncMock(return_value=[[], []]))
+    asyncio.run(switch.step())
+    assert switch.guard_problem == ""
 
 
 @pytest.mark.parametrize(
