@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.control.cluster_level import MAINTENANCE
@@ -121,6 +122,37 @@ def test_failing_migrations_become_rare_and_restart_no_guest():
                 failure = records.Departure(uuid=owner.uuid, generation=owner.next_generation, host="h1", problem="no")
                 cluster.put(records.DEPARTURES + vm, failure)
     assert [(cluster.owner(vm).generation, cluster.owner(vm).repair_attempts) for vm in "ab"] == [(1, 3)] * 2
+
+
+@pytest.mark.parametrize("reboots", [False, True])
+def test_a_host_that_has_lost_an_arriving_guest_gets_no_other_for_a_day_or_until_it_restarts(reboots):
+    cluster = crowded()
+    cluster.decide()
+    cluster.now_s += STABLE_S
+    for _ in range(2):
+        cluster.decide()
+        cluster.work()
+    cluster.decide()
+    assert cluster.where()["a"] == "starting h2"
+    cluster.guest_ends("a", "cannot open its disk", ran=False)
+    assert [hosts_after(cluster, seconds) for seconds in (0, ABSENCE_S, ABSENCE_S, ABSENCE_S)] == ["h1 h1"] * 4
+    if reboots:
+        cluster.boot("h2")
+    assert hosts_after(cluster, ABSENCE_S if reboots else scheduler.AVOID_S) == "h2 h1"
+
+
+def test_no_guest_is_moved_to_the_only_host_with_a_newer_qemu():
+    cluster = crowded()
+
+    def install(host: str, qemu: str) -> None:
+        record = InventoryReader().read(cluster.store.view).hosts[host].record
+        cluster.put(records.HOSTS + host, replace(record, accelerator="kvm", qemu=qemu))
+
+    install("h1", "7.2")
+    install("h2", "10.0")
+    assert hosts_after(cluster, STABLE_S) == "h1 h1"
+    install("h1", "10.0")
+    assert hosts_after(cluster, STABLE_S) == "h2 h1"
 
 
 def test_a_failover_interrupts_the_search_and_a_finished_search_is_not_repeated(monkeypatch):

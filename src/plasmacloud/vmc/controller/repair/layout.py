@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from plasmacloud.control.conditions import Effect
 from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reservation
 from plasmacloud.vmc.controller.drain import should_run_on
-from plasmacloud.vmc.controller.migration import can_migrate, reaches_disk
+from plasmacloud.vmc.controller.migration import can_migrate, incompatibility, reaches_disk
 from plasmacloud.vmc.controller.placement import (
     CPUS_SHARED,
     Demand,
@@ -99,6 +99,11 @@ class Layout:
             and reaches_disk(self.inventory.hosts[target], vm)
             and can_migrate(vm, self.inventory, target)
         )
+
+    def could_leave(self, guest: Guest, target: str) -> bool:
+        """Return whether a guest could migrate live again after a move. None can leave the only newest QEMU."""
+        hosts, model = self.inventory.hosts, guest.running.cpu_model
+        return any(name != target and not incompatibility(hosts[target], hosts[name], model) for name in self.hosts)
 
     def hosts_after(self, guest: Guest, target: str) -> tuple[HostCapacity, HostCapacity]:
         """Return the capacity of the source and of the target after a migration."""

@@ -40,8 +40,13 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
     goals: frozenset[Goal] = frozenset(Goal)
     excluded: frozenset[str] = frozenset()
     """The VMs that do not move."""
+    avoided: frozenset[str] = frozenset()
+    """The hosts that are not targets."""
     unattended: bool = False
-    """If set, a host on probation gets only its own VMs back, and balancing makes no disk follow its VM."""
+    """If set, balancing makes no disk follow its VM, and a doubtful host gets only its own VMs back.
+
+    A host is doubtful if it is on probation, or if its next drain would have to restart the guest.
+    """
     work_limit: int = 400_000
     """A goal is given up after this much simulation, in the units of `Steps`."""
 
@@ -151,8 +156,11 @@ def _is_useful(layout: Layout, goal: Goal, guest: Guest, target: str) -> bool:
 def _is_allowed(layout: Layout, goal: Goal, guest: Guest, target: str, scope: Scope) -> bool:
     spec = layout.inventory.vms[guest.name].spec
     copies_disk = goal is Goal.BALANCE and spec is not None and spec.local_disk
-    is_doubtful = layout.hosts[target].on_probation and target != guest.demand.home
-    return not (scope.unattended and (copies_disk or is_doubtful)) and layout.accepts(guest, target)
+    if target in scope.avoided or (scope.unattended and copies_disk) or not layout.accepts(guest, target):
+        return False
+    if not scope.unattended or target == guest.demand.home:
+        return True
+    return not layout.hosts[target].on_probation and layout.could_leave(guest, target)
 
 
 def _shape(guest: Guest, target: str) -> bytes:

@@ -1,12 +1,13 @@
 """Decides when the controller carries out the planner's moves. No I/O.
 
-The moves are live migrations, one at a time, so a failure leaves the guest running where it was. The search advances in
-short slices, and only in rounds that have nothing else to do. It is not repeated until its inputs change.
+The moves are live migrations, one at a time, so a failure before the handover leaves the guest running where it was.
+The search advances in short slices, and only in rounds that have nothing else to do. It is not repeated until its
+inputs change.
 """
 
 import math
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.control.reconciler import View
 from plasmacloud.vmc.controller.drain import is_moving
@@ -33,6 +34,8 @@ MANUAL_REST_S: Final = 3600.0
 """How long a VM stays where a user has migrated it, or has kept it by cancelling a migration."""
 RETRY_S: Final = (0.0, 10.0, 60.0, 3600.0, 6 * 3600.0, 24 * 3600.0)
 """How long a VM is left alone, by the number of its failed moves."""
+AVOID_S: Final = 24 * 3600.0
+"""How long a host is not a target after a guest has crashed on its way there, unless the host restarts."""
 SLICE_WORK: Final = 1500
 """The work after which a round suspends the search, in the units of `Steps`."""
 _PAUSE_S: Final = (0.0, 0.0, 10.0, 60.0, 300.0)
@@ -43,11 +46,20 @@ _START_S: Final = 120.0
 """A start that takes longer is stuck, and no longer delays repairs."""
 _SLICE_GAP_S: Final = 0.1
 _TICK_S: Final = 5.0
+_CRASHES: Final = (Cause.ENDED.value, Cause.NOT_STARTED.value)
 _GOALS: Final = {
     AutoRepair.OFF: frozenset[Goal](),
     AutoRepair.RULES: frozenset(Goal) - {Goal.RETURN, Goal.BALANCE},
     AutoRepair.FULL: frozenset(Goal) - {Goal.RETURN},
 }
+
+
+class _Attempt(NamedTuple):
+    """A move that has begun, with the VM's generation before it, and the target's name and incarnation."""
+
+    vm: str
+    generation: int
+    target: tuple[str, str]
 
 
 class RepairScheduler:
@@ -60,7 +72,8 @@ class RepairScheduler:
         self._goals = frozenset[Goal]()
         self._returns = False
         self._others_moved_s = -math.inf
-        self._attempt: PlannedMove | None = None
+        self._attempt: _Attempt | None = None
+        self._avoided_until_s: dict[tuple[str, str], float] = {}
         self._failures = 0
         self._paused_until_s = -math.inf
         self._inputs: object = None
@@ -74,6 +87,7 @@ class RepairScheduler:
             if it.lease and it.ready and not it.closed
         )
         self._service_s = {name: now.s - since.s for (name, _), since in self._in_service.look(hosts, now).items()}
+        self._avoided_until_s = {it: at_s for it, at_s in self._avoided_until_s.items() if now.s < at_s}
         self._returns, self._goals = host_stop_in(view) is HostStop.MIGRATE, frozenset()
         if not (goals := _GOALS[auto_repair_in(view)]):
             self._stable.look((), now)
@@ -110,23 +124,37 @@ class RepairScheduler:
         left_s = {name: _rest_s(inventory.vms[name], inventory) - age_s for name, age_s in settled.items()}
         left_s |= {name: max(left_s[name], RETURN_AFTER_S - age_s) for name, age_s in back_s.items()}
         excluded = frozenset(name for name in inventory.vms if left_s.get(name, math.inf) > 0)
-        move, staying = self._advance(inventory, Scope(goals=goals, excluded=excluded, unattended=True))
+        avoided_s = self._avoided_s(inventory, now)
+        scope = Scope(goals=goals, excluded=excluded, avoided=frozenset(avoided_s), unattended=True)
+        move, staying = self._advance(inventory, scope)
         if move is not None:
-            self._attempt = move
+            generation = inventory.vms[move.vm].highest_generation
+            self._attempt = _Attempt(move.vm, generation, (move.target, _incarnation(inventory, move.target)))
             cause = Cause.HOST_RETURNED if homes.get(move.vm) == move.target else Cause.REPAIRED
             choice = Choice(vm=move.vm, host=move.target, why=move.why)
             return [editor.migrate(inventory.vms[move.vm], choice, cause)], []
         if self._search is not None:
             return [], [_SLICE_GAP_S]
         ended = [name for name, age_s in back_s.items() if name in staying or age_s >= RETURN_WITHIN_S]
-        delays = (*left_s.values(), *(RETURN_WITHIN_S - age_s for age_s in back_s.values()))
+        delays = (*left_s.values(), *avoided_s.values(), *(RETURN_WITHIN_S - age_s for age_s in back_s.values()))
         return [editor.forget_return(inventory.vms[name]) for name in ended], [each for each in delays if each > 0]
+
+    def _avoided_s(self, inventory: Inventory, now: Moment) -> dict[str, float]:
+        """Return the hosts that are not targets, each with the remaining time."""
+        return {
+            host: until_s - now.s
+            for (host, incarnation), until_s in self._avoided_until_s.items()
+            if incarnation == _incarnation(inventory, host)
+        }
 
     def _count_failures(self, inventory: Inventory, now: Moment) -> None:
         if self._attempt is None:
             return
-        vm, self._attempt = inventory.vms.get(self._attempt.vm), None
-        self._failures = self._failures + 1 if vm and vm.owner and vm.owner.repair_attempts else 0
+        attempt, self._attempt = self._attempt, None
+        owner = inventory.vms[attempt.vm].owner if attempt.vm in inventory.vms else None
+        if owner and owner.generation > attempt.generation and owner.cause in _CRASHES:
+            self._avoided_until_s[attempt.target] = now.s + AVOID_S
+        self._failures = self._failures + 1 if owner and owner.repair_attempts else 0
         self._paused_until_s = now.s + _PAUSE_S[min(self._failures, len(_PAUSE_S) - 1)]
 
     def _advance(self, inventory: Inventory, scope: Scope) -> tuple[PlannedMove | None, list[str]]:
@@ -177,6 +205,11 @@ def _homes(inventory: Inventory, settled: Mapping[str, float]) -> dict[str, str]
         if vm.owner is not None and vm.owner.returns_to and name in settled and not vm.illegible
         if vm.owner.phase in (Phase.RUNNING, Phase.STOPPED, Phase.FAILED)
     }
+
+
+def _incarnation(inventory: Inventory, name: str) -> str:
+    host = inventory.hosts.get(name)
+    return host.lease.incarnation if host and host.lease else ""
 
 
 def _may_return(vm: Vm, inventory: Inventory) -> bool:
