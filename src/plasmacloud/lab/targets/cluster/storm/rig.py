@@ -52,7 +52,7 @@ class StormRig(DeploymentRig):
     def _new_deployment(self, python: str) -> Deployment:
         steps = {step.do for step in self._schedule.faults}
         unused_roles = [] if self._schedule.header.data_services else ["objects", "metrics"]
-        if "run-backup-job" not in steps:
+        if steps.isdisjoint(("run-backup-job", "rebuild-backup-catalog")):
             unused_roles.append("backup")
         directory = self._data / f"round-{self._journal.round}"
         equipment = equipment_for(steps) | (Equipment.CEPH if self._schedule.header.ceph else Equipment.NONE)

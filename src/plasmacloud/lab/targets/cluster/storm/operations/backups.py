@@ -116,12 +116,17 @@ async def rebuild_backup_catalog(storm: Storm, step: Step) -> None:
     """Forget the destination. The machine that declares it must bring it back, and a scan must find its backups."""
 
     async def missing() -> str:
-        await insist(storm, f"POST {_DESTINATION}/rescan")
+        if (response := await insist(storm, f"POST {_DESTINATION}/rescan")).is_refusal:
+            return f"the scan is refused with {response}"
         sources = {each["source"] for each in await storm.get("/v1/backup-catalog")}
         return "" if f"vms/{step.vm}" in sources else f"the catalogue lacks the backups of {step.vm}"
 
+    configs = [server.plan.config for server in storm.deployment.servers.values()]
+    if not any(file.exists() and str(storm.deployment.backups) in file.read_text() for file in configs):
+        raise NotApplicable("the machine that declared the destination has been replaced")
     await back_up(storm, step)
-    await insist(storm, f"DELETE {_DESTINATION}")
+    if (response := await insist(storm, f"DELETE {_DESTINATION}")).is_refusal:
+        raise NotApplicable(f"the deletion was refused with {response}")
     await machines_return(storm)
     storm.journal.check("healing/backup-catalog", await storm.persisting(missing, 3 * storm.deadline_s))
 
