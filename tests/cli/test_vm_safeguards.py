@@ -5,10 +5,12 @@ import os
 import pty
 import subprocess
 import sys
+from unittest.mock import AsyncMock
 
+import click.testing
 import pytest
 
-from plasmacloud.client import SyncClient
+from plasmacloud.client import Client, SyncClient
 from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
 from support.wait import DEADLINE_S
 
@@ -43,6 +45,35 @@ def test_a_deletion_asks_only_a_person_in_a_cluster_with_prompts(kv, wanted, mon
     result = kv("vm", "delete", "test", "--no-wait", *flags, input="n\n")
     assert ("permanently deletes the VM test with the disks root (1" in result.stderr) == asks
     assert wanted()["test"] == ("stopped" if asks else "deleted")
+
+
+@pytest.mark.usefixtures("wanted")
+@pytest.mark.parametrize(("setting", "typed"), [("--ask", True), ("--ask", False), ("--no-ask", True)])
+def test_retention_and_pruning_ask_by_the_same_rule(kv, monkeypatch, tmp_path, setting, typed):
+    tenant, asks = f"shop{setting}-{typed:d}", typed and setting == "--ask"
+    kv.ok("cluster", "prompts", setting)
+    kv.ok("flaredb", "tenant", "create", tenant)
+    monkeypatch.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda _: True, raising=False)
+    monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
+    monkeypatch.setattr("plasmacloud.cli.flaredb.retention.describe_deletion", AsyncMock(return_value="7 samples"))
+    result = kv("flaredb", "tenant", "set", tenant, "--retention", "1d", input="n\n")
+    assert ("Continue?" in result.stderr, "updated tenant" in result.stdout) == (asks, not asks)
+    assert ("Continue?" in kv("backup", "prune", tmp_path, input="n\n").stderr) == asks
+
+
+@pytest.mark.usefixtures("wanted")
+def test_a_command_that_connects_twice_reads_a_piped_password_once(kv, monkeypatch):
+    kv.ok("flaredb", "tenant", "create", "piped")
+    logins = []
+
+    def connect(*endpoints, user, **options):
+        logins.append(user)
+        return Client(*endpoints, **options)
+
+    monkeypatch.setattr("plasmacloud.client.Client", connect)
+    login = "--user", "ann", "--password-file", "-"
+    kv.ok(*login, "flaredb", "tenant", "set", "piped", "--max-series", "5000", input="secret\n")
+    assert logins == [("ann", "secret")] * 2
 
 
 @pytest.mark.parametrize("job_control", [True, False])

@@ -8,6 +8,7 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.backup.options import CREDENTIALS
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm, should_ask, yes_option
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -18,8 +19,9 @@ if TYPE_CHECKING:
 @click.command(epilog=examples("plasma backup prune s3://offsite/plasma --s3-credentials may-delete.ini"))
 @click.argument("place")
 @CREDENTIALS
+@yes_option
 @cluster_command
-def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
+def prune(settings: Settings, place: str, s3_credentials: Path | None, yes: bool) -> int:
     """Delete this cluster's expired backups in PLACE, by the rules that PLACE remembers and those of the jobs.
 
     Every backup run does this too, unless its credentials cannot delete. Exit code 7 means that a source was not
@@ -52,4 +54,6 @@ def prune(settings: Settings, place: str, s3_credentials: Path | None) -> int:
         click.echo(f"deleted {deleted} backups")
         return code
 
+    if should_ask(settings, yes=yes):
+        confirm(f"This permanently deletes this cluster's expired backups in {place}. Continue?")
     return settings.run(work)

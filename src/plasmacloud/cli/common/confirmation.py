@@ -13,6 +13,7 @@ from plasmacloud.base.printable import without_commands
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.command import CloudSettings
     from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.cli.common.settings import Settings
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
@@ -39,6 +40,15 @@ def confirm_loss(settings: "CloudSettings", loss: "str | Callable[[Cloud], Await
 
     if not yes and seems_typed() and (text := settings.run(describe)):
         confirm(without_commands(f"This permanently deletes {text}. Continue?"))
+
+
+def should_ask(settings: "Settings", *, yes: bool) -> bool:
+    """Return whether a command that works only with the store asks, by the same rule as `confirm_loss`."""
+    if yes or not seems_typed():
+        return False
+    from plasmacloud.cli.common.cloud.direct import DirectCloud
+
+    return settings.run(lambda client: DirectCloud(client, settings.tls).has_prompts())
 
 
 def seems_typed() -> bool:

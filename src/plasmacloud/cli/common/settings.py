@@ -72,6 +72,7 @@ class Settings:
         self.api = ""
         self.api_token_file: Path | None = None
         self.project = ""
+        self._logins: dict[tuple[str | None, Path | None], tuple[str, str] | None] = {}
 
     def with_changes(
         self,
@@ -127,7 +128,10 @@ class Settings:
         from plasmacloud.client import Client
 
         tls = None if self.tls is None else ClientTls(self.tls)
-        user = read_user(self.user, self.password_file)
+        source = self.user, self.password_file
+        if service or source not in self._logins:  # A command may connect twice, but a pipe has the password only once.
+            self._logins[source] = read_user(*source)
+        user = self._logins[source]
         token = None if service else _own_token()
         if service:
             serve_as(None if self.tls is None else self.tls.certificate)

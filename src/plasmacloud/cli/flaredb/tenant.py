@@ -1,6 +1,5 @@
 """`plasma flaredb tenant`: manage tenants and their retention, limits, rollups, rules and forwarding."""
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
-from plasmacloud.cli.common.confirmation import confirm
+from plasmacloud.cli.common.confirmation import confirm, should_ask
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -149,7 +148,7 @@ def set_tenant(
         return
     if deleted:
         click.echo(f"this retention deletes {deleted}", err=True)
-        if not yes and sys.stdin.isatty():
+        if should_ask(settings, yes=yes):
             confirm("Continue?")
     settings.run(lambda client: update_tenant(client, name, lambda old: replace(old, **changes)))
     click.echo(f"updated tenant {name}")

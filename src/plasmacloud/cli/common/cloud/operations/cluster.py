@@ -6,6 +6,7 @@ from msgspec.structs import asdict
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess
 from plasmacloud.cli.common.cloud.transport import ApiRefused
+from plasmacloud.client.errors import RequestRefused
 from plasmacloud.common.authorization.api_paths import at
 from plasmacloud.common.tasks.records import TaskDetails, TaskRecord
 from plasmacloud.vmc.service.task_history import TaskFilter
@@ -33,6 +34,8 @@ class ClusterOperations(CloudAccess):
     async def has_prompts(self) -> bool:
         try:
             return (await self._api.get("/v1/cluster/prompts", dict[str, bool]))["ask"]
+        except RequestRefused:  # The user of the store may read only the keys of one service.
+            return False
         except ApiRefused as refused:
             if refused.kind not in ("not-found", "forbidden"):  # A server of release 0.4.0 lacks the route.
                 raise
