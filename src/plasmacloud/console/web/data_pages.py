@@ -11,6 +11,7 @@ from plasmacloud.lightningstor.health import ObjectHealth, describe_healing, dis
 from plasmacloud.operations.health.verdict import Level
 
 _LINK_LIVES: Final = {900: "15 minutes", 3600: "1 hour", 43_200: "12 hours"}
+_STATES: Final = {"well": Level.PASS, "failed": Level.FAIL, "away": Level.FAIL, "no leader": Level.FAIL}
 
 
 def objects_page(scene: PageContext) -> Page:
@@ -34,7 +35,10 @@ def objects_page(scene: PageContext) -> Page:
             ),
             "buckets": browser if layout.disks else el("div"),
             "disks": components.listing(
-                "Disks", ["disk", "machine", "path", "state", "size", "free"], disk_rows(layout), nothing
+                "Disks",
+                ["disk", "machine", "path", "state", "size", "free"],
+                _with_icons(disk_rows(layout), 3),
+                nothing,
             ),
             "servers": components.listing("Endpoints", ["machine", "URL"], servers),
         },
@@ -62,10 +66,19 @@ def series_page(scene: PageContext) -> Page:
                 "Metrics", components.status(_level(health, used=bool(now.tenants)), health.sentence), problems
             ),
             "query": _query_box() if now.tenants else el("div"),
-            "regions": components.listing("Regions", heads, region_rows(now), nothing),
+            "regions": components.listing("Regions", heads, _with_icons(region_rows(now), 5), nothing),
             "stores": components.listing("Stores", ["machine", "URL for Grafana", "replicas"], stores),
         },
     )
+
+
+def _with_icons(rows: list[list[str]], column: int) -> list[list[Child]]:
+    """Give the state in a column its icon and colour."""
+
+    def marked(state: str) -> Markup:
+        return components.status(_STATES.get(state.partition(",")[0], Level.WARN), state)
+
+    return [[*row[:column], marked(row[column]), *row[column + 1 :]] for row in rows]
 
 
 def _level(health: ObjectHealth | MetricsHealth, *, used: bool) -> Level:
