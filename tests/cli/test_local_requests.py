@@ -2,18 +2,20 @@
 
 import re
 import socket
-from unittest.mock import MagicMock, patch
+from unittest.mock import AsyncMock, MagicMock, patch
 
 import msgspec
 import pytest
 from litestar import Litestar
 
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
-from plasmacloud.client import SyncClient
+from plasmacloud.client import Client, OutcomeUnknown, RequestRefused, SyncClient
+from plasmacloud.client.calls import NO_SPACE
 from plasmacloud.common.audit.entries import ENTRIES, HEAD, INTENTS, PREFIX, Entry
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.operations.api.app import make_app
 from plasmacloud.operations.api.local import find_route
+from plasmacloud.rpc.status import StatusCode
 from support.cli import Cli
 
 NOT_LOCAL = re.compile(
@@ -77,6 +79,25 @@ def test_the_intent_is_stored_before_the_change(keys, root, monkeypatch):
     keys.put(HEAD, "{}")
     monkeypatch.setattr("plasmacloud.vmc.service.failover.resume", resume)
     root.ok("cluster", "failover", "resume")
+
+
+@pytest.mark.parametrize(
+    "error", [OutcomeUnknown(NO_SPACE), RequestRefused(NO_SPACE, code=StatusCode.RESOURCE_EXHAUSTED, reason=NO_SPACE)]
+)
+def test_a_full_store_still_accepts_a_command_that_only_deletes(keys, root, monkeypatch, error):
+    keys.put(HEAD, "{}")
+    root.ok("cluster", "prompts", "--ask")
+    monkeypatch.setattr(Client, "put", AsyncMock(side_effect=error))
+    root.ok("cluster", "prompts", "--no-ask")
+    assert root.json("cluster", "prompts") == {"ask": False}
+
+
+def test_taking_and_verifying_a_backup_are_audited(keys, root, tmp_path):
+    keys.put(HEAD, "{}")
+    root.ok("backup", "run", tmp_path, "--no-trial")
+    root.ok("backup", "verify", tmp_path)
+    entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
+    assert [it.what.split()[:2] for it in entries] == [["backup", "run"], ["backup", "verify"]]
 
 
 def test_a_machine_whose_api_is_down_serves_backup_requests_itself(keys, root, monkeypatch):

@@ -17,6 +17,8 @@ ALIASES: Final = {
     "vm disk": {"add": "create"},
 }
 """For each group, the current name of each alias."""
+SYNONYMS: Final = ("shutdown", "suspend")
+"""Aliases that have always existed beside their command, which therefore does not inherit their configuration."""
 
 
 def current_name(command: str) -> str:

@@ -63,7 +63,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
 
 
 _LAST_ROUND_S = 0.25  # a request that members have turned down is not retried this close to its deadline
-_NO_SPACE = "etcdserver: mvcc: database space exceeded"
+NO_SPACE = "etcdserver: mvcc: database space exceeded"
 _ERRNO = re.compile(r"\[Errno (\d+)\] Connect call failed")
 
 NO_RETRY = RetryPolicy(enabled=False)
@@ -377,6 +377,6 @@ def refusal(error: RpcError, attempts: tuple[Attempt, ...] = ()) -> RequestRefus
         hint = "authentication is enabled: pass --user or Client(user=…); if members run with --iam, use `plasma login`"
     elif error.message in NOT_KNOWN:
         hint = "members accept `plasma login` tokens only when started with --iam; otherwise pass --user"
-    elif error.message == _NO_SPACE:
+    elif error.message == NO_SPACE:
         hint = "a member's disk is full or the store has exceeded its quota; check `plasma chainfire members`"
     return kind(error.message, code=error.code, reason=error.message, attempts=attempts, hint=hint)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.settings import Settings
 
 AUDITED: Final = {
-    "backup": "attach-disk prune restore-all restore-bucket restore-vm resume",
+    "backup": "attach-disk prune restore-all restore-bucket restore-vm resume run verify",
     "cluster": "close leave monitoring token",
     "flaredb": "delete drain import",
     "flaredb tenant": "create delete failback forward promote rules set",

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
+from plasmacloud.base.command_names import ALIASES, SYNONYMS
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.units import parse_duration, parse_size
@@ -450,4 +451,7 @@ def _defaults(
             if many and len(value) != 1 and isinstance(option.type, click.Path):
                 raise ConfigError(f"{place}: {key} takes a single path, not a list")
             defaults[option.name] = ",".join(map(str, value)) if many else value
+    for former, current in ALIASES.get(" ".join(section), {}).items():
+        if former in defaults and former not in SYNONYMS:
+            defaults[current] = defaults[former] | defaults.get(current, {})
     return defaults

@@ -11,6 +11,7 @@ import msgspec
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, DeadlineExceeded, OutcomeUnknown, RequestRefused, Unavailable
+from plasmacloud.client.calls import NO_SPACE
 from plasmacloud.common.audit.entries import INTENTS, AuditOutcome, Event
 from plasmacloud.common.audit.pending import Pending
 from plasmacloud.common.audit.store import append
@@ -56,6 +57,8 @@ class Audit:
         except RequestRefused:
             return ""
         except ClientError as error:
+            if NO_SPACE in str(error):  # A full etcd does not say whether it has refused the write.
+                return ""
             raise Unavailable("the store does not answer, so the request was not executed", hint=error.hint) from error
         return key
 
