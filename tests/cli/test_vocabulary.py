@@ -19,10 +19,10 @@ SYNONYMS = {
 MEMBERSHIPS = {"vm nic", "pool", "host", "cluster zone", "s3", "site"}
 """The groups in which something joins or leaves, and no data is deleted."""
 UNAUDITED = {
-    *("serve", "run", "list", "status", "lost", "compare", "replication", "query", "sql", "export", "salvage"),
-    *("verify", "fetch", "restore"),
+    *("serve", "list", "status", "lost", "compare", "replication", "query", "sql", "export", "salvage"),
+    *("fetch", "restore"),
 }
-"""Servers, readers, and commands that write only backups or files."""
+"""Servers, readers, and commands that write only files."""
 
 
 def walk(group, path=""):
@@ -77,7 +77,7 @@ def test_every_command_that_changes_a_cloud_without_a_route_is_audited():
         if key[0].startswith(groups) and flags(it) & {"--api", "--endpoints"} == {"--endpoints"}
     }
     audited = {(group, verb) for group, verbs in AUDITED.items() for verb in verbs.split()}
-    assert {key for key in direct if key[1] not in UNAUDITED} == audited
+    assert {key for key in direct if key[1] not in UNAUDITED} - {("host", "run")} == audited  # It is a server.
 
 
 def test_a_time_is_local_and_names_its_zone(monkeypatch):
