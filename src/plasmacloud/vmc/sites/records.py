@@ -21,6 +21,8 @@ _PRIVATE: Final = "/plasmacloud/vmc/site-secrets/v1/"
 PEER: Final = _PRIVATE + "peer"
 INVITATION: Final = _PRIVATE + "invitation"
 COORDINATOR: Final = _PRIVATE + "coordinator"
+REHEARSAL: Final = _PRIVATE + "rehearsal"
+"""A rehearsal creates copies only while this key is unchanged, so that none appears after its cleanup."""
 
 T = TypeVar("T")
 

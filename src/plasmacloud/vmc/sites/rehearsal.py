@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.client import Client, Txn, missing, put
+from plasmacloud.client import Client, Txn, missing, mod_revision, put
 from plasmacloud.common.authorization.projects import qualify, short_name
 from plasmacloud.common.network_model.nics import parse_nic
 from plasmacloud.control.record_rewrite import rewrite
@@ -28,7 +28,7 @@ from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.service.snapshots.copies import clone_template
 from plasmacloud.vmc.service.snapshots.operations import no_progress, snapshot_or_now
 from plasmacloud.vmc.sites.operations import read_view
-from plasmacloud.vmc.sites.records import Replicated, SiteError, SiteSelection, linked_vms
+from plasmacloud.vmc.sites.records import REHEARSAL, Replicated, SiteError, SiteSelection, linked_vms
 from plasmacloud.vmc.sites.standbys import delete_copy
 
 NETWORK_PREFIX: Final = "rehearsal-"
@@ -52,13 +52,16 @@ async def begin(
     for spec, status in selected:
         if status.lag_s is None or status.cannot_run:
             raise SiteError(f"{spec.name} cannot be rehearsed: {status.cannot_run or status.problem}")
+    if dry_run:
+        return []
     taken, copies = {vm.spec.uuid[:8] for vm in view.inventory.vms.values() if vm.spec}, []
-    for spec, status in () if dry_run else selected:
+    revision = (await client.put(REHEARSAL)).header.revision
+    for spec, status in selected:
         async with snapshot_or_now(client, spec, "", "for a rehearsal", tls, no_progress) as snapshot:
             expires_ns = time.time_ns() + int(keep_s * 1e9)
             link = SiteLink(role=Role.REHEARSAL, store_id=f"{view.store_id:x}", expires_ns=expires_ns)
             copy = replace(isolated(clone_template(spec, snapshot), token, taken), site=link)
-            txn = Txn().when(missing(VMS + copy.name), missing(OWNERS + copy.name))
+            txn = Txn().when(missing(VMS + copy.name), missing(OWNERS + copy.name), mod_revision(REHEARSAL) == revision)
             if (seed := await stored_seed(client, spec)) is not None:
                 seed = replace(
                     seed,
@@ -69,13 +72,14 @@ async def begin(
                     txn.then(put(SEEDS + copy.name, encode_record(seed))),
                 )
             if not (await client.txn(txn.then(put(VMS + copy.name, rewrite(None, copy))))).succeeded:
-                raise SiteError(f"the VM {copy.name} already exists")
+                raise SiteError("the rehearsal was cleaned up or replaced meanwhile")
             copies.append(RehearsalCopy(copy.name, status))
     return copies
 
 
 async def end(client: Client) -> list[str]:
     """Delete all copies, and return their names."""
+    await client.delete(REHEARSAL)
     copies = [spec for spec, _ in linked_vms((await read_view(client)).inventory, rehearsals=True)]
     for spec in copies:
         await delete_copy(client, spec)
