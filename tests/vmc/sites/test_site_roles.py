@@ -16,6 +16,13 @@ def test_no_order_of_three_events_breaks_a_property():
     assert explore(3) > 10_000
 
 
+def test_a_restored_site_lets_no_primary_start_because_it_may_have_forgotten_its_promotion():
+    own = site_roles.SiteLink(role=site_roles.Role.PRIMARY, promotions=("start",), store_id="1")
+    for store_id, hosts in ((1, ("new",)), (2, ())):
+        peer = site_roles.reported(replace(own, role=site_roles.Role.STANDBY), store_id)
+        assert site_roles.after_report(own, peer, "", 1, ("new",)).hosts == hosts
+
+
 after_seeing = site_roles._after_seeing
 
 

@@ -76,7 +76,7 @@ def _successors(world: World, events: int) -> Iterator[tuple[str, World]]:
             steps += [(step, site, 1) for step, site in _events(own, other, f"{name}{world.events}")]
         for step, site, cost in steps:
             peer = other._replace(report=None) if step == "restore" else other
-            if step in ("demote", "restore"):  # The promotion has been given up, or both sites have forgotten it.
+            if step == "demote":  # The promotion has been given up.
                 peer = peer._replace(missed_promotion=False)
             backups = own.backups | {own.link, site.link} if world.events + cost < events else frozenset()
             changed = site._replace(backups=backups)
