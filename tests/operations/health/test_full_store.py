@@ -6,6 +6,7 @@ import pytest
 
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
+from plasmacloud.lightningstor.records import HEAL_WANTED, head_key
 from plasmacloud.operations.api.examination import examine
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot_watcher import read_snapshot
@@ -21,7 +22,8 @@ def test_a_full_store_fails_the_verdict_blames_no_machine_and_still_deletes_vms(
             assert not (await vms.stop(client, "web")).running
             assert (await vms.delete(client, "web")).deleted
             async with client.lease(60):  # A server that has restarted must be able to register.
-                for key in ("other", "/plasmacloud/s3/v1/object"):
+                await client.put(HEAL_WANTED)  # An object server writes this as it starts.
+                for key in ("other", "/plasmacloud/election/app/lock", head_key("bucket", "key")):
                     with pytest.raises(ClientError, match="space exceeded"):
                         await client.put(key, b"")
             return build_overview(await read_snapshot(client)).verdict, await examine(client, None)

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 _RESERVE_BYTES = 1 << 20
 _CONTROL_PLANE = b"/plasmacloud/"
-_USER_DATA = (b"/plasmacloud/s3/", b"/plasmacloud/election")
+_USER_DATA = b"/plasmacloud/election"
 _VM_RECORDS = (b"/plasmacloud/vmc/", b"/plasmacloud/vmc0")
 _REPEAT_S = 0.5
 _FORGET_S = 3.0  # a report expires if it is not repeated for this long
