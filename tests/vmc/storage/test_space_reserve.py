@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import os
+from unittest import mock
 
 import pytest
 from replica_rig import DATA, OPEN, Replicas, write
@@ -191,3 +192,17 @@ def test_a_narrowed_view_keeps_only_the_changed_chunks_that_are_unread(tmp_path)
             with pytest.raises(OSError, match="given up"):
                 moment.read("", chunk * CHUNK_BYTES, 512)
         assert volume.observers[0].give_way() == CHUNK_BYTES
+
+
+def test_narrowing_a_view_writes_nothing_if_the_file_system_has_no_holes(tmp_path):
+    group, _ = opened(tmp_path)
+    assert not write(group, 0, DATA)
+    with contextlib.closing(group.capture([""], "", 0)) as moment:
+        assert not write(group, 0, b"b" * SIZE)
+        libc = mock.Mock(fallocate=mock.Mock(side_effect=OSError(errno.EOPNOTSUPP, "no holes")))
+        with (
+            mock.patch("plasmacloud.base.files.sparse_files._libc", libc),
+            mock.patch("os.pwrite", wraps=os.pwrite) as pwrite,
+        ):
+            moment.narrow("", SIZE, False)
+        assert not pwrite.called
