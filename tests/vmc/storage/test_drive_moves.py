@@ -308,10 +308,7 @@ def test_a_rollback_that_the_store_has_forgotten_waits_for_all_volumes_of_its_sn
 def test_a_volume_leaves_a_nearly_full_drive_only_for_a_clearly_emptier_one(tmp_path, source, target, moves):
     server = Server(tmp_path).fill()
     server.drive["b"].drive_class, server.drive["a"].files = "a", {server.volume.path: 1}
-    for name, free_percent in (("a", source), ("b", target)):
-        drive = server.drive[name].health
-        drive.total_bytes, drive.free_bytes = 100, free_percent
-        drive.level = drive.space.level()
+    set_free(server, a=source, b=target)
     disk = SimpleNamespace(name="web", volumes=lambda: {"": server.volume.path}, file_status=lambda: server.files)
     mover = Mover(server.drives, {"web": disk}, None, None)
     assert (chosen[1] if (chosen := mover._choose()) else None) is (server.drive["b"] if moves else None)
@@ -330,3 +327,29 @@ def test_a_volume_closes_its_old_file_so_that_the_space_is_freed(tmp_path, actio
     old_file = weakref.ref(volume.file())
     action(server)
     assert old_file() is None
+
+
+def set_free(server, **percentages):
+    for name, free_percent in percentages.items():
+        drive = server.drive[name].health
+        drive.total_bytes, drive.free_bytes = 100, free_percent
+        drive.level = drive.space.level()
+
+
+@pytest.mark.parametrize(("free_percent", "target"), [(14, None), (3, "b")])
+def test_a_volume_without_a_class_changes_its_class_only_as_a_last_resort(tmp_path, free_percent, target):
+    server = Server(tmp_path)
+    set_free(server, home=0, a=free_percent, b=90)
+    assert server.drives.move_target(server.drive["a"], "", 1) is server.drive.get(target)
+
+
+def test_snapshots_follow_their_volume_before_another_volume_leaves_a_nearly_full_drive(tmp_path):
+    server, snapshot = Server(tmp_path).fill(), tmp_path / "home/snapshots/s1/root.raw"
+    set_free(server, home=90, a=14, b=90)
+    server.drive["b"].drive_class = server.drive["home"].drive_class = "a"
+    server.drive["a"].files = {server.volume.path: 1, snapshot: 1}
+    server.drives.snapshots = [SimpleNamespace(id="s1", disk="moved")]
+    web = SimpleNamespace(name="web", volumes=lambda: {"": server.volume.path}, file_status=lambda: server.files)
+    moved = SimpleNamespace(name="moved", volumes=lambda: {"": tmp_path}, file_status=lambda: Mock(linked={}))
+    file, target = Mover(server.drives, {"web": web, "moved": moved}, None, None)._choose()
+    assert (file.path, target) == (snapshot, server.drive["home"])

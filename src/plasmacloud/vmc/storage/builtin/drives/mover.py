@@ -65,20 +65,30 @@ class Mover:
                 await self._move(*chosen)
 
     def _misplaced(self) -> Iterator[_Misplaced]:
-        """Yield the volumes, largest first, and then the snapshots."""
+        """Yield the volumes, largest first, and the snapshots.
+
+        A volume that has left a nearly full drive frees little until its snapshots follow, so those come first.
+        A draining drive may be about to fail, so its snapshots come last.
+        """
         volumes = []
         for disk in self._disks.values():
             for name, path in disk.volumes().items():
                 source = self._drives.holding(disk.file_status().linked.get(name))
                 drive_class = self._drives.request_of(disk.name, name).drive_class
                 volumes.append(_Misplaced(path, source, drive_class, disk.name, name))
+        places = {(it.disk, it.volume): it.source for it in volumes}
+        snapshots = [
+            file
+            for source in self._drives.all
+            if (source.draining or source.health.level) and not source.health.problem
+            for file in self._stored_files(source, places)
+        ]
+        yield from (file for file in snapshots if not file.source.draining)
         for file in sorted(volumes, key=lambda it: -it.source.files.get(it.path, 0)):
             health = file.source.health
             if (health.level or not file.source.may_keep(file.drive_class)) and not health.problem:
                 yield file
-        for source in self._drives.all:
-            if (source.draining or source.health.level) and not source.health.problem:
-                yield from self._stored_files(source, {(it.disk, it.volume): it.source for it in volumes})
+        yield from (file for file in snapshots if file.source.draining)
 
     def _stored_files(self, source: Drive, drives: Mapping[tuple[str, str], Drive]) -> Iterator[_Misplaced]:
         """Yield the snapshots that follow their volumes, newest first, so that each shares the blocks of the last."""

@@ -65,11 +65,14 @@ class DriveSet:
     ) -> Drive | None:
         """Return the drive to which a file should move. It prefers ``beside``, and then the class of ``source``.
 
-        A file that could stay moves only to a drive that remains clearly below the level of ``source``.
+        A file that could stay moves only to a drive that remains clearly below the level of ``source``. It keeps
+        its present class, and so its speed, while ``source`` is only nearly full.
         """
         level, slack = Fullness.BACKFILLFULL, 1.0
         if source.health.level and source.may_keep(drive_class):
             level, slack = min(level, source.health.level), MOVE_SLACK
+            if level is Fullness.NEARFULL:
+                drive_class = (beside or source).drive_class
         targets = [
             drive
             for drive in self.all
