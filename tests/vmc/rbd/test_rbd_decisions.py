@@ -10,7 +10,12 @@ from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.control import cluster_level
+from plasmacloud.vmc.host.agent.lease_support import LeaseSupport
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CephPool
 from plasmacloud.vmc.model.records import DISK_STALL, POOLS, REPORTS, Copies, Owner, Phase, PoolRecord, VmSpec, Volume
+from plasmacloud.vmc.service import ceph_pools
 from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
 from plasmacloud.vmc.storage.rbd.guest_users import grant
 from plasmacloud.vmc.storage.rbd.health import parse_health, probe
@@ -180,3 +185,33 @@ def test_the_key_of_a_guest_has_the_type_of_the_pools_key(header, key_type):
     ceph = mock.Mock(config=mock.Mock(shared_key=False, key=base64.b64encode(header).decode()))
     grant(ceph, "guest", "")
     assert ceph.command.call_args.kwargs["key_type"] == key_type
+
+
+@pytest.mark.parametrize("refusal", [errno.EINVAL, errno.EPERM, errno.EOPNOTSUPP])
+def test_a_guest_gets_a_key_of_the_default_type_if_ceph_refuses_the_requested_one(refusal):
+    ceph = mock.Mock(config=mock.Mock(shared_key=False, key=KEY))
+    ceph.command.side_effect = [CephError(refusal, "create"), CephError(errno.ENOENT, "change"), None]
+    grant(ceph, "guest", "")
+    ceph.command.assert_called_with("auth get-or-create", entity="client.guest", caps=mock.ANY)
+
+
+@pytest.mark.parametrize(("level", "servers"), [(b"4", ()), (b"5", ("unix:ceph/default/grants.sock",))])
+def test_a_guest_gets_grants_only_once_every_fence_waits_for_them(level, servers):
+    values = {cluster_level.LEVEL_KEY: level, records.COPIES + VM.disk: records.encode_record(VM.copies)}
+    view = {key: mock.Mock(value=value) for key, value in values.items()}
+    assert LeaseSupport(None, None, None)._servers(view, mock.Mock(vm="web", uuid="u")) == servers
+
+
+def test_a_plain_key_is_refused_during_an_upgrade_and_for_a_confined_pool(monkeypatch):
+    def add(level, before):
+        status = cluster_level.LevelStatus(level=level)
+        monkeypatch.setattr(cluster_level, "advance", mock.AsyncMock(return_value=status))
+        monkeypatch.setattr(ceph_pools, "_check_from", mock.AsyncMock(side_effect=[{"h1": CANNOT_CREATE_USERS}, {}]))
+        return asyncio.run(ceph_pools._checked(None, ["h1"], before, pool, print))
+
+    pool = CephPool(name="default", ceph_pool="vms", user="me", key=KEY, options={})
+    assert add(5, None).shared_key
+    with pytest.raises(cluster_level.LevelError):
+        add(4, None)
+    with pytest.raises(ceph_pools.VmError, match=CANNOT_CREATE_USERS):
+        add(5, pool)

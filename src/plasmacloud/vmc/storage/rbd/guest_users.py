@@ -54,9 +54,12 @@ def grant(ceph: Ceph, user: str, caps: str) -> None:
         return
     key_type = _KEY_TYPES.get(base64.b64decode(ceph.config.key)[0], "preferred")  # Older monitors ignore it.
     arguments = {"entity": f"client.{user}", "caps": ["mon", _MONITOR_CAPS, "osd", caps]}
-    with ignoring(errno.EINVAL):  # The user exists with other capabilities, or Ceph no longer creates such keys.
+    try:
         ceph.command("auth get-or-create", key_type=key_type, **arguments)
         return
+    except CephError as error:  # The user may exist with other capabilities, or Ceph may refuse this type of key.
+        if error.errno in (errno.ETIMEDOUT, errno.EACCES):
+            raise
     with ignoring(errno.ENOENT):
         ceph.command("auth caps", **arguments)
         return
