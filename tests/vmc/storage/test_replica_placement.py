@@ -429,3 +429,12 @@ def test_a_drain_waits_for_the_snapshots_of_a_replica_that_has_moved():
     assert not pool.now.uncopied_snapshots("ha")
     pool.drain("ha")
     assert pool.now.uncopied_snapshots("ha") == ["v0"]
+
+
+def test_a_drain_names_the_server_that_lacks_the_room_for_snapshots():
+    pool = FillingPool(("bc", 1))
+    assert not pool.now.snapshot_obstacle("v0")
+    for name, free, held in (("a", 0, 50), ("b", 0, 50), ("c", 10, 20)):
+        usage = FileSystemUsage(mount="/", free_bytes=free, total_bytes=100, margins={}, snapshots={"v0-v0": held})
+        pool.server(name, file_systems=(usage,))
+    assert pool.now.snapshot_obstacle("v0") == "c may lack the room for the snapshots of v0"

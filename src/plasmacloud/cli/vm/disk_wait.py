@@ -36,7 +36,9 @@ async def wait_for_disks(
                 handing_over = vm is not None and vm.export is not None and vm.export.moving
                 if handing_over or moves.is_misplaced(copies) or (moves.is_short(copies) and copies.size_bytes):
                     left.append(safe(copies.vm))
-            left += [f"{safe(vm)} (snapshots)" for vm in moves.uncopied_snapshots(drained)]
+            left += [
+                safe(f"{vm} ({moves.snapshot_obstacle(vm) or 'snapshots'})") for vm in moves.uncopied_snapshots(drained)
+            ]
             if not left:
                 return moves
             if not await mirror.changed(mirror.revision, deadline_s - asyncio.get_running_loop().time()):

@@ -160,7 +160,8 @@ def observe_drain(view: View, inventory: Inventory, host: str, goal: DrainGoal) 
     if moving := sorted(copies.vm for copies in disks if placement.is_misplaced(copies)):
         return Observation(f"disks still to move: {', '.join(moving)}")
     if uncopied := placement.uncopied_snapshots(host):
-        return Observation(f"snapshots still to copy: {', '.join(uncopied)}")
+        obstacles = filter(None, map(placement.snapshot_obstacle, uncopied))
+        return Observation("; ".join([f"snapshots still to copy: {', '.join(uncopied)}", *obstacles]))
     only_here = [
         copies.vm
         for copies in disks

@@ -232,6 +232,18 @@ class Placement:
         disks = {disk for server in servers if self.is_drained(server.name) for disk in server.uncopied_snapshots}
         return sorted(self.places.copies[disk].vm for disk in disks & self.places.copies.keys())
 
+    def snapshot_obstacle(self, vm_name: str) -> str:
+        """Return why a VM's snapshots may not fit on one of its replicas, or an empty string."""
+        if (copies := self.copies_of(vm_name)) is None:
+            return ""
+        held = {
+            name: sum(usage.snapshots.get(copies.disk, 0) for usage in server.file_systems)
+            for name, server in self.places.servers.items()
+            if server.file_systems
+        }
+        short = [it for it in copies.complete if it in held and held[it] + self._space.room(it) < max(held.values())]
+        return f"{', '.join(short)} may lack the room for the snapshots of {vm_name}" if short else ""
+
     def on_host(self, host: str) -> Mapping[str, Copies]:
         """Return the disks that have a replica on this host."""
         here = {
