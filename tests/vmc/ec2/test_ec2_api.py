@@ -45,6 +45,7 @@ from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.configuration import Configuration
 from plasmacloud.vmc.model.ec2_keys import PREFIX
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
+from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.task_history import TaskFilter, read_history
 from support.wait import DEADLINE_S, wait_until, wait_until_async
@@ -153,6 +154,11 @@ def test_tags_filters_and_pages_also_cover_vms_that_were_launched_in_other_ways(
         ec2.create_tags(Resources=[web], Tags=[{"Key": str(number), "Value": ""} for number in range(49)])
 
 
+def set_site_role(cloud, spec, role):
+    record = records.encode_record(msgspec.structs.replace(spec, site=SiteLink(role=role)))
+    cloud.do(lambda client: client.put(records.VMS + spec.name, record))
+
+
 def test_a_volume_outlives_its_instance_and_is_never_deleted_by_surprise(cloud, project, ec2):
     db, other = run(ec2, "db"), run(ec2, "other")
     for each in (db, other):
@@ -169,10 +175,15 @@ def test_a_volume_outlives_its_instance_and_is_never_deleted_by_surprise(cloud, 
         ec2.modify_volume(VolumeId=volume, Size=1)
     with refused("VolumeInUse"):
         ec2.delete_volume(VolumeId=volume)
+    set_site_role(cloud, specs(cloud, project)["db"], Role.FENCED)
+    with refused("OperationNotPermitted", "fenced"):
+        ec2.terminate_instances(InstanceIds=[db])
+    set_site_role(cloud, specs(cloud, project)["db"], Role.PRIMARY)
     ec2.terminate_instances(InstanceIds=[db])
     reach(ec2, "terminated", db)
     assert ec2.describe_volumes(VolumeIds=[volume])["Volumes"][0]["State"] == "available"
     holder = specs(cloud, project)["db"]
+    assert holder.site is None
     assert (holder.deleted, holder.running, holder.network, holder.volumes) == (False, False, "none", (stored,))
     ec2.delete_volume(VolumeId=volume)
     wait_until(lambda: "db" not in specs(cloud, project), "the holder is gone")

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from plasmacloud.operations.backup.coverage import vms_with_disks
 from plasmacloud.operations.health.sites import site_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.devices import Devices, Disk, Nic
@@ -17,6 +18,7 @@ from plasmacloud.vmc.model.site_roles import Role, SiteLink, with_survivors
 from plasmacloud.vmc.service.visibility import _visible_value
 from plasmacloud.vmc.sites import records, rehearsal, standbys
 from plasmacloud.vmc.sites.coordinator import unplaceable
+from plasmacloud.vmc.sites.peer import SiteAddress
 from plasmacloud.vmc.sites.promotion import in_start_order
 from plasmacloud.vmc.sites.status import site_status
 from plasmacloud.vmc.sites.transfer import Throttle
@@ -130,3 +132,43 @@ def test_vms_are_promoted_after_their_dependencies():
 def test_the_bandwidth_limit_is_shared_and_saves_up_no_idle_time():
     throttle = Throttle(1000)
     assert [round(throttle.delay_s(1000, now_s)) for now_s in (50, 50, 90)] == [1, 2, 1]
+
+
+def test_the_source_cannot_fill_a_standby_from_a_snapshot_at_this_site():
+    source = replace(SPEC, devices=Devices(tpm=True), volumes=(Volume(name="tpm-state", image="snapshot:" + "0" * 16),))
+    assert standbys.merged(replace(SPEC, site=STANDBY), source, {"": 1}).volumes == (Volume(name="tpm-state"),)
+
+
+@pytest.mark.parametrize("with_cluster", [False, True])
+def test_the_standby_of_a_stopped_vm_starts_only_if_that_vm_stopped_with_its_cluster(with_cluster):
+    source = replace(SPEC, site=replace(PRIMARY, resume=with_cluster))
+    assert standbys.merged(replace(SPEC, site=STANDBY), source, {"": 1}).site.resume == with_cluster
+
+
+def test_reported_urls_extend_the_known_ones_unless_they_are_invalid_or_lack_tls():
+    address = SiteAddress(urls=("https://a", "https://b"), secret="")
+    assert address.with_reported(("https://b", "http://c", "https://c:port", "https://0.0.0.0")) == address
+    assert address.with_reported(("https://c",)).urls == ("https://c", *address.urls)
+    assert replace(address, pinned=True).with_reported(("https://c",)).urls == address.urls
+    assert len(address.with_reported(tuple(f"https://n{it}" for it in range(200))).urls) == 10
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_a_restored_vm_that_runs_beside_the_primary_at_the_other_site_is_a_failure(running):
+    inventory = inventory_of(replace(SPEC, site=None, running=running))
+    assert [it.is_urgent for it in site_status(inventory, state_with(PRIMARY, 101), 101 * S).items] == [running]
+
+
+@pytest.mark.parametrize("role", [Role.PRIMARY, Role.DRAINING, Role.STANDBY])
+def test_a_lasting_link_outage_is_a_failure_only_during_a_switchover(role):
+    state = state_with(STANDBY, 200)
+    state = replace(state, observed=replace(state.observed, peer_problem="no answer"))
+    (item,) = site_status(inventory_of(replace(SPEC, site=replace(PRIMARY, role=role))), state, 200 * S).items
+    assert item.is_urgent == (role is not Role.PRIMARY)
+
+
+@pytest.mark.parametrize("role", [Role.STANDBY, Role.REHEARSAL])
+def test_backups_cover_standbys_but_not_the_copies_of_a_rehearsal(role):
+    owner = Owner(uuid=SPEC.uuid, generation=1, phase=Phase.STOPPED)
+    vm = Vm(name="db", spec=replace(SPEC, site=SiteLink(role=role)), owner=owner)
+    assert bool(vms_with_disks(Inventory(hosts={}, pools={}, vms={"db": vm}))) == (role is Role.STANDBY)

@@ -4,18 +4,22 @@ import asyncio
 import contextlib
 import random
 import threading
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 from site_rig import LINK, NAMES, Connection, content, open_disk, open_standby, write
 
+from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.storage.builtin.engine import change_log
+from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.builtin.sites import parts, sender
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal, capture_between_rounds
 from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images import rounds
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 
 SIZE = 16 * CHUNK_BYTES + 512
 NOISE = random.Random(0).randbytes(SIZE)
@@ -178,3 +182,22 @@ def test_a_comparison_finds_and_repairs_a_difference_even_beyond_a_smaller_sourc
 def test_a_malformed_part_is_refused_before_it_reaches_the_journal(disks, data):
     with pytest.raises(OSError, match="damaged"):
         open_standby(disks[1]).call(rounds.Part("", data))
+
+
+def test_a_disk_whose_promotion_a_restored_store_has_forgotten_can_be_promoted_again(disks):
+    used, blank = disks
+    write(blank, "", 0, bytes(4096))
+    assert open_standby(used).call(rounds.Seal()).sizes == dict.fromkeys(NAMES, SIZE)
+    assert not open_standby(blank).call(rounds.Seal()).sizes
+    write(blank, "", 0, b"part of a first copy")
+    assert not open_standby(blank, replace(LINK, term="second")).call(rounds.Seal()).sizes
+
+
+@pytest.mark.parametrize("change", [{"restored": "1:snapshot"}, {"server": "other"}, {"volumes": {"data": 1}}])
+def test_a_round_is_discarded_if_the_disk_was_rolled_back_or_changed_around_its_moment(monkeypatch, change):
+    copies = Copies(vm="web", uuid="01234567", pool="default", server="first", epoch=1)
+    before, after = (mock.Mock(copies=each, drained="") for each in (copies, replace(copies, **change)))
+    monkeypatch.setattr(site_sessions, "_read_records", mock.AsyncMock(return_value=after))
+    disk = mock.Mock(run=mock.AsyncMock(return_value=rounds.Round()))
+    with pytest.raises(ImageRefused, match="have changed"):
+        asyncio.run(site_sessions._Source(None, None, disk, "key", before).call(rounds.Begin()))

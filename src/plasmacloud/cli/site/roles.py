@@ -144,6 +144,11 @@ def _names(items: "list[Replicated]") -> list[str]:
     return [item.name for item in items]
 
 
+def _obstacle(item: "Replicated") -> str:
+    """Return the VM's problem, unless it is the missing acknowledgement that follows every promotion."""
+    return "" if item.is_urgent and item.role == "primary" else item.problem
+
+
 def _roles(item: "Replicated") -> str:
     return f"waiting; it is {item.role} here, and was last {item.other_role or 'missing'} there"
 
@@ -175,9 +180,7 @@ def _wait(
             if not (pending := [item for item in items if not is_done(item)]):
                 return items
             if time.monotonic() >= due_s:
-                lines = {
-                    f"{it.name}: {it.activity or (not it.is_urgent and it.problem) or _roles(it)}" for it in pending
-                }
+                lines = {f"{it.name}: {it.activity or _obstacle(it) or _roles(it)}" for it in pending}
                 for line in sorted(lines - printed):
                     say(safe(line))
                 due_s, printed = time.monotonic() + _PROGRESS_S, lines

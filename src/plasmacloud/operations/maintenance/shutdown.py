@@ -22,6 +22,7 @@ from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.vmc.model.inventory import Vm
 from plasmacloud.vmc.model.records import HAS_GUEST, MAX_SHUTDOWN_TIMEOUT_S, POWER_CUT, Phase, VmSpec
 from plasmacloud.vmc.service import vms as vm_service
+from plasmacloud.vmc.service.vms.errors import NotPrimary
 
 _LOOK_S: Final = 0.3
 _FORCED_S: Final = 30.0
@@ -100,15 +101,21 @@ class ClusterPower:
                     if (spec := vms[name].spec) is not None and not spec.running:
                         # A guest that is still shutting down now gets only its host's timeout.
                         await vm_service.stop(self._client, name, force=spec.force)
-                        await vm_service.start(self._client, name)
-                late += await self._wait_for_vms(wave, lambda phase: phase is Phase.RUNNING, within_s)
+                        with contextlib.suppress(NotPrimary):
+                            await vm_service.start(self._client, name)
+                late += await self._wait_for_vms(
+                    wave, lambda vm: _phase(vm) is Phase.RUNNING or _is_taken_over(vm), within_s
+                )
             task.result = "started the VMs"
             if late:
                 task.fail(f"not running yet: {', '.join(late)}")
         await self._client.delete(SHUTDOWN)
         if late:
             raise Incomplete(f"{', '.join(late)} did not start in time", hint="see `plasma status`")
-        return [name for wave in waves for name in wave]
+        vms = (await vm_service.read_inventory(self._client)).vms
+        if taken_over := [name for name in names if name in vms and _is_taken_over(vms[name])]:
+            self._say(f"the other site has taken over {', '.join(taken_over)}; see `plasma site status`")
+        return [name for wave in waves for name in wave if name not in taken_over]
 
     async def _find_machines(self, *, force: bool) -> dict[str, str]:
         listed = await list_machines(self._client)
@@ -155,15 +162,17 @@ class ClusterPower:
         """Stop VMs and return the late ones. Their hosts leave them running, so that the operator can decide."""
         for name in names:
             with contextlib.suppress(vm_service.NoSuchVm):
-                await vm_service.stop(self._client, name, force=force, shutdown_timeout_s=MAX_SHUTDOWN_TIMEOUT_S)
-        return await self._wait_for_vms(names, lambda phase: phase not in (*HAS_GUEST, Phase.FENCING), timeout_s)
+                await vm_service.stop(
+                    self._client, name, force=force, shutdown_timeout_s=MAX_SHUTDOWN_TIMEOUT_S, with_cluster=True
+                )
+        return await self._wait_for_vms(names, lambda vm: _phase(vm) not in (*HAS_GUEST, Phase.FENCING), timeout_s)
 
-    async def _wait_for_vms(self, names: list[str], is_done: Callable[[Phase], bool], within_s: float) -> list[str]:
-        """Wait until the VMs are in a phase that satisfies ``is_done``, and return those that are not."""
+    async def _wait_for_vms(self, names: list[str], is_done: Callable[[Vm], bool], within_s: float) -> list[str]:
+        """Wait until the VMs satisfy ``is_done``, and return those that do not."""
 
         async def late() -> str:
             vms = [vm for vm in (await vm_service.read_inventory(self._client)).vms.values() if vm.name in names]
-            return " ".join(vm.name for vm in vms if not is_done(vm.owner.phase if vm.owner else Phase.STOPPED))
+            return " ".join(vm.name for vm in vms if not is_done(vm))
 
         return (await _wait(late, within_s)).split()
 
@@ -192,6 +201,14 @@ class ClusterPower:
 
         accepted = await asyncio.gather(*map(accepts, machines.values()))
         return [name for name, done in zip(machines, accepted, strict=True) if not done]
+
+
+def _phase(vm: Vm) -> Phase:
+    return vm.owner.phase if vm.owner else Phase.STOPPED
+
+
+def _is_taken_over(vm: Vm) -> bool:
+    return vm.spec is not None and vm.spec.site is not None and not vm.spec.site.is_writable
 
 
 def _has_ended(vm: Vm) -> bool:

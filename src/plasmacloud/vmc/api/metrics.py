@@ -31,7 +31,7 @@ from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.service.vms.reads import read_keys
 from plasmacloud.vmc.service.what_if import Outlook, simulate_host_loss
 from plasmacloud.vmc.sites.records import PREFIX as SITES
-from plasmacloud.vmc.sites.records import SiteState, linked_vms
+from plasmacloud.vmc.sites.records import SiteState
 from plasmacloud.vmc.sites.status import site_status
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -114,10 +114,9 @@ async def _cluster_metrics(client: Client, actor: Actor, inventory: Inventory) -
 
 
 async def _site_metrics(client: Client, inventory: Inventory) -> list[Metric]:
-    if not linked_vms(inventory):
-        return []
     status = site_status(inventory, SiteState.of(await read_keys(client, SITES)), time.time_ns(), ())
-    items = [item for item in status.items if item.kind == "vm"]
+    if not (items := [item for item in status.items if item.kind == "vm"]):
+        return []
     lag_s, problems = max(item.lag_s or 0.0 for item in items), sum(bool(item.problem) for item in items)
     return [
         GaugeMetricFamily(_PREFIX + "site_lag_seconds", "The highest lag of a standby at either site", lag_s),

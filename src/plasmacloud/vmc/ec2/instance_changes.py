@@ -24,6 +24,7 @@ from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.network_names import network_of
 from plasmacloud.vmc.model.records import CloudInit
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.errors import check_writable
 
 T = TypeVar("T")
 
@@ -167,6 +168,7 @@ async def terminate_instances(call: Call, asked: TerminateInstances) -> Document
 def _refuse_data_loss(call: Call, instance: Instance) -> None:
     """Refuse to delete what would outlive the instance in EC2, but cannot here."""
     view = call.view
+    check_writable(instance.spec)
     if is_protected(call, instance):
         raise Ec2Error("OperationNotPermitted", f"{instance.id} is protected; set DisableApiTermination to false first")
     kept = [name for name, snapshot in view.snapshots.items() if snapshot.instance is instance and snapshot.stored]

@@ -30,7 +30,7 @@ from plasmacloud.vmc.model.snapshots import snapshot_image
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots import operations
 from plasmacloud.vmc.service.vms.actions import may_run
-from plasmacloud.vmc.service.vms.errors import refuse_if_protected
+from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
 from plasmacloud.vmc.service.vms.memberships import release_references, release_remaining_followers
 from plasmacloud.vmc.service.vms.writes import join_transactions
 
@@ -57,6 +57,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
     else:
         raise vms.Busy(f"{instance.id} is still being powered off", hint="try again")
     refuse_if_protected(instance.spec)
+    check_writable(instance.spec)
     kept = kept_disks(call, instance)
     holder = replace(
         instance.spec,
@@ -65,6 +66,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
         memory_mib=min(instance.spec.memory_mib, vms.DEFAULT_MEMORY_MIB),
         health_check="",
         devices=Devices(),
+        site=None,  # Its standby must not lose the other disks and the devices too.
         volumes=tuple(it if it.name in kept else replace(it, deleted=True) for it in instance.spec.volumes),
     )
     txn = join_transactions(
@@ -121,6 +123,8 @@ async def delete_empty_holders(call: Call) -> None:
 
 
 def _rewriting(call: Call, spec: records.VmSpec) -> Txn:
+    if not spec.deleted:
+        check_writable(spec)
     key = records.VMS + spec.name
     return (
         Txn()

@@ -22,7 +22,7 @@ from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.network_names import stored
-from plasmacloud.vmc.sites.peer import Peer, SiteAddress
+from plasmacloud.vmc.sites.peer import WILDCARD_HOSTS, Peer, SiteAddress
 from plasmacloud.vmc.sites.records import INVITATION, PEER, SETTINGS, SiteError, SiteSettings, decode
 
 _TOKEN_PREFIX: Final = "plasma-site-"
@@ -55,7 +55,7 @@ class WrongToken(SiteError):
 
 def new_address(urls: tuple[str, ...], ca: str, *, pinned: bool) -> SiteAddress:
     for url in urls:
-        if parse_url(url).host in ("0.0.0.0", "::"):
+        if parse_url(url).host in WILDCARD_HOSTS:
             raise ConfigError(f"the other site cannot reach this one at {url}", hint="name its address with --url")
     return SiteAddress(urls=urls, pinned=pinned, ca=ca, secret=secrets.token_urlsafe(32))
 

@@ -11,6 +11,7 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 from plasmacloud.vmc.sites.records import SiteError
 from plasmacloud.vmc.storage.shared.images.rounds import MAX_FRAME_BYTES
@@ -19,6 +20,8 @@ PEER_PATH: Final = "/v1/site/peer"
 _ANSWER_S: Final = 5.0
 _PING_S: Final = 5.0
 _REPLY_S: Final = 600.0
+_REMEMBERED_URLS: Final = 10
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
 
 T = TypeVar("T")
 
@@ -33,6 +36,21 @@ class SiteAddress(msgspec.Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"SiteAddress({self.urls})"
+
+    def with_reported(self, urls: tuple[str, ...]) -> "SiteAddress":
+        """Add the URLs of live servers. Known URLs stay, as any server may return first from an outage."""
+        usable = [url for url in urls if self._may_use(url)][:_REMEMBERED_URLS]
+        if self.pinned or set(usable) <= set(self.urls):
+            return self
+        return msgspec.structs.replace(self, urls=tuple(dict.fromkeys((*usable, *self.urls)))[:_REMEMBERED_URLS])
+
+    def _may_use(self, text: str) -> bool:
+        """A report must not make this site send its secret without TLS."""
+        try:
+            url = parse_url(text)
+        except ConfigError:
+            return False
+        return url.host not in WILDCARD_HOSTS and (url.secure or not all(parse_url(it).secure for it in self.urls))
 
 
 class Peer:

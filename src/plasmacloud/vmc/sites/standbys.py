@@ -95,7 +95,7 @@ def with_link(spec: VmSpec, link: SiteLink | None) -> VmSpec:
         return replace(spec, site=link)
     if is_writable:
         return replace(spec, site=link, running=link.resume, force=False, paused=False, starts=spec.starts + 1)
-    link = replace(link, resume=spec.running) if was_writable else link
+    link = replace(link, resume=spec.running or link.resume) if was_writable else link
     rollback = "" if link.role is Role.STANDBY else spec.rollback
     return replace(spec, site=link, running=False, force=link.role is not Role.DRAINING, rollback=rollback)
 
@@ -181,7 +181,9 @@ def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
     assert own.site is not None
     assert source.site is not None
     wanted = {volume.name: volume for volume in source.volumes if not volume.deleted}
-    volumes = {name: wanted[name] for name in source.devices.state_volumes if name in wanted}
+    # The source's images are never used, because their names could refer to the data of other VMs at this site.
+    state = (wanted[name] for name in source.devices.state_volumes if name in wanted)
+    volumes = {it.name: Volume(name=it.name, size_bytes=it.size_bytes) for it in state}
     for volume in own.volumes:
         if volume.name in sizes:
             image = wanted.get(volume.name, volume).declared_image
@@ -191,7 +193,7 @@ def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
             volumes.setdefault(volume.name, replace(volume, deleted=True))
     present = {name for name, volume in volumes.items() if not volume.deleted}
     spec = replace(source, **{field: getattr(own, field) for field in _OF_THIS_SITE})
-    link = replace(own.site, resume=source.running if source.site.is_writable else source.site.resume)
+    link = replace(own.site, resume=source.running or source.site.resume)
     return replace(spec, site=link, volumes=tuple(volumes.values()), devices=attached_to(source.devices, present))
 
 

@@ -65,7 +65,11 @@ def site_status(
     for uuid in sorted(observed.peer.vms.keys() - {spec.uuid for spec, _ in linked_vms(inventory)}):
         if (theirs := observed.peer.vms[uuid]).link.role in SOURCES:
             problem = observed.progress.standbys.get(uuid, StandbyProgress()).problem
-            items.append(Replicated(kind="vm", name=theirs.name, role="missing", other_role="primary", problem=problem))
+            item = Replicated(kind="vm", name=theirs.name, role="missing", other_role="primary", problem=problem)
+            if twin := next((it.name for it in others if it.uuid == uuid and it.running), ""):
+                problem = f"the other site is its primary, but it also runs here as {twin}; stop it at this site"
+                item = replace(item, problem=problem, is_urgent=True)
+            items.append(item)
     reported = {(item.kind, item.name): item for item in observed.peer.progress.services}
     own = {(kind, name): Replicated(kind=kind, name=name, role="") for kind, name in reported}
     own |= {(item.kind, item.name): item for item in (observed.progress.services if services is None else services)}
@@ -97,6 +101,7 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
     is_held = spec.running and not is_running and set(link.hosts).isdisjoint(live_hosts(inventory))
     is_held |= vm.pool_says == AWAITS_PEER
     urgent = _role_problem(spec.name, link, other, is_held=is_held)
+    urgent = urgent or _handover_problem(link, other, progress, _pair_problem(state, now_ns))
     item = Replicated(
         kind="vm",
         name=spec.name,
@@ -133,11 +138,21 @@ def _role_problem(name: str, own: SiteLink, other: SiteLink | None, *, is_held: 
     return ""
 
 
+def _handover_problem(own: SiteLink, other: SiteLink | None, progress: StandbyProgress, pair_problem: str) -> str:
+    """Describe a switchover or promotion that is stuck, so that the VM may be running at neither site."""
+    if own.role is Role.PROMOTING:
+        return progress.problem
+    roles = {own.role, other.role if other else None}
+    if pair_problem and (Role.DRAINING in roles or roles == {Role.STANDBY}):
+        return f"its switchover is interrupted, so it may be down at both sites: {pair_problem}"
+    return ""
+
+
 def _copy_problem(
     item: Replicated, own: SiteLink, other: SiteLink | None, progress: StandbyProgress, settings: SiteSettings
 ) -> str:
     if own.role is Role.PROMOTING:
-        return progress.problem
+        return ""
     if other is None and own.role is Role.STANDBY:
         return "the other site no longer replicates it; promote or delete the standby"
     if other is not None and other.role is Role.FENCED:

@@ -14,7 +14,7 @@ from plasmacloud.vmc.service.disk_reader import find_copies
 from plasmacloud.vmc.service.snapshots.operations import read_spec, volume_named
 from plasmacloud.vmc.service.snapshots.rollback import await_rollback, check_volumes, request_rollback
 from plasmacloud.vmc.service.vm_devices import add_disk
-from plasmacloud.vmc.service.vms.errors import refuse_if_protected
+from plasmacloud.vmc.service.vms.errors import check_writable, refuse_if_protected
 
 _STALLED_S: Final = 600.0
 
@@ -28,6 +28,7 @@ async def restore_in_place(
     if spec.uuid != saved.uuid and spec.instance_id != (saved.instance_id or saved.uuid):
         raise ConfigError(f"the backup is of an earlier VM that was also named {vm}", hint="restore it with --as NAME")
     refuse_if_protected(spec)
+    check_writable(spec)
     if spec.running:
         raise vm_service.VmRuns(f"{vm} has not been stopped", hint=f"run: plasma vm stop {vm}")
     volumes = [volume_named(upload.sizes, disk, "the backup")] if disk else list(upload.sizes)

@@ -62,6 +62,7 @@ async def request_rollback(
     """
     spec, _ = await read_spec(client, vm)
     refuse_if_protected(spec)
+    check_writable(spec)
     snapshot = await find_snapshot(client, spec, name)
     runs = not await _is_stopped(client, vm)
     if runs and not force:

@@ -7,6 +7,7 @@ import msgspec
 from plasmacloud.client import Txn
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import MAX_SHUTDOWN_TIMEOUT_S, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.site_roles import Role
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host, refuse_if_protected
 from plasmacloud.vmc.service.vms.memberships import MAX_FOLLOWERS, release_references, release_remaining_followers
@@ -88,13 +89,18 @@ async def stay(client: "Client", name: str) -> VmSpec:
     return await update_spec(client, name, stays)
 
 
-async def stop(client: "Client", name: str, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> VmSpec:
+async def stop(
+    client: "Client", name: str, *, force: bool = False, shutdown_timeout_s: float = 0.0, with_cluster: bool = False
+) -> VmSpec:
     """Ask the guest to shut down; with ``force``, cut its power. Raises `VmError`.
 
     The guest is powered off after ``shutdown_timeout_s`` or its usual timeout, whichever is longer.
+    If it only stops ``with_cluster``, a promotion at a second site still starts it.
     """
 
     def stopped(spec: VmSpec, _owner: Owner | None) -> VmSpec:
+        if spec.site is not None and spec.site.role is Role.PRIMARY:
+            spec = msgspec.structs.replace(spec, site=msgspec.structs.replace(spec.site, resume=with_cluster))
         return msgspec.structs.replace(
             spec, running=False, force=force, shutdown_timeout_s=min(shutdown_timeout_s, MAX_SHUTDOWN_TIMEOUT_S)
         )
@@ -125,6 +131,11 @@ async def delete(
             raise VmRuns(
                 f"{name} is {owner.phase.value}, and its disk would be deleted with it",
                 hint=f"stop {name} first, or force the deletion",
+            )
+        if spec.site is not None and spec.site.role in (Role.FENCED, Role.DRAINING) and not force:
+            raise VmError(
+                f"{name} is {spec.site.role}, and may have writes that the other site lacks",
+                hint="see `plasma site status`, or force the deletion",
             )
         release = await release_references(client, spec)
         spec = msgspec.structs.replace(spec, running=False, force=True, deleted=True)

@@ -113,10 +113,14 @@ def refuse_if_protected(spec: "VmSpec") -> None:
         )
 
 
+class NotPrimary(VmError):
+    """The VM is replicated, and this site is not in charge of it."""
+
+
 def check_writable(spec: "VmSpec") -> None:
-    """Raise `VmError` for a replicated VM of which this site is not in charge."""
+    """Raise `NotPrimary` for a replicated VM of which this site is not in charge."""
     if spec.site is not None and not spec.site.is_writable:
-        raise VmError(
+        raise NotPrimary(
             f"{spec.name} cannot be started or changed, because its role at this site is {spec.site.role}",
             hint="see `plasma site status`; `plasma site switchover` and `plasma site promote` change the role",
         )
