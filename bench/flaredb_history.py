@@ -8,6 +8,7 @@ With --churn, the series are replaced by new ones every two hours, as pods are: 
 
 import argparse
 import asyncio
+import contextlib
 import shutil
 import sys
 import tempfile
@@ -28,6 +29,7 @@ from plasmacloud.flaredb.formats.protobuf import nested, snap
 HEADERS = {"Content-Type": "application/x-protobuf", "Content-Encoding": "snappy"}
 PLASMA = sys.executable, "-m", "plasmacloud"
 TICKS_A_REQUEST = 480
+REST_S = 12  # FlareDB returns freed memory to the system every 10 s.
 PANELS = {
     "rate over 5m": "sum by (mode) (rate(cpu_seconds_total[5m]))",
     "rate over the step": "sum by (mode) (rate(cpu_seconds_total[{step}s]))",
@@ -84,6 +86,37 @@ def peak_mib(pid: int) -> float:
     return kib / 1024
 
 
+def file_sizes(servers: Servers) -> dict[Path, int]:
+    """Return the sizes of the server's data files, without its write-ahead log."""
+    sizes = {}
+    for file in (servers.directory / "n1").rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # A compaction has just removed it.
+            if file.is_file() and "wal" not in file.parts:
+                sizes[file] = file.stat().st_size
+    return sizes
+
+
+async def rest(servers: Servers) -> float:
+    """Wait for a period without compaction, and return the server's CPU use in that period, in percent of a core."""
+
+    def large_files() -> set[Path]:
+        return {file for file, size in file_sizes(servers).items() if size > 1 << 19}
+
+    pid = servers.processes[-1].pid
+    for _ in range(25):
+        files, cpu_s, resident = large_files(), process_cpu_s(pid), memory_of(pid).resident
+        await asyncio.sleep(REST_S)
+        # A compaction that is still running has taken memory, but has not written its file yet.
+        if large_files() == files and memory_of(pid).resident < 1.1 * resident:
+            return (process_cpu_s(pid) - cpu_s) / REST_S * 100
+        report(servers, "still compacting")
+    raise BenchError("the server does not stop compacting")
+
+
+def report(servers: Servers, text: str) -> None:
+    print(f"{time.strftime('%T')} {servers.directory.name}: {text}", file=sys.stderr, flush=True)
+
+
 async def measure(servers: Servers, series: int, times: range, churn: bool = False) -> dict[str, float]:
     async def ask(what: str, **parameters: object) -> Any:
         async with session.post(f"/api/v1/{what}", data=parameters) as answer:
@@ -98,11 +131,13 @@ async def measure(servers: Servers, series: int, times: range, churn: bool = Fal
         await servers.until(lambda: ask("query", query="nothing"), 300)
         await asyncio.sleep(2)
         costs = {"memory when empty, MiB": memory_of(pid).resident}
+        report(servers, f"writing {series * len(times):,} samples")
         for body in requests(series, times, churn):
             (await session.post("/api/v1/write", data=body, headers=HEADERS)).release()
         for path in ("force_flush", "force_merge"):
             (await session.get(f"/internal/{path}", raise_for_status=False)).release()
-        await asyncio.sleep(12)
+        await rest(servers)
+        report(servers, "querying")
         await servers.until(has_all)
         for name, query in PANELS.items():
             peak_mib(pid)
@@ -112,15 +147,12 @@ async def measure(servers: Servers, series: int, times: range, churn: bool = Fal
                 raise BenchError(f"the result of {query} is incomplete")
             costs |= {f"{name}, s": time.perf_counter() - began_s, f"{name}, CPU s": process_cpu_s(pid) - cpu_s}
             costs[f"{name}, peak MiB"] = peak_mib(pid)
-        cpu_s = process_cpu_s(pid)
-        await asyncio.sleep(11)
-        costs["CPU at rest, % of a core"] = (process_cpu_s(pid) - cpu_s) / 11 * 100
+        costs["CPU at rest, % of a core"] = await rest(servers)
         costs["memory at rest, MiB"], costs["of which not mapped from files, MiB"] = (
             (at_rest := memory_of(pid)).resident,
             at_rest.anonymous,
         )
-    files = [file for file in (servers.directory / "n1").rglob("*") if file.is_file() and "wal" not in file.parts]
-    return costs | {"a sample, bytes": sum(file.stat().st_size for file in files) / series / len(times)}
+    return costs | {"a sample, bytes": sum(file_sizes(servers).values()) / series / len(times)}
 
 
 def main() -> None:
@@ -138,6 +170,7 @@ def main() -> None:
             with tempfile.TemporaryDirectory(dir=given.directory) as scratch, Servers(Path(scratch) / name) as servers:
                 start(servers)
                 results[name] = uvloop.run(measure(servers, given.series, times, given.churn))
+                report(servers, "; ".join(f"{what}: {value:.2f}" for what, value in results[name].items()))
     print_table(results)
 
 
