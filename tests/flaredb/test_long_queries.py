@@ -2,13 +2,16 @@
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import numpy as np
+import pyarrow as pa
 import pytest
 from memory_flaredb import MemoryStore
 from msgspec.structs import replace
 from promql_script import empty_region, write
 
+from plasmacloud.flaredb.api import tabular
 from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.formats.histograms import encode_histogram
 from plasmacloud.flaredb.groups.group_log import GroupState
@@ -213,3 +216,27 @@ def test_the_queries_of_all_queriers_share_one_memory_budget(samples, at_once):
         assert [memory.take(2 * SMALL_SAMPLES), memory.take(1)] == [True, False]
 
     asyncio.run(main())
+
+
+def test_an_export_encodes_within_the_memory_budget_and_holds_none_of_it_while_it_sends(monkeypatch):
+    memory, encode_page, rows = QueryMemory(1000), tabular._encode, []
+
+    def encode_reserved(page):
+        assert memory._free <= 1000 - 2 * len(page.times)
+        return encode_page(page)
+
+    async def send(request, answer, page):
+        assert memory._free == 1000
+        rows.append(len(page and pa.ipc.open_stream(page).read_all()))
+
+    async def main():
+        store = await MemoryStore().create("t")
+        await store.write("t", [(key("g"), int(at), 1) for at in TIMES[:480]])
+        store.router.query_memory, selection = memory, Selection([[]], 0, 8 * HOUR, 300)
+        backend = SimpleNamespace(querier=Querier(store.router), router=store.router)
+        await tabular.export(SimpleNamespace(tenant="t", warnings=[], backend=backend, selection=lambda _: selection))
+
+    monkeypatch.setattr(tabular, "_encode", encode_reserved)
+    monkeypatch.setattr(tabular, "_send", send)
+    asyncio.run(main())
+    assert rows == [240, 240, 0]

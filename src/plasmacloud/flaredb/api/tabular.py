@@ -1,6 +1,7 @@
 """The tabular endpoints: SQL queries and Arrow export. Their large libraries are imported on first use."""
 
 import asyncio
+import functools
 import threading
 from typing import Any, Final
 
@@ -10,11 +11,12 @@ from aiohttp import web
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.flaredb.api.request import MetricsRequest
-from plasmacloud.flaredb.errors import BadData, RegionUnavailable
+from plasmacloud.flaredb.errors import BadData, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.node.querier import QUERY_S
-from plasmacloud.flaredb.node.router import PAGE_SAMPLES
+from plasmacloud.flaredb.node.router import PAGE_SAMPLES, halves
 from plasmacloud.flaredb.promql.reader import SampleSource
 from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES
+from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.samples import SeriesSet, is_reference
 
 _MAX_ROWS: Final = 100_000
@@ -67,14 +69,15 @@ def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
 async def export(request: MetricsRequest) -> web.StreamResponse:
     """Stream the selected samples as pages, each a four-byte length followed by an Arrow stream.
 
-    A length of 0 ends the response. Without it, the export is incomplete.
+    A length of 0 ends the response. Without it, the export is incomplete. Each page is read and encoded as a query of
+    its own, within the memory budget, so that a slow client holds no reservation.
     """
-    selection, answer = request.selection(PAGE_SAMPLES), web.StreamResponse()
+    next_page, answer = functools.partial(_next_page, [request.selection(PAGE_SAMPLES)]), web.StreamResponse()
     if request.warnings:
         raise RegionUnavailable(request.warnings[0])
     try:
-        async for page in request.backend.router.scan(request.tenant, selection):
-            await _send(request, answer, await asyncio.to_thread(_encode, page))
+        while page := await request.backend.querier.run(request.tenant, next_page):
+            await _send(request, answer, page)
         await _send(request, answer, b"")
     except (PlasmaError, OSError):
         if not answer.prepared:
@@ -82,6 +85,20 @@ async def export(request: MetricsRequest) -> web.StreamResponse:
         if request.http.transport is not None:
             request.http.transport.abort()
     return answer
+
+
+def _next_page(pending: list[Selection], source: SampleSource) -> bytes:
+    """Take the next page from a stack of selections and return it encoded, or return no bytes at the end."""
+    while pending:
+        try:
+            page = source.select(part := pending.pop())
+        except TooManySamples:
+            pending += reversed(halves(part))
+            continue
+        if page.keys:
+            source.reserve(len(page.times))  # The Arrow table is a second copy.
+            return _encode(page)
+    return b""
 
 
 async def _send(request: MetricsRequest, answer: web.StreamResponse, page: bytes) -> None:
