@@ -26,6 +26,10 @@ class Result(list):
     succeeded = True
 
     @property
+    def kvs(self):
+        return self
+
+    @property
     def first(self):
         return self[0] if self else None
 

@@ -20,7 +20,7 @@ from plasmacloud.rpc.status import StatusCode
 _PREFIX: Final = "/plasmacloud/backup/v1/silence/"
 SILENT: Final = _PREFIX + "on"
 RESUME_COMMAND: Final = "plasma backup resume"
-PAUSED: Final = "replication, forwarding, webhooks, alerts, notifications, lifecycle expiry and backups"
+PAUSED: Final = "replication, forwarding, webhooks, alerts, notifications, lifecycle expiry, metrics expiry and backups"
 _SNAPSHOTS: Final = _PREFIX + "snapshots/"
 _ABANDONED_NS: Final = 3600 * 10**9
 _POLL_S: Final = 2.0

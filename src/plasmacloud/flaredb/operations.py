@@ -21,7 +21,12 @@ async def read_map(client: Client) -> RegionMap:
 def write_tenant(now: RegionMap, before: Tenant, after: Tenant) -> Txn:
     """Return a transaction that updates a tenant if it is unchanged, and retires the members that were removed."""
     key = TENANTS + before.name
-    retired = [put(f"{records.RETIRED}{member}") for member in sorted(before.members - after.members)]
+    kept = {region.id for region in after.regions}
+    retired = [
+        put(f"{records.RETIRED}{member}", str(region.id) if kept and region.id not in kept else "")
+        for region in before.regions
+        for member in sorted({*region.members, *region.leaving} - after.members)
+    ]
     return _if_unchanged(now, key).then(put(key, rewrite(now.view.get(key), after.stamped(before))), *retired)
 
 

@@ -19,6 +19,7 @@ from plasmacloud.flaredb.records import (
     Tenant,
     store_of,
 )
+from plasmacloud.flaredb.restored_placement import correct_record
 
 SPLIT_SERIES: Final = 500_000
 MAX_REGIONS: Final = 32
@@ -46,6 +47,9 @@ class RegionPlacement:
             if not (store.full or store.backfill_full or store.name in now.drained or store.id in now.replaced)
         }
         free = {store: load[store] for store in sorted(usable.values(), key=lambda store: (load[store], store))}
+        for tenant in now.tenants.values():
+            if (correction := correct_record(now, tenant)) is not None:
+                return correction
         tenants = [each for each in now.tenants.values() if not each.regions or now.leader(each.regions[0])]
         for step, tenant in product((self._repair, self._resize, self._spread, self._balance), tenants):
             if (proposal := step(now, tenant, free)) is not None:

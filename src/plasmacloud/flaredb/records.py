@@ -25,7 +25,10 @@ PREFIX: Final = "/plasmacloud/flaredb/v1/"
 TENANTS: Final = PREFIX + "tenants/"
 STORES: Final = PREFIX + "stores/"
 RETIRED: Final = PREFIX + "retired/"
-"""Key prefix of retired member IDs, whose replicas the stores delete. A missing record never deletes a replica."""
+"""Key prefix of retired member IDs, whose replicas the stores delete. A missing record never deletes a replica.
+
+The value is the ID of the region if it was merged, and otherwise empty.
+"""
 DELETED: Final = PREFIX + "deleted/"
 """Key prefix of the identities of deleted tenants. Every store also keeps them on its disk."""
 ABANDONED: Final = PREFIX + "abandoned/"
@@ -142,7 +145,10 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     def origin(self, region: Region) -> "ReplicaOrigin":
         """Return the origin of the replicas of one of the tenant's regions."""
         first = region.first if region.first < region.end else 0
-        return ReplicaOrigin(tenant=self.name, identity=self.identity, region=region.id, first=first, epoch=self.epoch)
+        heir = self.heir_of(region).id if region.first == region.end else 0
+        return ReplicaOrigin(
+            tenant=self.name, identity=self.identity, region=region.id, first=first, heir=heir, epoch=self.epoch
+        )
 
     def stamped(self, before: "Tenant") -> "Tenant":
         """Return the tenant with a later ``changed_ms`` for each setting that differs from ``before``."""
@@ -192,13 +198,14 @@ class ReplicaOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """What a store remembers about a replica outside the replica's own files, which may be damaged or incomplete.
 
     ``identity`` is the `Tenant.identity`. ``first`` is the region's first slot, or 0 if it was already being merged.
-    ``epoch`` is an epoch of the tenant that lists the replica.
+    ``epoch`` is an epoch of the tenant that lists the replica. ``heir`` is the destination of the region's merge.
     """
 
     tenant: str
     identity: int
     region: int
     first: int
+    heir: int = 0
     epoch: int = 0
 
 
@@ -212,6 +219,9 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     A leader also reports its Raft group's ``voters`` and the `Region.version` that they came from.
     ``epoch`` is that of the replica's descriptor.
+
+    `restored_placement` reads the remaining fields. ``unlisted`` is set if the tenant's record does not list a replica
+    that has never had an epoch. ``frozen`` means that a merge into the region ``heir`` has begun.
     """
 
     leads: bool = False
@@ -226,6 +236,9 @@ class ReplicaReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     version: int = 0
     voters: tuple[int, ...] = ()
     epoch: int = 0
+    unlisted: ReplicaOrigin | None = None
+    frozen: bool = False
+    heir: int = 0
 
 
 class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -249,7 +262,8 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
     site_revision: int = 0
     """The store's `WriteGate.revision`."""
-    merged: tuple[int, ...] = ()  # always empty; API clients may read it
+    merged: tuple[int, ...] = ()
+    """The IDs of the regions whose merge this store has seen finish before their tenant's first epoch."""
     descriptors: tuple[Tenant, ...] = ()
     """The descriptors in this store's replicas that are ahead of the directory."""
     deleted: tuple[int, ...] = ()
@@ -294,6 +308,8 @@ class RegionMap:
         self.paused = set(below(PAUSED))
         self.site_revision = max([0, *(kv.mod_revision for key, kv in view.items() if key.startswith((SITES, PAUSED)))])
         self.reports = {member: each for store in self.stores.values() for member, each in store.replicas.items()}
+        self.unlisted = {member: each.unlisted for member, each in self.reports.items() if each.unlisted}
+        self.merged = {number for store in self.stores.values() for number in store.merged}
         self.deleted = set(map(int, below(DELETED))).union(*(store.deleted for store in self.stores.values()))
         self.tenants = {name: each for name, each in self.directory.items() if each.identity not in self.deleted}
         unused = self.deleted.union(map(int, below(ABANDONED)))

@@ -259,6 +259,7 @@ class _RunningStore:
                 problems=self._problems(),
                 site_revision=self.backend.gate.revision,
                 replicas=self._reporter.replicas(self._forwarder.lags_s()),
+                merged=tuple(sorted(self._store.directory.label.merged)),
                 descriptors=self._reporter.descriptors(),
                 deleted=self._reporter.deleted(),
             )

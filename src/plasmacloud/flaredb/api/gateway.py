@@ -17,6 +17,7 @@ from plasmacloud.flaredb.api.auth import admit, admit_scraper
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
 from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.flaredb.restored_placement import lacks_region
 
 Handler = Callable[[MetricsRequest], Awaitable[web.StreamResponse]]
 _READ, _WRITE = "metrics.read", "metrics.write"
@@ -104,6 +105,8 @@ class MetricsGateway:
         tenant = router.links.map.tenants.get(request.tenant)
         if (reads or tenant is None) and not await router.refresh(request.tenant) and not (tenant and tenant.epoch):
             request.warnings.append("ChainFire is unreachable: results may omit recently created regions")
+        if reads and tenant is not None and lacks_region(router.links.map, tenant):
+            request.warnings.append("results omit a region that is newer than the restored backup: start all stores")
         if reads:
             await request.read_form()
         return await answer(request)

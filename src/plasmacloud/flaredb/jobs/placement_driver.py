@@ -18,6 +18,7 @@ from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.operations import remove_tenant, write_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import DELETED, RETIRED, RegionMap, Tenant
+from plasmacloud.flaredb.restored_placement import is_contradicted
 
 _IDLE_S: Final = 0.5
 _LEVEL_EVERY_S: Final = 5.0
@@ -86,7 +87,7 @@ class PlacementDriver:
     def _uses_epochs(self, now: RegionMap, tenant: Tenant) -> bool:
         """Return whether to commit in the first region. Moves and merges that began in the directory end there."""
         is_steady = all(now.is_settled(each) and each.first < each.end for each in tenant.regions)
-        return tenant.epoch > 0 or (self._may_describe and is_steady)
+        return tenant.epoch > 0 or (self._may_describe and is_steady and not is_contradicted(now, tenant))
 
     async def _change(self, now: RegionMap, after: Tenant, reason: str) -> None:
         before = now.tenants[after.name]

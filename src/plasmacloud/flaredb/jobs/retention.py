@@ -12,6 +12,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
+from plasmacloud.control.silence import is_silent
 from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.jobs.rollup_replacement import clear_replaced, without_rolled
 from plasmacloud.flaredb.labels import LabelMatcher
@@ -90,6 +91,8 @@ class RetentionJob:
             return
         if await self._router.confirmed(tenant.name) != tenant:
             return  # A restored directory may have a shorter retention.
+        if await is_silent(self._client):
+            return  # No descriptor records a retention that was lengthened before the tenant's first epoch.
         for rollup in tenant.rollups:
             if (await read_state(self._client, tenant.name, rollup)).deletions:
                 return  # The rollups that were just computed may contain deleted samples.

@@ -69,6 +69,8 @@ class ReplicaMaintenance:
                 recorded = self._directory.label.origins.get(member)
                 if recorded is None or (tenant.epoch and not recorded.epoch):
                     unrecorded[member] = tenant.origin(region)
+                elif region.first == region.end and recorded.heir != (heir := tenant.heir_of(region).id):
+                    unrecorded[member] = msgspec.structs.replace(recorded, heir=heir)
         if unrecorded and not store.full:
             await asyncio.to_thread(self._directory.note_origins, unrecorded)
 
@@ -136,6 +138,8 @@ class ReplicaMaintenance:
         self._store.stop(member)
         self._store.damaged.discard(member)
         await asyncio.to_thread(shutil.rmtree, self._directory.of(member), ignore_errors=True)
+        if (retirement := self._links.map.view.get(f"{records.RETIRED}{member}")) and retirement.value:
+            await asyncio.to_thread(self._directory.note_merged, int(retirement.value))
         await asyncio.to_thread(self._directory.note, member, has=False)
         if member in self._links.map.retired:
             await self._client.delete(f"{records.RETIRED}{member}")

@@ -4,6 +4,8 @@ import time
 from collections.abc import Mapping
 from weakref import WeakKeyDictionary
 
+from msgspec.structs import replace
+
 from plasmacloud.flaredb.node.region_store import HostedReplica, RegionStore
 from plasmacloud.flaredb.records import ACTIVE_MS, DELETED, Region, ReplicaReport, Tenant
 
@@ -22,10 +24,14 @@ class ReplicaReporter:
         for tenant, region in store.links.map.regions():
             for member in (*region.members, *region.leaving):
                 if (replica := store.replicas.get(member)) is not None:
-                    reports[member] = self._report(replica, region, int(forward_lags_s.get(tenant.name, 0)))
+                    series, active = self._count_series(replica, region)
+                    lag_s = int(forward_lags_s.get(tenant.name, 0))
+                    reports[member] = replace(
+                        self._report(replica), series=series, ended=series - active, forward_lag_s=lag_s
+                    )
                 elif store.directory.label.members.get(member) is False:
                     reports[member] = ReplicaReport(damaged=True)
-        return reports
+        return reports | self._unlisted()
 
     def descriptors(self) -> tuple[Tenant, ...]:
         """Return the latest descriptor of each hosted tenant whose record is missing or has a lower epoch."""
@@ -42,21 +48,29 @@ class ReplicaReporter:
         view = self._store.links.map.view
         return tuple(each for each in self._store.directory.label.deleted if f"{DELETED}{each}" not in view)
 
-    def _report(self, replica: HostedReplica, region: Region, forward_lag_s: int) -> ReplicaReport:
-        group, (series, active) = replica.group, self._count_series(replica, region)
+    def _unlisted(self) -> dict[int, ReplicaReport]:
+        """Return the reports of the replicas that have never had an epoch, and that their tenant's record lacks."""
+        store, now, reports = self._store, self._store.links.map, {}
+        for member in store.replicas.keys() - now.members() - now.retired:
+            replica, origin = store.replicas[member], store.directory.label.origins.get(member)
+            if origin is not None and not (origin.epoch or replica.data.epoch) and now.by_identity(origin.identity):
+                reports[member] = replace(self._report(replica), unlisted=origin)
+        return reports
+
+    def _report(self, replica: HostedReplica) -> ReplicaReport:
+        group, origin = replica.group, self._store.directory.label.origins.get(replica.group.id)
         return ReplicaReport(
             leads=group.leads and not self._store.full,
             settled=group.settled,
             lagging=len(group.lagging()),
             damaged=group.id in self._store.damaged,
-            series=series,
-            ended=series - active,
             size_bytes=replica.saved.size_bytes,
             fetched=replica.fetched,
-            forward_lag_s=forward_lag_s,
             version=group.version if group.leads else 0,
             voters=tuple(sorted(group.raft.conf.voters)) if group.leads else (),
             epoch=replica.data.epoch,
+            frozen=replica.data.frozen,
+            heir=origin.heir if origin else 0,
         )
 
     def _count_series(self, replica: HostedReplica, region: Region) -> list[int]:

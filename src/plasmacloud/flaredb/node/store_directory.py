@@ -42,7 +42,7 @@ class StoreLabel(msgspec.Struct):
     id: int
     members: dict[int, bool] = {}
     origins: dict[int, ReplicaOrigin] = {}
-    merged: frozenset[int] = frozenset()  # kept for a return to release 0.4.0
+    merged: frozenset[int] = frozenset()  # see `MetricsStore.merged`
     deleted: frozenset[int] = frozenset()
 
 
@@ -100,6 +100,10 @@ class StoreDirectory:
     def note_origins(self, origins: dict[int, ReplicaOrigin]) -> None:
         """Durably record where these replicas belong."""
         self._write_label(msgspec.structs.replace(self.label, origins=self.label.origins | origins))
+
+    def note_merged(self, region: int) -> None:
+        """Durably record that all samples of a region were copied into another."""
+        self._write_label(msgspec.structs.replace(self.label, merged=self.label.merged | {region}))
 
     def note_deleted(self, identities: set[int]) -> None:
         """Durably record that these tenants were deleted, so that a restore of ChainFire cannot bring them back."""
