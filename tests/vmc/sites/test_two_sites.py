@@ -16,7 +16,7 @@ from plasmacloud.vmc.sites.records import PEER
 from support.cloud import Cloud, cloud_timeout
 from support.wait import wait_until
 
-pytestmark = [pytest.mark.release("scenarios"), cloud_timeout]
+pytestmark = cloud_timeout
 
 
 class Site:
@@ -82,7 +82,8 @@ def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_start
     a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan", "--stop-timeout", "1s")
     a.wait_for(role="primary", other_role="standby", problem="")
     assert (b.spec()["uuid"], b.spec()["segment"]) == (a.spec()["uuid"], "far")
-    assert "role at this site is standby" in b.run("vm", "start", "db").output
+    for command in (("start", "db"), ("snapshot", "rollback", "db", "any")):
+        assert "role at this site is standby" in b.run("vm", *command).output
     b.wait_until_equal()
 
 
@@ -172,6 +173,7 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
     b.wait_for(role="fenced", is_urgent=True)
     assert "fenced" in b.run("status").output
     assert not b.spec()["running"]
+    assert "writes that the other site lacks" in b.run("vm", "delete", "db").output
     b.ok("vm", "clone", "db", "saved", "--stopped")
     b.ok("vm", "delete", "saved")
     b.ok("site", "demote", "--all", "--yes")
@@ -188,8 +190,21 @@ def test_a_source_with_a_new_history_overwrites_its_standby_only_after_a_demotio
     b.wait_until_equal()
 
 
-def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pair(sites):
+def test_a_vm_that_stopped_with_its_cluster_runs_after_a_promotion_and_stays_off_when_that_cluster_starts(sites):
     a, b = sites
+    a.ok("cluster", "shutdown", "--yes", "--force", "--guest-timeout", "2s")
+    count = len(a.reports())
+    assert "db runs at this site" in b.ok("site", "promote", "--all", "--yes", "--within", "60s")
+    result = a.run("cluster", "start")
+    assert (result.exit_code, "has taken over db" in result.output) == (0, True), result.output
+    assert len(a.reports()) == count
+    a.wait_for(role="fenced", other_role="primary")
+    a.ok("site", "demote", "--all", "--yes")
+    b.wait_until_equal()
+
+
+def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pair(sites):
+    b, a = sites
     a.ok("vm", "delete", "db", "--force")
     b.wait_for(role="standby", other_role="")
     b.ok("site", "unpair", "--yes")
