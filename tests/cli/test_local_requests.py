@@ -1,9 +1,11 @@
 """Root's commands run the API's handlers in their own process, without any API server, and are audited."""
 
+import asyncio
 import re
 import socket
 from unittest.mock import AsyncMock, MagicMock, patch
 
+import httpx
 import msgspec
 import pytest
 from litestar import Litestar
@@ -41,6 +43,18 @@ def test_a_request_reaches_the_same_handler_as_on_a_server():
                 assert parameters == dict.fromkeys(route.path_parameters, "a@b")
 
 
+@pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
+def test_a_server_without_iam_refuses_to_administer_other_services():
+    async def send(method, path):
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1:1") as http:
+            return await http.request(method, path)
+
+    app = make_app(MagicMock(), MagicMock(), make_access(listen="127.0.0.1:1"))
+    for request in ("GET /v1/s3/keys", "DELETE /v1/flaredb/tenants/shop", "DELETE /v1/pools/ceph"):
+        response = asyncio.run(send(*request.split()))
+        assert (response.status_code, "uses IAM" in response.text) == (403, True)
+
+
 @pytest.fixture
 def keys(store):
     with SyncClient([store.address]) as client:
@@ -61,12 +75,12 @@ def test_changes_are_audited_with_the_local_account_and_reads_are_not(keys, root
     root.ok("cluster", "prompts", "--ask")
     root.ok("host", "list")
     root.fails("vm", "launch", "ticker", "web", "--pool", "missing", exit_code=3)
-    root.ok("flaredb", "tenant", "create", "shop")
+    root.ok("s3", "user", "create", "shop")
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
     assert [(it.what, it.outcome) for it in entries] == [
         ("cluster.change *", "done"),
         ("vm.put default/web", "refused"),
-        ("flaredb tenant create shop", "done"),
+        ("s3 user create shop", "done"),
     ]
     assert all(it.who.startswith("local:ann@") for it in entries)
     assert not keys.get(INTENTS, prefix=True).kvs

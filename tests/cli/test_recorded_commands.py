@@ -53,7 +53,7 @@ async def never_answer(*_, **__):
 
 @pytest.mark.parametrize("get", [never_answer, ClientError("refused"), OSError("unreadable key")])
 def test_a_command_runs_although_the_store_cannot_be_read(monkeypatch, get):
-    monkeypatch.setattr(task_recording, "_CHECK_S", 0.0)
+    monkeypatch.setattr("plasmacloud.operations.task_recording._CHECK_S", 0.0)
     client = Mock(get=AsyncMock(side_effect=get))
 
     async def main():

@@ -5,7 +5,6 @@ import os
 import pty
 import subprocess
 import sys
-from unittest.mock import AsyncMock
 
 import click.testing
 import pytest
@@ -55,7 +54,7 @@ def test_retention_and_pruning_ask_by_the_same_rule(kv, monkeypatch, tmp_path, s
     kv.ok("flaredb", "tenant", "create", tenant)
     monkeypatch.setattr(click.testing._NamedTextIOWrapper, "isatty", lambda _: True, raising=False)
     monkeypatch.setattr("plasmacloud.cli.common.confirmation.seems_typed", lambda: typed)
-    monkeypatch.setattr("plasmacloud.cli.flaredb.retention.describe_deletion", AsyncMock(return_value="7 samples"))
+    monkeypatch.setattr("plasmacloud.cli.flaredb.retention.describe_deletion", lambda *_: "7 samples")
     result = kv("flaredb", "tenant", "set", tenant, "--retention", "1d", input="n\n")
     assert ("Continue?" in result.stderr, "updated tenant" in result.stdout) == (asks, not asks)
     assert ("Continue?" in kv("backup", "prune", tmp_path, input="n\n").stderr) == asks
@@ -72,7 +71,7 @@ def test_a_command_that_connects_twice_reads_a_piped_password_once(kv, monkeypat
 
     monkeypatch.setattr("plasmacloud.client.Client", connect)
     login = "--user", "ann", "--password-file", "-"
-    kv.ok(*login, "flaredb", "tenant", "set", "piped", "--max-series", "5000", input="secret\n")
+    kv.ok(*login, "flaredb", "tenant", "set", "piped", "--retention", "1d", input="secret\n")
     assert logins == [("ann", "secret")] * 2
 
 

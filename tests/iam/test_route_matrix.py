@@ -121,7 +121,11 @@ def test_every_route_declares_what_it_needs(apps: dict[str, Litestar], app: str)
         elif changes and NEEDED[required.action] is Role.VIEWER:
             fine = required.any_project or bool(re.fullmatch(READING_POSTS, line(operation)))
         else:
-            grants = app == "iam" and changes and not re.fullmatch(REVOKING, line(operation))
+            grants = (
+                (app == "iam" or (app, required.action) == ("api", "iam.change"))
+                and changes
+                and not re.fullmatch(REVOKING, line(operation))
+            )
             fine = required.grants_access or not grants
         wrong += [] if fine else [f"{line(operation)}: {required}"]
     assert not wrong

@@ -5,6 +5,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -15,13 +16,14 @@ from plasmacloud.common.s3_protocol.access_keys import SERVICES
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.stripes import SHARDS
-from plasmacloud.lightningstor.health import describe_healing
+from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, object_health
 from plasmacloud.lightningstor.layout import DiskLayout
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.metadata.listing import scan_slowly
 from plasmacloud.lightningstor.metadata.settings import write_settings
 from plasmacloud.lightningstor.records import ACCESS_KEYS, AccessKey, ObjectDisk, Rebuild
+from plasmacloud.lightningstor.sites.status import summary_in
 
 _SAMPLED_BLOBS = 5000
 _SERVERS_S = 10.0
@@ -30,6 +32,22 @@ _SERVERS_S = 10.0
 
 async def read_layout(client: Client) -> DiskLayout:
     return DiskLayout({kv.key.decode(): kv for kv in await client.get(records.CLUSTER, prefix=True)})
+
+
+def status_report(layout: DiskLayout) -> dict[str, Any]:
+    """Return the document ``status``, and the lines and table rows that present it."""
+    health, replication = object_health(layout), summary_in(layout.view)
+    disks = [msgspec.to_builtins(disk) | {"state": disk_state(layout, disk)} for disk in layout.disks.values()]
+    facts = {"disks": disks, "servers": list(layout.servers.values()), "healing": layout.healing}
+    facts |= {"catalog": layout.catalog, "metadata_endpoints": layout.link and layout.link.endpoints}
+    facts |= {"replication": replication} if replication.buckets else {}
+    store = f"metadata store: {', '.join(layout.link.endpoints)}" if layout.link else ""
+    return {
+        "status": msgspec.to_builtins(health._asdict() | facts),
+        "summary": [line for line in (health.sentence, describe_healing(layout), store) if line],
+        "rows": disk_rows(layout),
+        "replication": list(replication.lines()),
+    }
 
 
 async def heal_now(client: Client, tell: Callable[[str], None], *, scrub: bool, within_s: float) -> DiskLayout:

@@ -145,6 +145,38 @@ def test_an_administrator_changes_the_cluster_from_a_laptop_and_a_project_admin_
     assert "local:" in rig.admin.ok("audit")
 
 
+def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Rig, tmp_path: Path) -> None:
+    (tmp_path / "rules.yml").write_text("groups: [{name: g, rules: [{record: r, expr: up}]}]")
+    script = {
+        "s3 bucket create photos --owner ann": "belongs to ann",
+        "s3 bucket set photos --max-objects 7": "updated",
+        "s3 bucket list": "0 of 7",
+        "s3 bucket delete photos": "deleted",
+        "s3 user list": "annkey",
+        "s3 user delete ann": "annkey of ann revoked",
+        "s3 status": "DISK",
+        "s3 lost": "BUCKET",
+        "s3 remove n9": "no disk or machine",
+        "flaredb tenant create shop": "created",
+        "flaredb tenant create hourly": "created",
+        "flaredb tenant set shop --retention 30d --rollup 1h:hourly": "updated",
+        "flaredb tenant set shop --rollup none --dry-run": "would update",
+        f"flaredb tenant rules shop {tmp_path}/rules.yml": "1 rules",
+        "flaredb tenant list": "60m:hourly",
+        "flaredb tenant delete shop --yes": "deleted",
+        "flaredb tenant delete hourly --yes": "deleted",
+        "flaredb status": "REGION",
+        "flaredb drain n9": "not registered",
+        "pool remove absent": "no Ceph pool",
+    }
+    for shell in (rig.root, rig.admin):
+        rig.root.ok("s3", "user", "create", "ann", "--access-key", "annkey")
+        for command, expected in script.items():
+            assert expected in shell(*command.split()).output, command
+    assert "iam.change needs admin" in rig.sam("s3", "user", "list").stderr
+    assert "as root on a machine" in rig.admin("cluster", "token").stderr
+
+
 def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> None:
     rig.sam.ok("vm", "launch", "ticker", "mobile", *SMALL)
     for command in ("host list", "host show h1", "host what-if", "host what-if h2", "host drain h1 --dry-run"):

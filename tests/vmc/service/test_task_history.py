@@ -10,7 +10,6 @@ from unreliable_client import UnreliableClient, with_client
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.cli.common.task_recording import recording_in_cloud
 from plasmacloud.client import OutcomeUnknown
 from plasmacloud.cluster.records import MACHINES
 from plasmacloud.common.authorization.actor import Actor
@@ -30,6 +29,7 @@ from plasmacloud.common.tasks.records import (
     sanitize,
 )
 from plasmacloud.console.web.task_pages import tasks_panel
+from plasmacloud.operations.task_recording import recording_in_cloud
 from plasmacloud.vmc.controller.drain import lapse_s
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.drives import DriveStatus, VolumeMove, drain_key

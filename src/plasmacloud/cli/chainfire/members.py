@@ -17,7 +17,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, hex_id, print_result, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_in_cloud
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, ClusterView, Member, MemberList, MemberProgress, RequestRefused

@@ -15,7 +15,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import is_standard_output, private_file
 from plasmacloud.cli.common.output import emit, hex_id, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_in_cloud
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

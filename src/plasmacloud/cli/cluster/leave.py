@@ -12,7 +12,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_in_cloud
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

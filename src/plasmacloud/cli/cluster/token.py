@@ -23,8 +23,11 @@ def token(settings: Settings, lifetime: float) -> None:
     Its holder can add a machine, and machines have full access, so treat it like a password.
     """
     from plasmacloud.base import pki
+    from plasmacloud.cli.common.cloud.choice import machine_only_hint
     from plasmacloud.cluster.join.token_store import make_token
 
+    if settings.tls is None and (hint := machine_only_hint(settings)):
+        raise ConfigError("a join token gives a machine's full access, so only a machine can create it", hint=hint)
     if settings.tls is None or settings.tls.authority is None:
         raise ConfigError(
             "join tokens require a cluster with TLS", hint="create such a cluster with `plasma cluster init`"

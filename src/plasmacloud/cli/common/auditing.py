@@ -14,12 +14,12 @@ if TYPE_CHECKING:
 AUDITED: Final = {
     "backup": "attach-disk prune restore-all restore-bucket restore-vm resume run verify",
     "cluster": "close leave monitoring token",
-    "flaredb": "delete drain import",
-    "flaredb tenant": "create delete failback forward promote rules set",
-    "pool": "add remove",
-    "s3": "heal rebuild remove",
-    "s3 bucket": "create delete demote failback promote replicate set",
-    "s3 user": "add create delete remove set",
+    "flaredb": "delete import",
+    "flaredb tenant": "failback forward promote",
+    "pool": "add",
+    "s3": "heal rebuild",
+    "s3 bucket": "demote failback promote replicate",
+    "s3 user": "add create set",
     "s3 webhook": "add delete remove set",
 }
 

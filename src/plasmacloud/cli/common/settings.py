@@ -380,7 +380,9 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
                 return command(settings, *args, **kwargs)
         except PlasmaError as error:
             if _is_unreachable(error):
-                error.hint = settings.unreachable_hint
+                from plasmacloud.cli.common.cloud.choice import machine_only_hint
+
+                error.hint = ("" if "api" in kwargs else machine_only_hint(settings)) or settings.unreachable_hint
             raise
 
     shared: dict[str, Any] = {"allow_from_autoenv": False, "default": None}

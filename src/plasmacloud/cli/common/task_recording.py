@@ -2,37 +2,14 @@
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common.settings import Settings
+from plasmacloud.operations.task_recording import recording_in_cloud, unrecorded
 
 if TYPE_CHECKING:
-    from plasmacloud.client import Client
     from plasmacloud.common.tasks.recorder import TaskRecorder
-
-_CHECK_S: Final = 2.0
-
-
-@contextlib.asynccontextmanager
-async def recording_in_cloud(
-    client: "Client", kind: str, subject: str, subject_type: str
-) -> AsyncIterator["TaskRecorder"]:
-    """Record the block as a task if the store has a cloud's machines. Any other store is left untouched."""
-    import asyncio
-
-    from plasmacloud.cluster.records import MACHINES
-    from plasmacloud.common.tasks.recorder import recording
-
-    machines = 0
-    with contextlib.suppress(PlasmaError, OSError):  # OSError includes the timeout.
-        async with asyncio.timeout(_CHECK_S):
-            machines = (await client.get(MACHINES, prefix=True, count_only=True, timeout=_CHECK_S)).count
-    if machines:
-        async with recording(client, kind, subject, subject_type) as task:
-            yield task
-    else:
-        yield _unrecorded(kind, subject, subject_type)
 
 
 @contextlib.asynccontextmanager
@@ -45,14 +22,7 @@ async def recording_if_configured(
         with contextlib.suppress(PlasmaError, OSError):
             client = settings.client_maker()()
     if client is None:
-        yield _unrecorded(kind, subject, subject_type)
+        yield unrecorded(kind, subject, subject_type)
     else:
         async with client, recording_in_cloud(client, kind, subject, subject_type) as task:
             yield task
-
-
-def _unrecorded(kind: str, subject: str, subject_type: str) -> "TaskRecorder":
-    from plasmacloud.common.tasks.recorder import TaskRecorder
-    from plasmacloud.common.tasks.records import OpenTask, new_task
-
-    return TaskRecorder(OpenTask(new_task(kind, subject, subject_type)))

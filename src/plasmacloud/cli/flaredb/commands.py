@@ -6,14 +6,15 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.extras import need_flaredb
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.output import emit, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_in_cloud
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -159,59 +160,36 @@ def _monitoring(settings: Settings) -> "Monitoring":
 
 
 @flaredb.command(epilog=examples("plasma flaredb status", "plasma flaredb status -o json"))
-@cluster_command
-def status(settings: Settings) -> None:
+@cloud_command
+def status(settings: CloudSettings) -> None:
     """Show the regions and their stores. A star marks each region's leader.
 
     The exit code is 0 only if FlareDB can survive the loss of any one machine, no rule is failing or late, and
     forwarding has no problem.
     """
-    import msgspec
-
-    from plasmacloud.flaredb.health import judge_metrics, region_rows
-    from plasmacloud.flaredb.operations import read_map
-
-    now = settings.run(read_map)
-    health = judge_metrics(now)
+    report = settings.call("GET", "/v1/flaredb/status", dict[str, Any])
+    health = report["status"]
     if settings.output == "table":
-        click.echo(health.sentence + ("; but there are other problems:" if health.problems else ""))
-        for problem in health.problems:
+        click.echo(health["sentence"] + ("; but there are other problems:" if health["problems"] else ""))
+        for problem in health["problems"]:
             click.echo(f"  {printable(problem.encode())}")
-        table(["TENANT", "REGION", "STORES", "SERIES", "SEALED", "STATE"], region_rows(now))
+        table(["TENANT", "REGION", "STORES", "SERIES", "SEALED", "STATE"], report["rows"])
     else:
-        facts = {"stores": list(now.stores.values()), "tenants": list(now.tenants.values())}
-        emit(msgspec.json.decode(msgspec.json.encode(health._asdict() | facts)), settings.output)
-    if not health.safe or health.problems:
+        emit(health, settings.output)
+    if not health["safe"] or health["problems"]:
         raise click.exceptions.Exit(ExitCode.FAILED)
 
 
 @flaredb.command(epilog=examples("plasma flaredb drain n4", "plasma flaredb drain n4 --undo"))
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Allow the store to hold regions again.")
-@cluster_command
-def drain(settings: Settings, name: str, *, undo: bool) -> None:
+@cloud_command
+def drain(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Move all regions off a store without downtime.
 
     The store is empty when `plasma flaredb status` no longer lists it.
     """
-    from plasmacloud.flaredb.operations import read_map
-    from plasmacloud.flaredb.records import DRAINED
-
-    async def work(client: "Client") -> None:
-        now = await read_map(client)
-        names = {store.name for store in now.stores.values()} | now.drained
-        if name not in names:
-            raise ConfigError(f"store {name} is not registered", hint="a lost store is replaced automatically")
-        needed = max((tenant.copies for tenant in now.tenants.values()), default=0)
-        if not undo and len(names - now.drained - {name}) < needed:
-            raise ConfigError(f"cannot drain {name}: regions need {needed} stores", hint="add a store first")
-        async with recording_in_cloud(client, "cancel-drain" if undo else "start-drain", name, "tenant") as task:
-            await (client.delete(DRAINED + name) if undo else client.put(DRAINED + name))
-            task.result = (
-                "it stays in service" if undo else "the drain has begun; follow it with `plasma flaredb status`"
-            )
-
-    settings.run(work)
+    settings.call("POST", "/v1/flaredb/drain", object, {"name": name, "undo": undo})
     click.echo(f"{name} can hold regions again" if undo else f"{name} is being drained")
 
 

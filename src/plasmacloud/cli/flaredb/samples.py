@@ -16,7 +16,7 @@ from plasmacloud.cli.common.named_file import private_file
 from plasmacloud.cli.common.output import emit, format_time, printable, table
 from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_in_cloud
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

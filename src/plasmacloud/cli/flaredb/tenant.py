@@ -6,13 +6,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.extras import need_flaredb
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
-from plasmacloud.cli.common.confirmation import confirm, should_ask
+from plasmacloud.cli.common import confirmation
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -48,18 +49,10 @@ def tenant() -> None:
     show_default=True,
     help="Which of two samples for one series and timestamp wins.",
 )
-@cluster_command
-def create(settings: Settings, name: str, duplicates: str) -> None:
+@cloud_command
+def create(settings: CloudSettings, name: str, duplicates: str) -> None:
     """Create a tenant with the same replica count as the tenant `default`."""
-    from plasmacloud.flaredb.operations import create_tenant, read_map
-    from plasmacloud.flaredb.records import DEFAULT_TENANT, Tenant
-
-    async def work(client: "Client") -> bool:
-        copies = (await read_map(client)).tenants.get(DEFAULT_TENANT, Tenant(name="")).copies
-        return await create_tenant(client, Tenant(name=name, copies=copies, last_wins=duplicates == "last"))
-
-    if not settings.run(work):
-        raise ConfigError(f"tenant {name} already exists")
+    settings.call("POST", "/v1/flaredb/tenants", object, {"name": name, "last_wins": duplicates == "last"})
     click.echo(f"created tenant {name}; select it with the header X-Scope-OrgID: {name}")
 
 
@@ -102,9 +95,9 @@ def create(settings: Settings, name: str, duplicates: str) -> None:
 @click.option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
 @click.option("--token-file", type=_FILE, help="File with the bearer token for counting those samples.")
-@cluster_command
+@cloud_command
 def set_tenant(
-    settings: Settings,
+    settings: CloudSettings,
     name: str,
     retention: str | None,
     rollups: tuple[str, ...],
@@ -117,65 +110,61 @@ def set_tenant(
     **given: Any,
 ) -> None:
     """Change a tenant's settings without downtime."""
-    from msgspec.structs import replace
-
     from plasmacloud.cli.flaredb.retention import describe_deletion
-    from plasmacloud.flaredb.operations import plan_update, update_tenant
-    from plasmacloud.flaredb.records import Rollup
+    from plasmacloud.flaredb.records import Tenant
 
     changes = {field: value for field, value in given.items() if value is not None}
     if retention is not None:  # "12m" is not a year
         changes["retention_ms"] = 0 if retention == "forever" else _between(retention, "--retention", "1d", "36500d")
     if rollups:
         pairs = [each.partition(":") for each in rollups if each != "none"]
-        changes["rollups"] = tuple(Rollup(_between(every, "--rollup", "1m", "1d"), into) for every, _, into in pairs)
+        changes["rollups"] = [
+            {"every_ms": _between(every, "--rollup", "1m", "1d"), "into": into} for every, _, into in pairs
+        ]
     if duplicates:
         changes["last_wins"] = True
     if replica_labels:
-        if {"", "__name__", "le", "rollup"} & {*replica_labels}:
-            raise click.UsageError("--replica-label must not be empty, __name__, le or rollup")
         changes["replica_labels"] = tuple(each for each in replica_labels if each != "none")
     if not changes:
         raise click.UsageError("specify at least one setting to change")
 
-    async def preview(client: "Client") -> str:
-        now, after = await plan_update(client, name, lambda old: replace(old, **changes))
-        return await describe_deletion(client, now.tenants[name], after, settings.tls, token_file)
-
-    deleted = settings.run(preview)
+    path, deleted = at("flaredb", "tenants", name), ""
+    if dry_run or retention is not None:
+        plan = settings.call("PATCH", path, dict[str, Tenant], changes | {"dry_run": True}, repeatable=True)
+        deleted = describe_deletion(settings.store, plan["before"], plan["after"], token_file)
     if dry_run:
         click.echo(f"would update tenant {name} and delete {deleted or 'no samples'}")
         return
     if deleted:
         click.echo(f"this retention deletes {deleted}", err=True)
-        if should_ask(settings, yes=yes):
-            confirm("Continue?")
-    settings.run(lambda client: update_tenant(client, name, lambda old: replace(old, **changes)))
+        if not yes and confirmation.seems_typed() and settings.run(lambda cloud: cloud.has_prompts()):
+            confirmation.confirm("Continue?")
+    settings.call("PATCH", path, object, changes, repeatable=True)
     click.echo(f"updated tenant {name}")
 
 
 @tenant.command("list", epilog=examples("plasma flaredb tenant list"))
-@cluster_command
-def list_tenants(settings: Settings) -> None:
+@cloud_command
+def list_tenants(settings: CloudSettings) -> None:
     """Show all tenants, with the number of series that have had samples in the last hour."""
     import msgspec
 
-    from plasmacloud.flaredb.operations import read_map
+    from plasmacloud.flaredb.records import Tenant
 
-    now = settings.run(read_map)
+    report = settings.call("GET", "/v1/flaredb/status", dict[str, Any])
     if settings.output != "table":
-        emit(msgspec.json.decode(msgspec.json.encode(list(now.tenants.values()))), settings.output)
+        emit(report["status"]["tenants"], settings.output)
         return
     rows = [
         [
             each.name,
-            f"{sum(one.series - one.ended for one in map(now.leader, each.regions) if one)} of {each.max_series}",
+            f"{report['active_series'][each.name]} of {each.max_series}",
             f"{each.retention_ms / 86_400_000:g}d" if each.retention_ms else "forever",
             " ".join(f"{rollup.every_ms / 60_000:g}m:{rollup.into}" for rollup in each.rollups),
             each.forward,
             "last" if each.last_wins else "largest",
         ]
-        for each in now.tenants.values()
+        for each in msgspec.json.decode(msgspec.json.encode(report["status"]["tenants"]), type=list[Tenant])
     ]
     table(["TENANT", "SERIES", "RETENTION", "ROLLUPS", "FORWARDED TO", "DUPLICATES"], rows)
 
@@ -183,21 +172,16 @@ def list_tenants(settings: Settings) -> None:
 @tenant.command(epilog=examples("plasma flaredb tenant rules default rules.yml"))
 @click.argument("name")
 @click.argument("file", type=_FILE)
-@cluster_command
-def rules(settings: Settings, name: str, file: Path) -> None:
+@cloud_command
+def rules(settings: CloudSettings, name: str, file: Path) -> None:
     """Replace a tenant's recording and alerting rules with those in a Prometheus rule file.
 
     The file is checked first, as by `promtool check rules`. A file that contains `groups: []` removes all rules.
     """
-    need_flaredb()
-    from plasmacloud.flaredb.operations import set_rules
-    from plasmacloud.flaredb.rules.rule_file import read_rules
-
     if not (text := read_text_file(file, "the rules")).strip():
         raise ConfigError(f"{file} is empty", hint="to remove all rules, use a file that contains: groups: []")
-    groups = read_rules(text)
-    settings.run(lambda client: set_rules(client, name, text))
-    click.echo(f"tenant {name} has {sum(len(group.rules) for group in groups)} rules")
+    stored = settings.call("PUT", at("flaredb", "tenants", name, "rules"), dict[str, int], {"text": text})
+    click.echo(f"tenant {name} has {stored['rules']} rules")
 
 
 @tenant.command(
@@ -262,12 +246,10 @@ def forward(
 @click.confirmation_option(
     prompt="All samples of the tenant will be deleted. Continue?", help="Do not ask for confirmation."
 )
-@cluster_command
-def delete(settings: Settings, name: str) -> None:
+@cloud_command
+def delete(settings: CloudSettings, name: str) -> None:
     """Delete a tenant and all its samples. The tenant `default` is recreated immediately, empty."""
-    from plasmacloud.flaredb.operations import delete_tenant
-
-    settings.run(lambda client: delete_tenant(client, name))
+    settings.call("DELETE", at("flaredb", "tenants", name), object)
     click.echo(f"deleted tenant {name}")
 
 

@@ -12,8 +12,8 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, on_terminal, printable, raw, readable
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.common.task_recording import recording_in_cloud
 from plasmacloud.cli.kv.formatting import KEY, header_fields, key_value_fields, kv_table, parse_lease
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -13,6 +14,7 @@ from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import on_metadata
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -53,46 +55,27 @@ def bucket() -> None:
 @click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
 @click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), default=0, metavar="N", help=_OBJECTS)
 @click.option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
-@cluster_command
-def create(settings: Settings, name: str, *, versioning: bool, **given: Any) -> None:
+@cloud_command
+def create(settings: CloudSettings, name: str, *, versioning: bool, **given: Any) -> None:
     """Create a bucket."""
-    from plasmacloud.lightningstor.records import Bucket, now_ms
-
-    _check(settings, given)
-    new = Bucket(name=name, created_ms=now_ms(), versioning="Enabled" if versioning else "", **given)
+    _check(given)
+    owner, quota_bytes = given["owner"], given["quota_bytes"]
     if ceph := ceph_account():
-        on_ceph(
-            ceph, lambda it: it.create_bucket(name, owner=new.owner, quota_bytes=new.quota_bytes, versioning=versioning)
-        )
+        on_ceph(ceph, lambda it: it.create_bucket(name, owner=owner, quota_bytes=quota_bytes, versioning=versioning))
     else:
-        on_metadata(settings, lambda client: _catalog(client).create_bucket(new))
-    click.echo(f"s3://{name} belongs to {new.owner}")
+        settings.call("POST", "/v1/s3/buckets", object, {"name": name, "versioning": versioning, **given})
+    click.echo(f"s3://{name} belongs to {owner}")
 
 
 @bucket.command("list", epilog=examples("plasma s3 bucket list"))
-@cluster_command
-def list_buckets(settings: Settings) -> None:
+@cloud_command
+def list_buckets(settings: CloudSettings) -> None:
     """List buckets with their usage and replication backlog."""
-    from plasmacloud.lightningstor.records import outbox_key
-
-    async def work(client: "Client") -> list[dict[str, Any]]:
-        rows = []
-        for each in await _catalog(client).buckets():
-            usage, remote = await _catalog(client).usage(each.name), each.remote
-            waiting = (await client.get(outbox_key(each.name), prefix=True, count_only=True)).count
-            rows.append(
-                {name: getattr(each, name) for name in ("name", "owner", "project", "quota_bytes", "quota_objects")}
-                | {"versions": usage.versions, "size_bytes": usage.size, "metadata_bytes": max(0, usage.metadata)}
-                | {"second_site": remote and f"{remote.account.endpoint}/{remote.bucket}/{remote.prefix}"}
-                | {"behind": remote and (waiting if remote.seeded else usage.versions)}
-            )
-        return rows
-
     if ceph := ceph_account():
         lacking = {"project": "", "quota_objects": 0, "second_site": None, "behind": None}
         found = [each._asdict() | lacking for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
     else:
-        found = on_metadata(settings, work)
+        found = settings.call("GET", "/v1/s3/buckets", list[dict[str, Any]])
     if settings.output != "table":
         emit(found, settings.output)
         return
@@ -114,31 +97,29 @@ def list_buckets(settings: Settings) -> None:
 @click.option("--project", help=_PROJECT)
 @click.option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
 @click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), metavar="N", help=_OBJECTS)
-@cluster_command
-def set_bucket(settings: Settings, name: str, **given: Any) -> None:
+@cloud_command
+def set_bucket(settings: CloudSettings, name: str, **given: Any) -> None:
     """Change a bucket's owner, project or quota."""
-    from msgspec.structs import replace
-
     changes = {field: value for field, value in given.items() if value is not None}
     if not changes:
         raise click.UsageError("nothing to change: pass --owner, --project, --quota or --max-objects")
-    _check(settings, changes)
+    _check(changes)
     if ceph := ceph_account():
         on_ceph(ceph, lambda it: it.change_bucket(name, owner=given["owner"], quota_bytes=given["quota_bytes"]))
     else:
-        on_metadata(settings, lambda client: _catalog(client).update_bucket(name, lambda old: replace(old, **changes)))
+        settings.call("PATCH", at("s3", "buckets", name), object, changes, repeatable=True)
     click.echo(f"s3://{name} updated")
 
 
 @bucket.command(epilog=examples("plasma s3 bucket delete photos"))
 @click.argument("name")
-@cluster_command
-def delete(settings: Settings, name: str) -> None:
+@cloud_command
+def delete(settings: CloudSettings, name: str) -> None:
     """Delete an empty bucket."""
     if ceph := ceph_account():
         on_ceph(ceph, lambda gateway: gateway.delete_bucket(name))
     else:
-        on_metadata(settings, lambda client: _catalog(client).delete_bucket(name))
+        settings.call("DELETE", at("s3", "buckets", name), object)
     click.echo(f"s3://{name} deleted")
 
 
@@ -178,7 +159,7 @@ def replicate(
         say("the destination is promoted; run `plasma s3 bucket failback` there before clients write to this site")
 
 
-def _check(settings: Settings, given: dict[str, Any]) -> None:
+def _check(given: dict[str, Any]) -> None:
     from plasmacloud.common.authorization.records import check_name
 
     if given.get("quota_objects"):

@@ -8,6 +8,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_size
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.common.tasks.recorder import TaskRecorder
     from plasmacloud.lightningstor.layout import DiskLayout
-    from plasmacloud.lightningstor.records import ObjectDisk, Rebuild
+    from plasmacloud.lightningstor.records import Rebuild
 
 _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
 
@@ -182,13 +183,11 @@ def serve(
 
 
 @s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))
-@cluster_command
-def status(settings: Settings) -> None:
+@cloud_command
+def status(settings: CloudSettings) -> None:
     """Show disks and healing progress. Exit code 0 only if the loss of any one machine is tolerated."""
-    from plasmacloud.lightningstor.operations import read_layout
-
     if (ceph := ceph_account()) is None:
-        _show(settings, settings.run(read_layout))
+        _show(settings.output, settings.call("GET", "/v1/s3/status", dict[str, Any]))
         return
     sizes = [each.size_bytes for each in on_ceph(ceph, lambda gateway: gateway.buckets())]
     text = f"{ceph.endpoint} has {format_size(sum(sizes))} in {len(sizes)} buckets; run `ceph status` for its disks"
@@ -220,7 +219,7 @@ def heal(settings: Settings, *, scrub: bool, accept_orphans: bool, within_s: flo
 
     if accept_orphans:
         say(f"{on_metadata(settings, operations.accept_orphans)} orphaned stripes are deleted after their quarantine")
-    _show(settings, as_task(settings, "heal", "objects", work))
+    _show(settings.output, operations.status_report(as_task(settings, "heal", "objects", work)))
 
 
 @s3.command(epilog=examples("plasma s3 rebuild", "plasma s3 rebuild --force      # two machines are lost permanently"))
@@ -258,12 +257,10 @@ def rebuild(settings: Settings, *, force: bool, within_s: float) -> None:
 
 
 @s3.command(epilog=examples("plasma s3 lost -o json"))
-@cluster_command
-def lost(settings: Settings) -> None:
+@cloud_command
+def lost(settings: CloudSettings) -> None:
     """List up to 100 objects with no readable copy. An offline disk may still hold them."""
-    from plasmacloud.lightningstor.operations import list_lost_objects
-
-    rows = on_metadata(settings, list_lost_objects)
+    rows = settings.call("GET", "/v1/s3/lost-objects", list[list[str]], within_s=3600.0)
     if settings.output == "table":
         table(["BUCKET", "KEY", "VERSION"], [[printable(cell.encode()) for cell in row] for row in rows])
     else:
@@ -273,41 +270,23 @@ def lost(settings: Settings) -> None:
 @s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))
 @click.argument("name", metavar="DISK|MACHINE")
 @click.option("--undo", is_flag=True, help="Cancel the removal.")
-@cluster_command
-def remove(settings: Settings, name: str, *, undo: bool) -> None:
+@cloud_command
+def remove(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Drain all objects from a disk or machine, whether online or not.
 
     It can be taken out once `plasma s3 status` no longer lists it. To add a disk, pass it to `plasma s3 serve`.
     """
-    from plasmacloud.lightningstor.operations import set_leaving
-
-    async def work(client: "Client", task: "TaskRecorder") -> "list[ObjectDisk]":
-        task.result = "it stays in service" if undo else "the drain has begun; follow it with `plasma s3 status`"
-        return await set_leaving(client, name, leaving=not undo)
-
-    for disk in as_task(settings, "cancel-drain" if undo else "start-drain", name, work):
-        click.echo(f"{disk.path} of {disk.server} {'stays in service' if undo else 'is being drained'}")
+    for disk in settings.call("POST", "/v1/s3/drain", list[dict[str, str]], {"name": name, "undo": undo}):
+        click.echo(f"{disk['path']} of {disk['server']} {'stays in service' if undo else 'is being drained'}")
 
 
-def _show(settings: Settings, layout: "DiskLayout") -> None:
-    import msgspec
-
-    from plasmacloud.lightningstor.health import describe_healing, disk_rows, disk_state, object_health
-    from plasmacloud.lightningstor.sites.status import summary_in
-
-    health, replication = object_health(layout), summary_in(layout.view)
-    if settings.output == "table":
-        click.echo("\n".join(filter(None, (health.sentence, describe_healing(layout)))))
-        if layout.link is not None:
-            click.echo(f"metadata store: {', '.join(layout.link.endpoints)}")
-        table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], disk_rows(layout))
-        for line in replication.lines():
+def _show(output: str, report: dict[str, Any]) -> None:
+    if output == "table":
+        click.echo("\n".join(report["summary"]))
+        table(["DISK", "MACHINE", "PATH", "STATE", "SIZE", "FREE"], report["rows"])
+        for line in report["replication"]:
             click.echo(printable(line.encode()))
     else:
-        disks = [msgspec.to_builtins(disk) | {"state": disk_state(layout, disk)} for disk in layout.disks.values()]
-        facts = {"disks": disks, "servers": list(layout.servers.values()), "healing": layout.healing}
-        facts |= {"catalog": layout.catalog, "metadata_endpoints": layout.link and layout.link.endpoints}
-        facts |= {"replication": replication} if replication.buckets else {}
-        emit(msgspec.to_builtins(health._asdict() | facts), settings.output)
-    if not health.safe:
+        emit(report["status"], output)
+    if not report["status"]["safe"]:
         raise click.exceptions.Exit(ExitCode.FAILED)

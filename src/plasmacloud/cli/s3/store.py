@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from plasmacloud.cli.common.settings import Settings
-from plasmacloud.cli.common.task_recording import recording_in_cloud
+from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client

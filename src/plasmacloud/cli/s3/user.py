@@ -2,12 +2,13 @@
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.server_options import FILE
@@ -15,6 +16,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import connector, on_metadata
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -96,29 +98,26 @@ def add(
 
 
 @user.command("list", epilog=examples("plasma s3 user list"))
-@cluster_command
-def list_users(settings: Settings) -> None:
+@cloud_command
+def list_users(settings: CloudSettings) -> None:
     """List all access keys, without their secrets."""
-    from plasmacloud.lightningstor.operations import list_keys
-
-    services: dict[str, tuple[str, ...]] = {}
+    keys: list[dict[str, Any]]
     if ceph := ceph_account():
-        rows = [(key.user, key.access_key, list[str](), False) for key in on_ceph(ceph, lambda gateway: gateway.keys())]
+        in_ceph = on_ceph(ceph, lambda gateway: gateway.keys())
+        keys = [{"user": key.user, "access_key": key.access_key, "policies": [], "iam": False} for key in in_ceph]
     else:
-        keys = on_metadata(settings, list_keys)
-        rows = [(key.user, key.id, [*key.policies], key.iam_since_s is not None) for key in keys]
-        services = {key.id: key.services for key in keys if key.services}
+        keys = settings.call("GET", "/v1/s3/keys", list[dict[str, Any]])
     if settings.output != "table":
-        documents = [
-            {"user": name, "access_key": key, "policies": policies, "iam": iam}
-            | ({"services": list(services[key])} if key in services else {})
-            for name, key, policies, iam in rows
-        ]
-        emit(documents, settings.output)
+        emit(keys, settings.output)
         return
     shown = [
-        [name, key, ", ".join(["as in IAM"] * iam + policies), ", ".join(services.get(key, ["-"]))]
-        for name, key, policies, iam in rows
+        [
+            key["user"],
+            key["access_key"],
+            ", ".join(["as in IAM"] * key["iam"] + key["policies"]),
+            ", ".join(key.get("services", ["-"])),
+        ]
+        for key in keys
     ]
     table(["USER", "ACCESS KEY", "POLICIES", "SERVICES"], shown)
 
@@ -145,15 +144,13 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...], services:
 
 @user.command("delete", epilog=examples("plasma s3 user delete ann"))
 @click.argument("name", metavar="USER|KEY")
-@cluster_command
-def remove(settings: Settings, name: str) -> None:
+@cloud_command
+def remove(settings: CloudSettings, name: str) -> None:
     """Revoke a key, or all keys of a user. The user's buckets are kept."""
-    from plasmacloud.lightningstor.operations import set_policies
-
     if ceph := ceph_account():
         gone = [(key.access_key, key.user) for key in on_ceph(ceph, lambda gateway: gateway.remove_keys(name))]
     else:
-        gone = [(key.id, key.user) for key in on_metadata(settings, lambda client: set_policies(client, name, None))]
+        gone = [*settings.call("DELETE", at("s3", "keys", name), dict[str, str]).items()]
     for access_key, owner in gone:
         click.echo(f"{access_key} of {owner} revoked")
 

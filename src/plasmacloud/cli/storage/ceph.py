@@ -5,10 +5,12 @@ from typing import TextIO
 import click
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.common.authorization.api_paths import at
 
 _FILE = click.File(errors="replace")
 
@@ -88,10 +90,8 @@ def add(
 
 @click.command(epilog=examples("plasma pool remove ceph"))
 @click.argument("name")
-@cluster_command
-def remove(settings: Settings, name: str) -> None:
+@cloud_command
+def remove(settings: CloudSettings, name: str) -> None:
     """Remove the Ceph pool NAME, which must have no VMs. Nothing is deleted in Ceph."""
-    from plasmacloud.vmc.service.ceph_pools import remove_pool
-
-    settings.run(lambda client: remove_pool(client, name))
+    settings.call("DELETE", at("pools", name), object)
     say(f"removed the pool {name}")

@@ -8,6 +8,9 @@ from plasmacloud.common.audit.writer import Audit
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.request_ids import IdentifiedRequests
+from plasmacloud.operations.api.administration.ceph_routes import remove_ceph_pool
+from plasmacloud.operations.api.administration.flaredb_routes import FlareDbRoutes
+from plasmacloud.operations.api.administration.s3_routes import S3Routes
 from plasmacloud.operations.api.backup_catalog_routes import BackupCatalogRoutes
 from plasmacloud.operations.api.backup_coverage_routes import BackupCoverageRoutes
 from plasmacloud.operations.api.backup_job_routes import BackupJobRoutes
@@ -41,6 +44,9 @@ def make_app(
         BackupCatalogRoutes,
         BackupCoverageRoutes,
         ClusterRoutes,
+        S3Routes,
+        FlareDbRoutes,
+        remove_ceph_pool,
         TopologyToolRoutes,
         SiteRoutes,
         *SITE_PEER_ROUTES,

@@ -47,6 +47,9 @@ _MODULES: Final = {
     "operations.api.backup_job_routes": ("backup-jobs",),
     "operations.api.backup_coverage_routes": ("backup-coverage",),
     "operations.api.backup_catalog_routes": ("backup-catalog", "backup-destinations"),
+    "operations.api.administration.ceph_routes": ("pools",),
+    "operations.api.administration.flaredb_routes": ("flaredb",),
+    "operations.api.administration.s3_routes": ("s3",),
 }
 """The modules with the routes that commands use, and their collections. They are imported until one has the route."""
 

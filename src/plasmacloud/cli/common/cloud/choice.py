@@ -16,18 +16,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from plasmacloud.base.address import Address, parse_address
-from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.settings import Settings
+from plasmacloud.base.errors import ConfigError, PlasmaError
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_target import ApiTarget
+    from plasmacloud.cli.common.settings import Settings
     from plasmacloud.iam.client.credentials import Credentials
 
 _HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """The first bytes of an HTTP/2 client, including an empty SETTINGS frame (RFC 9113, 3.4)."""
 
 
-def choose_api(settings: Settings) -> "ApiTarget | None":
+def choose_api(settings: "Settings") -> "ApiTarget | None":
     """Return the API servers that a command should call, or None if it should use the store. Raises `PlasmaError`."""
     if settings.api:
         return _target(settings, tuple(filter(None, map(str.strip, settings.api.split(",")))), _login())
@@ -41,11 +41,19 @@ def choose_api(settings: Settings) -> "ApiTarget | None":
     return None
 
 
-def own_api(settings: Settings) -> "ApiTarget | None":
+def own_api(settings: "Settings") -> "ApiTarget | None":
     """Return the API server of this machine, if it belongs to a cluster."""
     from plasmacloud.cli.common.cloud.api_target import API_PORT
 
     return _target(settings, (f"{settings.machine_url}:{API_PORT}",), None) if settings.own_cluster else None
+
+
+def machine_only_hint(settings: "Settings") -> str:
+    """Return the hint for a command without a route if the user has access only to the API, or else an empty string."""
+    with contextlib.suppress(PlasmaError):
+        if not (settings.own_cluster or settings.endpoints_given) and choose_api(settings) is not None:
+            return "this command does not work with a login or --api; run it as root on a machine of the cluster"
+    return ""
 
 
 def _login() -> "Credentials | None":
@@ -55,7 +63,7 @@ def _login() -> "Credentials | None":
 
 
 def _target(
-    settings: Settings, servers: tuple[str, ...], login: "Credentials | None", *, discovered: bool = False
+    settings: "Settings", servers: tuple[str, ...], login: "Credentials | None", *, discovered: bool = False
 ) -> "ApiTarget":
     from plasmacloud.base.tls import TlsFiles
     from plasmacloud.cli.common.cloud.api_target import ApiTarget
@@ -78,7 +86,7 @@ def _target(
     )
 
 
-def _is_refused_person(settings: Settings) -> bool:
+def _is_refused_person(settings: "Settings") -> bool:
     """Return whether the certificate is a person's, and the store refuses it, as that of a closed cluster does."""
     if settings.tls is None or settings.tls.certificate is None:
         return False

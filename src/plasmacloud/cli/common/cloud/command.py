@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_target import ApiTarget
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.cli.common.cloud.transport import Transport
+    from plasmacloud.client import Client
 
 T = TypeVar("T")
 THROUGH_API: Final = "works_through_api"
@@ -41,6 +42,11 @@ class CloudSettings:
 
         project = self._given_project or (self._api.project if self._api is not None else "")
         return "" if project in ("", "*") else check_project(project)
+
+    @property
+    def store(self) -> Settings | None:
+        """The settings for direct access to the store, or None if the command uses an API server."""
+        return self._settings if self._api is None else None
 
     def api_servers(self) -> "ApiTarget":
         """Return the API servers for work that only they can do. On a cluster machine, that is its own server."""
@@ -83,8 +89,11 @@ class CloudSettings:
         from plasmacloud.cli.common.cloud.direct import LocalTransport
         from plasmacloud.client.errors import Unavailable
 
+        def connect(endpoints: Sequence[str]) -> "Client":
+            return self._settings.with_endpoints(",".join(endpoints)).client_maker()()
+
         def send(api: "Transport") -> Awaitable[T]:
-            return api.call(method, path, kind, body, **options)
+            return api.call(method, path, kind, body, connect=connect, **options)
 
         if self._api is not None:
             return _run_remotely(self._api, send)

@@ -40,12 +40,14 @@ class LocalTransport(Transport):
     async def call(
         self, method: str, path: str, kind: type[T], body: object = None, *, query: Query | None = None, **options: Any
     ) -> T:
-        """Serve a request. The options ``progress`` and ``say`` observe a copy."""
+        """Serve a request. The options are those of `PoolAccess`."""
         from plasmacloud.common.http_api.problems import Problem
         from plasmacloud.operations.api.local import serve_request
         from plasmacloud.vmc.api.pool_access import PoolAccess
 
-        pools = PoolAccess(self._tls, **{name: options[name] for name in options.keys() & {"progress", "say"}})
+        pools = PoolAccess(
+            self._tls, **{name: options[name] for name in options.keys() & {"progress", "say", "connect"}}
+        )
         try:
             response = await serve_request(self._client, pools, method, path, query or {}, body)
         except Problem as problem:

@@ -1,0 +1,1 @@
+"""The routes that administer the object store, FlareDB and Ceph pools."""

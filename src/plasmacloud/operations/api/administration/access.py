@@ -1,0 +1,41 @@
+"""Who may use the administrative routes.
+
+Up to release 0.4.0, these operations needed access to the store. They therefore require ``iam.change``, which no policy
+can permit, and a change also requires a credential that can already grant itself every permission. Operations that
+create keys, admit machines or send data to another address have no route, because their effect outlives a revocation.
+"""
+
+from typing import Any, Final
+
+from litestar.handlers import BaseRouteHandler
+
+from plasmacloud.common.authorization.guard import GRANTS_ACCESS, caller_of, needs
+from plasmacloud.common.http_api.cross_origin import Connection
+from plasmacloud.common.http_api.problems import (
+    CONFLICT,
+    FORBIDDEN,
+    NOT_FOUND,
+    OUTCOME_UNKNOWN,
+    STORE,
+    Problem,
+    refusals,
+)
+
+
+async def _require_iam(connection: Connection, _handler: BaseRouteHandler) -> None:
+    """Refuse the callers of a server without IAM, whose shared token was issued for VMs."""
+    if caller_of(connection.scope) is None:
+        hint = "run the command on a machine of the cluster without --api, or pass --endpoints"
+        raise Problem(FORBIDDEN, "this request needs an API server that uses IAM", hint=hint)
+
+
+READ: Final[dict[str, Any]] = {
+    "status_code": 200,
+    "guards": [_require_iam],
+    "responses": refusals(FORBIDDEN, STORE),
+    "opt": needs("iam.change"),
+}
+CHANGE: Final[dict[str, Any]] = READ | {
+    "responses": refusals(FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE),
+    "opt": needs("iam.change") | GRANTS_ACCESS,
+}

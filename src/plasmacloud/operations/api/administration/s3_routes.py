@@ -1,0 +1,162 @@
+"""The routes under ``/v1/s3``: the disks, buckets and access keys of the object store."""
+
+from contextlib import AbstractAsyncContextManager
+from typing import Annotated, Any
+
+import msgspec
+from litestar import Controller, delete, get, patch, post
+from msgspec import Meta
+from msgspec.structs import asdict, replace
+
+from plasmacloud.base.tls import ClientTls
+from plasmacloud.client import Client
+from plasmacloud.common.authorization.records import check_name
+from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.lightningstor import operations
+from plasmacloud.lightningstor.metadata.catalog import Catalog
+from plasmacloud.lightningstor.records import Bucket, now_ms, outbox_key
+from plasmacloud.lightningstor.recovery.store_link import metadata_store
+from plasmacloud.operations.api.administration.access import CHANGE, READ
+from plasmacloud.operations.task_recording import recording_in_cloud
+from plasmacloud.vmc.api.pool_access import PoolAccess
+
+_Quota = Annotated[int, Meta(ge=0, le=2**62)]
+
+
+class BucketSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Null keeps a setting or its default. A quota of 0 means no limit."""
+
+    owner: str | None = None
+    project: str | None = None
+    quota_bytes: _Quota | None = None
+    quota_objects: _Quota | None = None
+
+
+class NewBucket(BucketSettings, frozen=True, kw_only=True):
+    """A bucket to create. Its default owner is root."""
+
+    name: str
+    versioning: bool = False
+
+
+class ObjectDiskDrain(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The ID of a disk or the name of a machine. ``undo`` cancels the drain."""
+
+    name: str
+    undo: bool = False
+
+
+class S3Routes(Controller):
+    """Routes for what the S3 protocol does not cover."""
+
+    path = "/v1/s3"
+    tags = ["s3"]  # noqa: RUF012 - Litestar's convention
+
+    @get("/status", summary="Get the object store's health", **READ)
+    async def get_s3_status(self, client: Client) -> dict[str, Any]:
+        """Return the disks and the progress of healing."""
+        return operations.status_report(await operations.read_layout(client))
+
+    @get("/lost-objects", summary="List unreadable objects", **READ)
+    async def list_lost_objects(self, client: Client, pools: PoolAccess) -> list[list[str]]:
+        """Return the bucket, key and version of each object that the last healing pass could not read."""
+        async with _metadata(client, pools) as store:
+            return [list(row) for row in await operations.list_lost_objects(store)]
+
+    @post("/drain", summary="Drain object disks", **CHANGE)
+    async def drain_object_disks(
+        self, data: ObjectDiskDrain, client: Client, pools: PoolAccess
+    ) -> list[dict[str, str]]:
+        """Start or cancel moving all objects off a disk or machine, and return the disks."""
+        kind = "cancel-drain" if data.undo else "start-drain"
+        current_notes().details = f"{kind} {data.name}"
+        async with recording_in_cloud(client, kind, data.name, "bucket") as task, _metadata(client, pools) as store:
+            disks = await operations.set_leaving(store, data.name, leaving=not data.undo)
+            task.result = (
+                "it stays in service" if data.undo else "the drain has begun; follow it with `plasma s3 status`"
+            )
+        return [{"server": disk.server, "path": disk.path} for disk in disks]
+
+    @get("/buckets", summary="List buckets", **READ)
+    async def list_buckets(self, client: Client, pools: PoolAccess) -> list[dict[str, Any]]:
+        """Return all buckets with their usage and replication backlog."""
+        async with _metadata(client, pools) as store:
+            return await _bucket_rows(store)
+
+    @post("/buckets", summary="Create a bucket", **CHANGE)
+    async def create_bucket(self, data: NewBucket, client: Client, pools: PoolAccess) -> dict[str, str]:
+        """Create a bucket for any owner."""
+        fields: dict[str, Any] = {"owner": "root", **_checked(data), "versioning": "Enabled" if data.versioning else ""}
+        async with _metadata(client, pools) as store:
+            await _catalog(store).create_bucket(Bucket(created_ms=now_ms(), **fields))
+        return {"name": data.name}
+
+    @patch("/buckets/{name:str}", summary="Change a bucket", **CHANGE)
+    async def change_bucket(self, name: str, data: BucketSettings, client: Client, pools: PoolAccess) -> dict[str, str]:
+        """Change a bucket's owner, project or quotas."""
+        changes = _checked(data)
+        async with _metadata(client, pools) as store:
+            await _catalog(store).update_bucket(name, lambda old: replace(old, **changes))
+        return {"name": name}
+
+    @delete("/buckets/{name:str}", summary="Delete a bucket", **CHANGE)
+    async def delete_bucket(self, name: str, client: Client, pools: PoolAccess) -> dict[str, str]:
+        """Delete a bucket that is empty."""
+        async with _metadata(client, pools) as store:
+            await _catalog(store).delete_bucket(name)
+        return {"name": name}
+
+    @get("/keys", summary="List access keys", **READ)
+    async def list_access_keys(self, client: Client, pools: PoolAccess) -> list[dict[str, Any]]:
+        """Return all access keys, without their secrets."""
+        async with _metadata(client, pools) as store:
+            return [
+                {
+                    "user": key.user,
+                    "access_key": key.id,
+                    "policies": [*key.policies],
+                    "iam": key.iam_since_s is not None,
+                }
+                | ({"services": list(key.services)} if key.services else {})
+                for key in await operations.list_keys(store)
+            ]
+
+    @delete("/keys/{name:str}", summary="Revoke access keys", **CHANGE)
+    async def revoke_access_keys(self, name: str, client: Client, pools: PoolAccess) -> dict[str, str]:
+        """Revoke one key, or all keys of a user. Return the user of each revoked key."""
+        async with _metadata(client, pools) as store:
+            return {key.id: key.user for key in await operations.set_policies(store, name, None)}
+
+
+def _metadata(client: Client, pools: PoolAccess) -> AbstractAsyncContextManager[Client]:
+    tls = pools.tls
+    return metadata_store(
+        client, pools.connect or (lambda members: Client(members, tls=ClientTls(tls) if tls else None))
+    )
+
+
+def _catalog(client: Client) -> Catalog:
+    return Catalog(client, "(operator)")
+
+
+def _checked(settings: BucketSettings) -> dict[str, Any]:
+    """Return the settings that are given, and note them for the audit log."""
+    given = {field: value for field, value in asdict(settings).items() if value is not None}
+    current_notes().details = msgspec.json.encode(given).decode()
+    for field in given.keys() & {"owner", "project"}:
+        check_name(given[field], "user" if field == "owner" else field)
+    return given
+
+
+async def _bucket_rows(client: Client) -> list[dict[str, Any]]:
+    rows = []
+    for each in await _catalog(client).buckets():
+        usage, remote = await _catalog(client).usage(each.name), each.remote
+        waiting = (await client.get(outbox_key(each.name), prefix=True, count_only=True)).count
+        rows.append(
+            {name: getattr(each, name) for name in ("name", "owner", "project", "quota_bytes", "quota_objects")}
+            | {"versions": usage.versions, "size_bytes": usage.size, "metadata_bytes": max(0, usage.metadata)}
+            | {"second_site": remote and f"{remote.account.endpoint}/{remote.bucket}/{remote.prefix}"}
+            | {"behind": remote and (waiting if remote.seeded else usage.versions)}
+        )
+    return rows
