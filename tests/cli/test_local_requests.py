@@ -78,7 +78,7 @@ def test_changes_are_audited_with_the_local_account_and_reads_are_not(keys, root
     root.ok("s3", "user", "create", "shop")
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
     assert [(it.what, it.outcome) for it in entries] == [
-        ("cluster.change *", "done"),
+        ("cluster.admin *", "done"),
         ("vm.put default/web", "refused"),
         ("s3 user create shop", "done"),
     ]

@@ -122,7 +122,7 @@ def test_every_route_declares_what_it_needs(apps: dict[str, Litestar], app: str)
             fine = required.any_project or bool(re.fullmatch(READING_POSTS, line(operation)))
         else:
             grants = (
-                (app == "iam" or (app, required.action) == ("api", "iam.change"))
+                (app == "iam" or operation.path.startswith(("/v1/s3", "/v1/flaredb")))
                 and changes
                 and not re.fullmatch(REVOKING, line(operation))
             )

@@ -173,7 +173,7 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
         rig.root.ok("s3", "user", "create", "ann", "--access-key", "annkey")
         for command, expected in script.items():
             assert expected in shell(*command.split()).output, command
-    assert "iam.change needs admin" in rig.sam("s3", "user", "list").stderr
+    assert "cluster.admin needs admin" in rig.sam("s3", "user", "list").stderr
     assert "as root on a machine" in rig.admin("cluster", "token").stderr
 
 

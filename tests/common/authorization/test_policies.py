@@ -66,3 +66,14 @@ def test_policy_validation_reports_mistakes(text: str, mistake: str) -> None:
     result = find_mistake("mine", text, UNDER_POLICIES)
     assert result
     assert mistake in result
+
+
+@pytest.mark.parametrize("actions", ["action", 'action == Action::"cluster.change"'])
+def test_an_existing_policy_can_forbid_but_not_permit_cluster_admin(installation: Installation, actions: str) -> None:
+    put(installation, "old", f"permit(principal, {actions}, resource);")
+    assert decide(installation.directory, "ann", "cluster.change", EVERYWHERE).allowed
+    assert not decide(installation.directory, "ann", "cluster.admin", EVERYWHERE).allowed
+    installation.give("ann", EVERYWHERE, Role.ADMIN)
+    assert decide(installation.directory, "ann", "cluster.admin", EVERYWHERE).allowed
+    put(installation, "old", f"forbid(principal, {actions}, resource);")
+    assert not decide(installation.directory, "ann", "cluster.admin", EVERYWHERE).allowed

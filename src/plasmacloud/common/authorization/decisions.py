@@ -39,6 +39,7 @@ NEEDED: Final[dict[str, Role]] = {
     "quota.change": Role.ADMIN,
     "cluster.read": Role.VIEWER,
     "cluster.change": Role.ADMIN,
+    "cluster.admin": Role.ADMIN,
     "host.change": Role.ADMIN,
     "host.drain": Role.OPERATOR,
     "host.confirm-dead": Role.ADMIN,
@@ -78,8 +79,12 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True):
     why: str
 
 
-UNDER_POLICIES: Final = tuple(action for action in ACTIONS if not action.startswith("iam."))
-"""The actions that policies apply to. IAM actions are exempt, so that a policy can always be removed."""
+UNDER_POLICIES: Final = tuple(action for action in ACTIONS if not action.startswith(("iam.", "cluster.admin")))
+"""The actions that policies apply to. IAM actions are exempt, so that a policy can always be removed.
+
+``cluster.admin`` covers what only root could do in release 0.4.0. No policy permits it, not even one for all actions,
+so that an upgrade widens no grant. A policy that forbids ``cluster.change`` forbids it too.
+"""
 
 
 def decide(directory: Directory, user: str, action: str, project: str, name: str = "") -> Decision:
@@ -90,6 +95,9 @@ def decide(directory: Directory, user: str, action: str, project: str, name: str
     if who is None or who.disabled:
         return Decision(allowed=False, why=f"{user} is disabled" if who else f"user {user} does not exist")
     by_role = _decide_by_role(directory, user, action, project)
+    if action == "cluster.admin" and by_role.allowed:
+        change = decide(directory, user, "cluster.change", project, name)
+        return by_role if change.allowed else change
     if action not in UNDER_POLICIES:
         return by_role
     groups = directory.groups_of(user)

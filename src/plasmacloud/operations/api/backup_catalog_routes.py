@@ -15,7 +15,7 @@ from plasmacloud.operations.backup.catalog.index import rescan
 from plasmacloud.operations.backup.catalog.registry import Destination, NoSuchDestination
 
 _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
-_CHANGE: Final = needs("cluster.change")
+_CHANGE: Final = needs("cluster.admin")
 _ONE: Final = "/backup-destinations/{destination:str}"
 
 

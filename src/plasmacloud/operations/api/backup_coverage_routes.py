@@ -55,7 +55,7 @@ class BackupCoverageRoutes(Controller):
     path = "/v1/backup-coverage"
     tags = ["backups"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/", summary="List what has a recent backup", responses=refusals(STORE), opt=needs("cluster.change"))
+    @get("/", summary="List what has a recent backup", responses=refusals(STORE), opt=needs("cluster.admin"))
     async def get_coverage(self, client: Client, pools: PoolAccess) -> BackupCoverage:
         """Return each VM, bucket and metrics tenant with its newest verified backup."""
         warnings = [REMINDER] if await is_silent(client) else []
@@ -67,7 +67,7 @@ class BackupCoverageRoutes(Controller):
         status_code=204,
         summary="Exclude or include sources",
         responses=refusals(OUTCOME_UNKNOWN, STORE),
-        opt=needs("cluster.change"),
+        opt=needs("cluster.admin"),
     )
     async def change_exclusions(self, data: Exclusion, client: Client, pools: PoolAccess) -> None:
         """Leave sources out of backups, or undo that. During a recovery, an exclusion gives up their restore."""

@@ -24,7 +24,7 @@ from plasmacloud.vmc.service import failover
 _READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.read")}
 _CHANGE: Final[dict[str, Any]] = {
     "responses": refusals(CONFLICT, OUTCOME_UNKNOWN, STORE),
-    "opt": needs("cluster.change"),
+    "opt": needs("cluster.admin"),
 }
 
 

@@ -26,7 +26,7 @@ from plasmacloud.vmc.sites.records import Replicated, SiteSelection, SiteSetting
 from plasmacloud.vmc.sites.status import SiteStatus, site_status
 
 _REFUSALS: Final = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
-_CHANGE: Final = needs("cluster.change")
+_CHANGE: Final = needs("cluster.admin")
 _PAIR: Final = needs("iam.change") | GRANTS_ACCESS
 """A paired site can read the disks of replicated VMs in every project, so pairing is the grant of a credential."""
 _DryRun = Annotated[bool, QueryParameter(description="Only check the request, and list the VMs.")]

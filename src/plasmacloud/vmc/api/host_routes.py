@@ -80,7 +80,7 @@ class HostRoutes(Controller):
         """Return the VMs that the current drain has moved off the host, highest priority first."""
         return [vm for vm in await read_evacuated_vms(client, name) if actor_of(scope).may("vm.read", vm)]
 
-    @patch("/{name:str}", summary="Change a host", responses=_ACTION_RESPONSES, opt=needs("host.change"))
+    @patch("/{name:str}", summary="Change a host", responses=_ACTION_RESPONSES, opt=needs("cluster.admin"))
     async def change_host(self, name: str, data: HostChange, client: Client, scope: Scope) -> HostDetails:
         """Set the tags by which VMs require or prefer the host."""
         await hosts.set_tags(client, name, data.tags)

@@ -1,6 +1,6 @@
 """Who may use the administrative routes.
 
-Up to release 0.4.0, these operations needed access to the store. They therefore require ``iam.change``, which no policy
+Up to release 0.4.0, these operations needed access to the store. They now require ``cluster.admin``, which no policy
 can permit, and a change also requires a credential that can already grant itself every permission. Operations that
 create keys, admit machines or send data to another address have no route, because their effect outlives a revocation.
 """
@@ -33,9 +33,9 @@ READ: Final[dict[str, Any]] = {
     "status_code": 200,
     "guards": [_require_iam],
     "responses": refusals(FORBIDDEN, STORE),
-    "opt": needs("iam.change"),
+    "opt": needs("cluster.admin"),
 }
 CHANGE: Final[dict[str, Any]] = READ | {
     "responses": refusals(FORBIDDEN, NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE),
-    "opt": needs("iam.change") | GRANTS_ACCESS,
+    "opt": needs("cluster.admin") | GRANTS_ACCESS,
 }
