@@ -12,8 +12,9 @@ from websockets.exceptions import ConnectionClosed
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import run_all
 from plasmacloud.base.waiting import Polling
-from plasmacloud.cli.common.cloud.api_connection import COPY_S, ApiConnection, open_api
+from plasmacloud.cli.common.cloud.api_connection import ApiConnection, open_api
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
+from plasmacloud.cli.common.cloud.transport import COPY_S
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.cluster.operator_rig import OperatorRig

@@ -29,7 +29,7 @@ class _Unfinished(PlasmaError):
     exit_code = ExitCode.INCOMPLETE
 
 
-def _within(default: str) -> Any:
+def _within(default: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     return click.option(
         "--within",
         "within_s",

@@ -86,7 +86,7 @@ async def taking_disk(call: Call, source: Instance, disk: str) -> AsyncIterator[
 
     The transaction fails if the VM has changed since the view, since the disk may then have been written again.
     """
-    vm, spec = source
+    vm, spec = source.vm, source.spec
     if vm.owner is not None and may_run(vm.owner) and vm.running_devices is None:
         raise Ec2Error("IncorrectState", f"{source.id} may still be using the volume; try again, or stop it")
     volumes = tuple(replace(it, deleted=True) if it.name == disk else it for it in spec.volumes)

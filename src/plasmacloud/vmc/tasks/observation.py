@@ -1,12 +1,13 @@
 """What the store's records show about a task."""
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from plasmacloud.common.tasks.records import TaskState
 from plasmacloud.vmc.model.inventory import View
-from plasmacloud.vmc.model.records import Record, decode_record
+
+Record = TypeVar("Record", bound=msgspec.Struct)
 
 
 class Observation(NamedTuple):
@@ -24,6 +25,6 @@ class Observation(NamedTuple):
 def record_at(view: View, key: str, kind: type[Record]) -> Record | None:
     """Return a record, or None if it is missing or unreadable."""
     try:
-        return decode_record(view[key].value, kind)
+        return msgspec.json.decode(view[key].value, type=kind)
     except (KeyError, msgspec.MsgspecError):
         return None
