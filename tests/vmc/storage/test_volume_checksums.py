@@ -401,3 +401,79 @@ def test_a_backup_verifies_what_a_large_trim_has_made_it_keep_unread(replicas, r
         assert view.read("", CHUNK_BYTES, SIZE - CHUNK_BYTES) == DATA[CHUNK_BYTES:]
         with pytest.raises(OSError, match=LOST):
             view.read("", 0, 1)
+
+
+@pytest.mark.parametrize("checkpoint", [0, 1])
+def test_an_outdated_replica_does_not_undo_a_write_whose_synced_crc_was_lost(replicas, checkpoint):
+    for volume in replicas.volumes:
+        volume.begin_checkpoint(checkpoint, pinned=False)()
+    assert not write(replicas.group, 0, b"new")
+    checksum(replicas.primary)
+    replicas.primary.checksums.store(0, BLOCK, DATA[:BLOCK])
+    with pytest.raises(OSError, match=LOST):
+        replicas.resync(1)
+    replicas.primary.checksums.path.unlink()
+    assert replicas.primary.read(0, 3) == b"new"
+
+
+@pytest.mark.parametrize("log", ["kept", "lost"])
+@pytest.mark.parametrize("problem", [Problem.CONFLICT, Problem.CHECKSUM])
+def test_damage_that_a_scrub_has_found_still_fails_copies_after_a_failover(replicas, problem, log):
+    if problem is Problem.CONFLICT:
+        replicas.volumes[1].write(0, 5, b"other")
+    else:
+        for path in replicas.paths:
+            flip(path, 0)
+    replicas.link(1)
+    assert replicas.scrub() == {0: problem}
+    assert not write(replicas.group, CHUNK_BYTES, b"makes the region uncertain")
+    if log == "lost":
+        replicas.volumes[1].forget_changes()
+    replicas.files.reverse()
+    replicas.restart(0)
+    with pytest.raises(OSError, match="at offset 0"):
+        replicas.primary.read_verified(0, BLOCK)
+
+
+def test_a_scrub_clears_a_resolved_conflict_on_the_secondary(replicas):
+    replicas.primary.write(0, 5, b"other")
+    replicas.link(1)
+    assert replicas.scrub() == replicas.volumes[1].damage.unrepaired == {0: Problem.CONFLICT}
+    replicas.primary.write(0, BLOCK, DATA[:BLOCK])
+    assert replicas.scrub() == replicas.volumes[1].damage.unrepaired == {}
+
+
+@pytest.mark.parametrize("then", ["pause", "close"])
+def test_an_error_of_the_change_log_does_not_approve_damage(replicas, then):
+    flip(replicas.paths[0], 0)
+    with mock.patch.object(replicas.primary._log, "mark_batch", side_effect=OSError(errno.ENOSPC, "injected")):
+        assert not write(replicas.group, BLOCK, b"new")
+    if then == "close":
+        replicas.group.close()
+    else:
+        record = replicas.primary.begin_checkpoint(0, pinned=False)
+        assert not replicas.primary.is_dirty
+        record()
+    replicas.restart(0)
+    assert (replicas.primary.read(BLOCK, 3), replicas.scrub()) == (b"new", {0: Problem.CHECKSUM})
+
+
+def test_a_crash_during_the_switch_of_a_move_does_not_approve_damage(replicas, tmp_path):
+    flip(replicas.paths[0], 0)
+    with shutil.copyfile(replicas.paths[0], tmp_path / "copy").open("rb") as copy, pytest.raises(SystemExit):
+        replicas.primary.replace_file(copy, mock.Mock(side_effect=SystemExit))
+    for _ in range(2):
+        replicas.restart(0)
+        assert replicas.primary.read_intact(0, BLOCK) is None
+
+
+def test_damage_in_a_stage_is_not_approved_and_a_scrub_repairs_it(replicas):
+    assert not write(replicas.group, 0, b"new")
+    (staged := replicas.files[1].staged).begin()
+    replicas.resync(1)
+    flip(replicas.paths[1].with_suffix(".stage"), 0)
+    staged.apply(OPEN)
+    assert replicas.volumes[1].read_intact(0, BLOCK) is None
+    replicas.restart()
+    replicas.link(1)
+    assert (replicas.scrub(), replicas.intact(b"new" + DATA[3:])) == ({}, [True, True])

@@ -77,7 +77,9 @@ def test_a_replica_that_may_lack_a_write_supplies_only_data_that_matches_a_check
 
 
 def test_a_resync_repairs_its_source_instead_of_spreading_the_damage(replicas, sectors):
-    checksum(replicas.primary)
+    for volume in replicas.volumes:
+        volume.begin_checkpoint(1, pinned=False)()
+    assert not write(replicas.files[1].group, 0, DATA)  # The resync therefore compares every chunk.
     flip(replicas.paths[0], 5)
     sectors.add(replicas.paths[0], CHUNK_BYTES)
     replicas.resync(1)

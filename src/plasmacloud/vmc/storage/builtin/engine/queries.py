@@ -10,11 +10,13 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from plasmacloud.vmc.model.scrubs import Problem
 from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer, Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs, split
 from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN, suspects
+from plasmacloud.vmc.storage.builtin.files.damage_log import CONFLICT
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
@@ -59,7 +61,14 @@ class Announce(msgspec.Struct, frozen=True, tag=True):
     allocated_bytes: int
 
 
-Query = ReadChunk | BeginScrub | Inspect | Announce
+class RecordDamage(msgspec.Struct, frozen=True, tag=True):
+    """Tell a secondary to remember, for a takeover, what a scrub has left unrepaired. Release 0.4.0 ignores this."""
+
+    chunk: int
+    conflicts: list[bool]
+
+
+Query = ReadChunk | BeginScrub | Inspect | Announce | RecordDamage
 _decoder: Final = msgspec.msgpack.Decoder(Query)
 
 
@@ -91,7 +100,18 @@ def respond(volume: Volume, payload: bytes, *, is_current: bool, has_flushed: bo
                 return inspect(volume, range(start, stop))
             case Announce(allocated_bytes):
                 volume.primary_bytes = allocated_bytes
+            case RecordDamage(chunk, conflicts):
+                _record_damage(volume, chunk, conflicts)
     return None
+
+
+def _record_damage(volume: Volume, chunk: int, conflicts: list[bool]) -> None:
+    copy, first = read_chunk(volume, chunk, cached=True), chunk * CHUNK_BLOCKS
+    findings: dict[int, tuple[Problem, bytes]] = {first + at: CONFLICT for at, each in enumerate(conflicts) if each}
+    for index, block in enumerate(copy.blocks):
+        if block and copy.trust[index] is Trust.DAMAGED:
+            findings[first + index] = Problem.CHECKSUM, block_crcs(block)
+    volume.replace_findings(range(first, first + CHUNK_BLOCKS), findings)
 
 
 def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy:

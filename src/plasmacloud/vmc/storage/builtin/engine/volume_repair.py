@@ -19,10 +19,10 @@ from plasmacloud.vmc.storage.builtin.engine.link import Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust, correct_blocks
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume, lost_data
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.builtin.files.damage_log import CONFLICT
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.shared.nbd import wire
 
-_CONFLICT: Final = Problem.CONFLICT, b""
 _ANSWER_S: Final = 10.0
 """The longest that a guest's writes wait for the secondaries' copies of a chunk."""
 
@@ -39,7 +39,7 @@ def recover_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> list[byt
         volume.checksums.flag(volume.checksums.uncertain, chunk * CHUNK_BYTES, 1)
         return blocks
     known = [volume.damage.blocks.get(chunk * CHUNK_BLOCKS + index) for index in range(len(blocks))]
-    _apply_locally(volume, chunk, local, blocks, [each == _CONFLICT for each in known])
+    _apply_locally(volume, chunk, local, blocks, [each == CONFLICT for each in known])
     is_unreadable = any(new is None and old is None for new, old in zip(blocks, local.blocks, strict=True))
     if is_unreadable and any(link.strict and not (link in remote and remote[link].is_current) for link in links):
         volume.on_fault(Fault.READ, lost_data(chunk * CHUNK_BYTES))  # That secondary may serve it after a takeover.
@@ -56,9 +56,8 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
         raise ConnectionError("a secondary replica is no longer available")
     copies = [local, *remote.values()]
     correct = [correct_blocks(copy, [other for other in copies if other is not copy]) for copy in copies]
-    _apply_locally(
-        volume, chunk, local, correct[0], [len(set(versions)) > 1 for versions in zip(*correct, strict=True)]
-    )
+    conflicts = [len(set(versions)) > 1 for versions in zip(*correct, strict=True)]
+    _apply_locally(volume, chunk, local, correct[0], conflicts)
     for (link, copy), blocks in zip(remote.items(), correct[1:], strict=True):
         if repairs := _repairs(copy, blocks):
             for index, block in repairs.items():
@@ -68,6 +67,7 @@ def reconcile_chunk(volume: Volume, links: Sequence[Link], chunk: int) -> None:
                 link.fail("its drive does not return repaired data")
                 raise OSError(errno.EIO, f"the drive of the secondary at {link.peer} does not return repaired data")
             volume.damage.record_repair(chunk, _problem(copy.trust_in(min(repairs))), link.peer)
+        queries.send(link, queries.RecordDamage(chunk, conflicts)).result(_ANSWER_S)
 
 
 def _repairs(copy: ChunkCopy, blocks: list[bytes | None]) -> dict[int, bytes]:
@@ -100,7 +100,7 @@ def _apply_locally(
             repaired = max(repaired, local.trust_in(index))
             volume.checksums.store((first + index) * BLOCK_BYTES, len(block), block)
         if conflicts[index]:
-            findings[first + index] = _CONFLICT
+            findings[first + index] = CONFLICT
         else:
             volume.damage.forget_blocks(range(first + index, first + index + 1))
     if repaired >= Trust.DAMAGED:
@@ -123,5 +123,9 @@ def _read_secondaries(volume: Volume, links: Sequence[Link], chunk: int, *, cach
             has_flushed = is_in_sync and copy.has_flushed and not link.diverged
             is_current = (is_identical or (is_in_sync and copy.is_current)) and not link.diverged
             is_current |= has_flushed and volume.checksums.has_rebooted  # No guest relies on unflushed writes then.
-            copies[link] = msgspec.structs.replace(copy, is_current=is_current, has_flushed=has_flushed)
+            since = 0 if is_current else link.common_checkpoint
+            has_missed_nothing = bool(since) and chunk not in volume.chunks(since, chunk // REGION_CHUNKS)
+            copies[link] = msgspec.structs.replace(
+                copy, is_current=is_current, has_flushed=has_flushed, has_missed_nothing=has_missed_nothing
+            )
     return copies

@@ -8,6 +8,8 @@ from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubSubject
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CHUNK_BLOCKS
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 
+CONFLICT: Final = Problem.CONFLICT, b""
+"""The finding for a block in which the replicas differ, although none is provably wrong."""
 _MAX_LOGGED: Final = 100
 _MAX_REMEMBERED: Final = 100_000
 

@@ -131,6 +131,7 @@ class StagedResync:
                     data = self._group.activity.call(read_at, stage.file.fileno(), offset, length)
                     for part in sparse_parts(offset, data):
                         volume.write(*part, staged=False)
+                    volume.checksums.inherit(offset, data, volume.call(stage.crcs, offset, length))
                 copied_bytes += length
                 free_bytes, reserve_bytes = reserve.space(stage.file.fileno())
                 is_due = free_bytes < reserve_bytes and copied_bytes >= free_bytes // 4
