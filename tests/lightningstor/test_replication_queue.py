@@ -1,6 +1,7 @@
 """The order in which a bucket's changes are sent."""
 
 import asyncio
+import itertools
 import random
 from unittest import mock
 
@@ -72,6 +73,22 @@ def test_a_key_that_always_changes_holds_back_neither_deletions_nor_the_lag():
     sites.write(hot=2)
     sites.deliver("hot")
     assert (sites.start(), sites.queue.oldest_ms) == ({"hot", "old"}, 2)
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+@pytest.mark.parametrize(("first", "second"), list(itertools.permutations([None, 2, LARGE], 2)))
+def test_a_change_during_an_upload_or_deletion_of_the_same_key_is_sent_next(first, second, is_refused):
+    sites = Sites(a=1)
+    sites.write(a=first)
+    sites.start()
+    sites.write(a=second)
+    if is_refused:
+        sites.refuse("a", until_s=5)
+    else:
+        sites.deliver("a")
+    assert sites.start() == {"a"}
+    sites.deliver("a")
+    assert (sites.replica, sites.queue.oldest_ms) == ({"a": second}, 0)
 
 
 def test_deletions_of_one_transaction_are_sent_together():

@@ -37,14 +37,23 @@ def test_5_1_an_append_from_a_stale_term_is_rejected_with_the_current_term() -> 
     assert node.raft.leader_id == 0
 
 
-def test_5_1_term_and_vote_are_synced_before_the_vote_response() -> None:
-    node = single_node()
+@pytest.mark.parametrize("known_term", [0, 3])
+def test_5_1_term_and_vote_are_synced_before_the_vote_response(known_term: int) -> None:
+    node = single_node(hard_state=HardState(term=known_term))
     node.raft.step(Message(M.VOTE, 1, 2, 3))
     rd = node.raft.ready()
     assert rd.must_sync
     assert rd.hard_state == HardState(term=3, vote=2)
     assert rd.messages == []
     assert [(m.type, m.reject) for m in rd.after_sync] == [(M.VOTE_RESPONSE, False)]
+
+
+def test_5_1_a_new_term_is_synced_before_a_response_even_without_a_vote() -> None:
+    node = single_node()
+    node.raft.step(Message(M.HEARTBEAT, 1, 2, 3))
+    rd = node.raft.ready()
+    assert (rd.must_sync, rd.hard_state, rd.messages) == (True, HardState(term=3), [])
+    assert [m.type for m in rd.after_sync] == [M.HEARTBEAT_RESPONSE]
 
 
 # -- §5.2 leader election ----------------------------------------------------------------------------------------------

@@ -163,6 +163,14 @@ def test_an_api_token_is_valid_until_it_expires_or_is_revoked(installation: Inst
     assert "revoked" in refusal(installation, str(made))
 
 
+def test_the_api_token_of_a_disabled_or_deleted_user_is_refused(installation: Installation) -> None:
+    made = secret_tokens.make_token(secret_tokens.API)
+    installation.write({records.API_TOKENS + made.id: ApiToken(id=made.id, user="ann", digest=made.digest)})
+    for user, reason in ((User(name="ann", epoch="e1", disabled=True), "disabled"), (None, "deleted")):
+        installation.write({records.USERS + "ann": user})
+        assert reason in refusal(installation, str(made))
+
+
 def test_a_certificate_bound_token_requires_its_certificate(installation: Installation) -> None:
     """RFC 8705, 3.1: the thumbprint is that of the whole certificate."""
     thumbprint = encoded(hashlib.sha256(b"certificate").digest())

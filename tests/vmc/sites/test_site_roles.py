@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from plasmacloud.sim.vms.sites import Violation, explore
 from plasmacloud.vmc.model import site_roles
+from plasmacloud.vmc.model.site_roles import Role, SiteLink
 
 
 def test_no_order_of_two_events_breaks_a_property():
@@ -23,6 +24,30 @@ def test_a_restored_site_lets_no_primary_start_because_it_may_have_forgotten_its
         assert site_roles.after_report(own, peer, "", 1, ("new",)).hosts == hosts
 
 
+def link(role, **fields):
+    return site_roles.confirmed(replace(SiteLink(role=role, promotions=("start",)), **fields), 1, ())
+
+
+@pytest.mark.parametrize(
+    ("peer_role", "drained", "expected"),
+    [
+        (Role.STANDBY, "current", Role.STANDBY),
+        (Role.STANDBY, "cancelled", Role.DRAINING),
+        (Role.STANDBY, "", Role.DRAINING),
+        (Role.FENCED, "current", Role.DRAINING),
+    ],
+)
+def test_a_switchover_hands_over_only_to_a_standby_that_has_its_last_round(peer_role, drained, expected):
+    own = link(Role.DRAINING, term="current")
+    assert site_roles.after_report(own, link(peer_role), drained, 1, ()).role is expected
+
+
+@pytest.mark.parametrize(("successor", "expected"), [("current", Role.PROMOTING), ("earlier", Role.STANDBY)])
+def test_a_standby_takes_over_only_in_the_term_that_the_switchover_names(successor, expected):
+    peer = link(Role.STANDBY, promotions=("start", "switchover"), successor=successor)
+    assert site_roles.after_report(link(Role.STANDBY, term="current"), peer, "", 1, ()).role is expected
+
+
 after_seeing = site_roles._after_seeing
 
 
@@ -30,7 +55,7 @@ after_seeing = site_roles._after_seeing
     ("rule", "mutant", "problem"),
     [
         ("_after_seeing", lambda own, peer, _: after_seeing(own, peer, own.term), "switchover has lost|overwritten"),
-        ("_after_seeing", lambda own, peer, _: replace(own, role=site_roles.Role.STANDBY), "overwritten"),
+        ("_after_seeing", lambda own, peer, _: replace(own, role=Role.STANDBY), "overwritten"),
         ("after_restore", lambda own: replace(own, store_id="2"), "overwritten|returning"),
         ("after_report", lambda own, _peer, _drained, *here: site_roles.confirmed(own, *here), "returning|overwritten"),
     ],
