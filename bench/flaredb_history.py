@@ -136,6 +136,8 @@ async def measure(servers: Servers, series: int, times: range, churn: bool = Fal
             (await session.post("/api/v1/write", data=body, headers=HEADERS)).release()
         for path in ("force_flush", "force_merge"):
             (await session.get(f"/internal/{path}", raise_for_status=False)).release()
+        if servers.directory.name == "flaredb":  # It compacts the last day only after four blocks of its own metrics.
+            await asyncio.sleep(60)
         await rest(servers)
         report(servers, "querying")
         await servers.until(has_all)
