@@ -467,6 +467,17 @@ def test_a_crash_during_the_switch_of_a_move_does_not_approve_damage(replicas, t
         assert replicas.primary.read_intact(0, BLOCK) is None
 
 
+def test_a_move_syncs_the_modification_time_of_the_old_file_before_the_log_records_it(replicas, tmp_path):
+    calls, old = mock.Mock(), replicas.primary.file().fileno()
+    with (
+        shutil.copyfile(replicas.paths[0], tmp_path / "copy").open("rb") as copy,
+        mock.patch("os.fsync", calls.fsync),
+        mock.patch.object(replicas.primary._log, "close", calls.close_log),
+    ):
+        replicas.primary.replace_file(copy, lambda: None)
+    assert calls.mock_calls == [mock.call.fsync(old), mock.call.close_log(mock.ANY, mock.ANY)]
+
+
 def test_damage_in_a_stage_is_not_approved_and_a_scrub_repairs_it(replicas):
     assert not write(replicas.group, 0, b"new")
     (staged := replicas.files[1].staged).begin()
