@@ -1,6 +1,7 @@
 """Every command of the groups that a login covers has a path through the API, and commands choose the right path."""
 
 import asyncio
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from plasmacloud.base.pki import init_authority, issue
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.cli.common.cloud.choice import choose_api
-from plasmacloud.cli.common.cloud.command import THROUGH_API
+from plasmacloud.cli.common.cloud.command import THROUGH_API, CloudSettings
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.main import cli
 from plasmacloud.common.http_api.discovery import KnownServers
@@ -91,6 +92,31 @@ def test_the_path_follows_the_flags_and_the_login(
     if logged_in:
         write_credentials(LOGIN)
     assert invoke(*words.split(), env=variables).output.strip() == expected
+
+
+@pytest.mark.parametrize(
+    "words", ["s3 bucket list", "flaredb status", "pool remove x", "cluster failover resume", "backup status"]
+)
+def test_a_command_that_had_only_the_store_still_prefers_it(tmp_path, monkeypatch, words):
+    def call(settings, *_, **__):
+        click.echo("store" if settings.store else "api")
+        raise click.exceptions.Exit
+
+    def path(*flags, **variables):
+        return invoke(*words.split(), *flags, env=variables).output.strip()
+
+    monkeypatch.setattr(CloudSettings, "call", call)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.setenv("PLASMA_SERVER_CONFIG", str(tmp_path / "absent.toml"))
+    monkeypatch.delenv("PLASMA_ENDPOINTS", raising=False)
+    write_credentials(LOGIN)
+    with socket.socket() as store:
+        store.bind(("127.0.0.1", 0))
+        address, api = f"127.0.0.1:{store.getsockname()[1]}", "https://a:1"
+        monkeypatch.setattr(next(it for it in cli.params if it.name == "endpoints"), "default", address)
+        assert (path(), path(PLASMA_API=api), path(PLASMA_API=api, PLASMA_ENDPOINTS=address)) == ("api", "api", "store")
+        store.listen()
+        assert (path(), path(PLASMA_API=api), path("--api", api)) == ("store", "store", "api")
 
 
 def test_a_login_completes_wildcard_addresses_and_never_falls_back_to_plain_text() -> None:

@@ -6,13 +6,13 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, format_time, table
 
 
 @click.command(epilog=examples("plasma backup status"))
-@cloud_command
+@store_first_command
 def status(settings: CloudSettings) -> int:
     """List each VM, bucket and metrics tenant with its newest verified backup.
 
@@ -47,7 +47,7 @@ def status(settings: CloudSettings) -> int:
 
 @click.command(epilog=examples("plasma backup exclude vms/scratch buckets/cache"))
 @click.argument("sources", nargs=-1, required=True, metavar="WHAT...")
-@cloud_command
+@store_first_command
 def exclude(settings: CloudSettings, sources: tuple[str, ...]) -> None:
     """Leave vms/NAME, buckets/NAME, metrics/TENANT or images/POOL out of backups, and stop warning about it.
 
@@ -59,7 +59,7 @@ def exclude(settings: CloudSettings, sources: tuple[str, ...]) -> None:
 
 @click.command(epilog=examples("plasma backup include vms/scratch"))
 @click.argument("sources", nargs=-1, required=True, metavar="WHAT...")
-@cloud_command
+@store_first_command
 def include(settings: CloudSettings, sources: tuple[str, ...]) -> None:
     """Undo `plasma backup exclude`."""
     _set_excluded(settings, sources, excluded=False)

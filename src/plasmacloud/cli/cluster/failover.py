@@ -5,7 +5,7 @@ import time
 import click
 
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, printable
 from plasmacloud.cli.common.settings import Duration
@@ -25,7 +25,7 @@ def failover() -> None:
 
 
 @failover.command(epilog=examples("plasma cluster failover show -o json"))
-@cloud_command
+@store_first_command
 def show(settings: CloudSettings) -> None:
     """Show the cluster's lease, and whether failover is suspended."""
     _request(settings)
@@ -33,7 +33,7 @@ def show(settings: CloudSettings) -> None:
 
 @failover.command("set", epilog=examples("plasma cluster failover set --lease 15s"))
 @click.option("--lease", type=Duration(), required=True, help="Longest interruption that moves no VM, from 2s to 1h.")
-@cloud_command
+@store_first_command
 def set_lease(settings: CloudSettings, lease: float) -> None:
     """Set the lease of all hosts, without restarting guests.
 
@@ -44,7 +44,7 @@ def set_lease(settings: CloudSettings, lease: float) -> None:
 
 
 @failover.command(epilog=examples("plasma cluster failover reset"))
-@cloud_command
+@store_first_command
 def reset(settings: CloudSettings) -> None:
     """Remove the cluster's lease, so that each host uses its own (3 s by default)."""
     _request(settings, lease_s=None)
@@ -53,7 +53,7 @@ def reset(settings: CloudSettings) -> None:
 @failover.command(epilog=examples('plasma cluster failover suspend --for 30m --reason "new switch"'))
 @click.option("--for", "for_s", type=Duration(), default="1h", show_default=True, help="Resume by itself after this.")
 @click.option("--reason", default="", help="A note for other operators.")
-@cloud_command
+@store_first_command
 def suspend(settings: CloudSettings, for_s: float, reason: str) -> None:
     """Suspend failover for planned network work.
 
@@ -64,7 +64,7 @@ def suspend(settings: CloudSettings, for_s: float, reason: str) -> None:
 
 
 @failover.command(epilog=examples("plasma cluster failover resume"))
-@cloud_command
+@store_first_command
 def resume(settings: CloudSettings) -> None:
     """Resume failover. The VMs of hosts that are still unreachable restart elsewhere at once."""
     _request(settings, suspend_for_s=None)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, format_time, table
 
@@ -17,7 +17,7 @@ _WARN_DAYS = 30
 
 
 @click.command(epilog=examples("plasma cluster members", "plasma cluster members -o json"))
-@cloud_command
+@store_first_command
 def members(settings: CloudSettings) -> None:
     """List the machines and their roles.
 

@@ -5,7 +5,7 @@ from typing import Any
 import click
 
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Size
@@ -20,7 +20,7 @@ def migration() -> None:
 
 
 @migration.command(epilog=examples("plasma cluster migration show -o json"))
-@cloud_command
+@store_first_command
 def show(settings: CloudSettings) -> None:
     """Show the bandwidth limit, and when VMs migrate without a request."""
     _request(settings)
@@ -47,7 +47,7 @@ def show(settings: CloudSettings) -> None:
     help="Migrate VMs automatically. rules restores failover capacity, anti-affinity groups, and required and "
     "preferred hosts; full also evens out the load, and gives a new storage server its share of the disks.",
 )
-@cloud_command
+@store_first_command
 def change(
     settings: CloudSettings, bandwidth: int | None, on_host_stop: str | None, auto_repair: str | None = None
 ) -> None:

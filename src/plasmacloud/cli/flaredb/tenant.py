@@ -9,7 +9,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text, read_text_file
 from plasmacloud.base.units import parse_duration
 from plasmacloud.cli.common import confirmation
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
@@ -49,7 +49,7 @@ def tenant() -> None:
     show_default=True,
     help="Which of two samples for one series and timestamp wins.",
 )
-@cloud_command
+@store_first_command
 def create(settings: CloudSettings, name: str, duplicates: str) -> None:
     """Create a tenant with the same replica count as the tenant `default`."""
     settings.call("POST", "/v1/flaredb/tenants", object, {"name": name, "last_wins": duplicates == "last"})
@@ -95,7 +95,7 @@ def create(settings: CloudSettings, name: str, duplicates: str) -> None:
 @click.option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
 @click.option("--token-file", type=_FILE, help="File with the bearer token for counting those samples.")
-@cloud_command
+@store_first_command
 def set_tenant(
     settings: CloudSettings,
     name: str,
@@ -144,7 +144,7 @@ def set_tenant(
 
 
 @tenant.command("list", epilog=examples("plasma flaredb tenant list"))
-@cloud_command
+@store_first_command
 def list_tenants(settings: CloudSettings) -> None:
     """Show all tenants, with the number of series that have had samples in the last hour."""
     import msgspec
@@ -172,7 +172,7 @@ def list_tenants(settings: CloudSettings) -> None:
 @tenant.command(epilog=examples("plasma flaredb tenant rules default rules.yml"))
 @click.argument("name")
 @click.argument("file", type=_FILE)
-@cloud_command
+@store_first_command
 def rules(settings: CloudSettings, name: str, file: Path) -> None:
     """Replace a tenant's recording and alerting rules with those in a Prometheus rule file.
 
@@ -246,7 +246,7 @@ def forward(
 @click.confirmation_option(
     prompt="All samples of the tenant will be deleted. Continue?", help="Do not ask for confirmation."
 )
-@cloud_command
+@store_first_command
 def delete(settings: CloudSettings, name: str) -> None:
     """Delete a tenant and all its samples. The tenant `default` is recreated immediately, empty."""
     settings.call("DELETE", at("flaredb", "tenants", name), object)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
@@ -55,7 +55,7 @@ def bucket() -> None:
 @click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
 @click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), default=0, metavar="N", help=_OBJECTS)
 @click.option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
-@cloud_command
+@store_first_command
 def create(settings: CloudSettings, name: str, *, versioning: bool, **given: Any) -> None:
     """Create a bucket."""
     _check(given)
@@ -68,7 +68,7 @@ def create(settings: CloudSettings, name: str, *, versioning: bool, **given: Any
 
 
 @bucket.command("list", epilog=examples("plasma s3 bucket list"))
-@cloud_command
+@store_first_command
 def list_buckets(settings: CloudSettings) -> None:
     """List buckets with their usage and replication backlog."""
     if ceph := ceph_account():
@@ -97,7 +97,7 @@ def list_buckets(settings: CloudSettings) -> None:
 @click.option("--project", help=_PROJECT)
 @click.option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
 @click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), metavar="N", help=_OBJECTS)
-@cloud_command
+@store_first_command
 def set_bucket(settings: CloudSettings, name: str, **given: Any) -> None:
     """Change a bucket's owner, project or quota."""
     changes = {field: value for field, value in given.items() if value is not None}
@@ -113,7 +113,7 @@ def set_bucket(settings: CloudSettings, name: str, **given: Any) -> None:
 
 @bucket.command(epilog=examples("plasma s3 bucket delete photos"))
 @click.argument("name")
-@cloud_command
+@store_first_command
 def delete(settings: CloudSettings, name: str) -> None:
     """Delete an empty bucket."""
     if ceph := ceph_account():

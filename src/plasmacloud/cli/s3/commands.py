@@ -8,7 +8,7 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
@@ -183,7 +183,7 @@ def serve(
 
 
 @s3.command(epilog=examples("plasma s3 status", "plasma s3 status -o json"))
-@cloud_command
+@store_first_command
 def status(settings: CloudSettings) -> None:
     """Show disks and healing progress. Exit code 0 only if the loss of any one machine is tolerated."""
     if (ceph := ceph_account()) is None:
@@ -257,7 +257,7 @@ def rebuild(settings: Settings, *, force: bool, within_s: float) -> None:
 
 
 @s3.command(epilog=examples("plasma s3 lost -o json"))
-@cloud_command
+@store_first_command
 def lost(settings: CloudSettings) -> None:
     """List up to 100 objects with no readable copy. An offline disk may still hold them."""
     rows = settings.call("GET", "/v1/s3/lost-objects", list[list[str]], within_s=3600.0)
@@ -270,7 +270,7 @@ def lost(settings: CloudSettings) -> None:
 @s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))
 @click.argument("name", metavar="DISK|MACHINE")
 @click.option("--undo", is_flag=True, help="Cancel the removal.")
-@cloud_command
+@store_first_command
 def remove(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Drain all objects from a disk or machine, whether online or not.
 

@@ -8,7 +8,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.server_options import FILE
@@ -98,7 +98,7 @@ def add(
 
 
 @user.command("list", epilog=examples("plasma s3 user list"))
-@cloud_command
+@store_first_command
 def list_users(settings: CloudSettings) -> None:
     """List all access keys, without their secrets."""
     keys: list[dict[str, Any]]
@@ -144,7 +144,7 @@ def set_user(settings: Settings, name: str, policies: tuple[str, ...], services:
 
 @user.command("delete", epilog=examples("plasma s3 user delete ann"))
 @click.argument("name", metavar="USER|KEY")
-@cloud_command
+@store_first_command
 def remove(settings: CloudSettings, name: str) -> None:
     """Revoke a key, or all keys of a user. The user's buckets are kept."""
     if ceph := ceph_account():

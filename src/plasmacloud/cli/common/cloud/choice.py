@@ -5,12 +5,15 @@
 3. ``--endpoints`` selects the store, and so does a readable key on a machine of the cluster.
 4. A login that knows API servers selects them.
 5. Otherwise the store is expected at its default address.
+
+A `store_first_command` asks `has_store` before these rules.
 """
 
 import asyncio
 import contextlib
 import functools
 import os
+import socket
 import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -31,14 +34,26 @@ def choose_api(settings: "Settings") -> "ApiTarget | None":
     """Return the API servers that a command should call, or None if it should use the store. Raises `PlasmaError`."""
     if settings.api:
         return _target(settings, tuple(filter(None, map(str.strip, settings.api.split(",")))), _login())
-    tls = settings.tls
-    if settings.own_cluster and (tls is None or tls.key is None or os.access(tls.key, os.R_OK)):
+    if settings.own_cluster and _can_read_key(settings):
         return None
     if not settings.endpoints_given and (login := _login()) is not None and login.api_servers:
         return _target(settings, login.api_servers, login, discovered=not login.api_pinned)
     if not settings.own_cluster and _is_refused_person(settings):
         return _target(settings, _api_beside(settings.endpoint_list), None)
     return None
+
+
+def has_store(settings: "Settings") -> bool:
+    """Return whether the user has a store: this machine's, a configured one, or one at the default address."""
+    if settings.own_cluster:
+        return _can_read_key(settings)
+    if not settings.endpoints_given:
+        default = parse_address(settings.endpoints)
+        try:
+            socket.create_connection((default.host, default.port), settings.timeout_s).close()
+        except OSError:
+            return False
+    return not _is_refused_person(settings)
 
 
 def own_api(settings: "Settings") -> "ApiTarget | None":
@@ -54,6 +69,10 @@ def machine_only_hint(settings: "Settings") -> str:
         if not (settings.own_cluster or settings.endpoints_given) and choose_api(settings) is not None:
             return "this command does not work with a login or --api; run it as root on a machine of the cluster"
     return ""
+
+
+def _can_read_key(settings: "Settings") -> bool:
+    return settings.tls is None or settings.tls.key is None or os.access(settings.tls.key, os.R_OK)
 
 
 def _login() -> "Credentials | None":

@@ -25,16 +25,17 @@ THROUGH_API: Final = "works_through_api"
 class CloudSettings:
     """The settings of one invocation. ``project`` is empty unless the user has chosen one."""
 
-    def __init__(self, settings: Settings, project: str | None = None) -> None:
+    def __init__(self, settings: Settings, project: str | None = None, *, store_first: bool = False) -> None:
+        self._store_first = store_first
         self._settings = settings
         self._given_project = project or settings.project
         self.output = settings.output
 
     @functools.cached_property
     def _api(self) -> "ApiTarget | None":
-        from plasmacloud.cli.common.cloud.choice import choose_api
+        from plasmacloud.cli.common.cloud.choice import choose_api, has_store
 
-        return choose_api(self._settings)
+        return None if self._store_first and has_store(self._settings) else choose_api(self._settings)
 
     @functools.cached_property
     def project(self) -> str:
@@ -118,17 +119,27 @@ def _run_remotely(target: "ApiTarget", work: "Callable[[ApiConnection], Awaitabl
     return asyncio.run(main())
 
 
-def cloud_command(command: Command) -> Command:
+def cloud_command(command: Command, *, store_first: bool = False) -> Command:
     """Pass `CloudSettings` to a command as its first argument, and let it accept the shared options."""
 
     @functools.wraps(command)
-    def with_cloud(settings: Settings, *args: Any, api: str | None, project: str | None = None, **kwargs: Any) -> Any:
+    def with_cloud(settings: Settings, *args: Any, api: str | None, **kwargs: Any) -> Any:
+        project = None if store_first else kwargs.pop("project", None)  # A bucket's --project is one of its settings.
         settings.api = api or settings.api
-        return command(CloudSettings(settings, project), *args, **kwargs)
+        return command(CloudSettings(settings, project, store_first=store_first and not api), *args, **kwargs)
 
     setattr(with_cloud, THROUGH_API, True)
     option = click.option("--api", metavar="URL,…", help="API servers to connect to.", allow_from_autoenv=False)
     return option(cluster_command(with_cloud))  # type: ignore[return-value]
+
+
+def store_first_command(command: Command) -> Command:
+    """Like `cloud_command`, but prefer the user's store unless ``--api`` follows the command.
+
+    Up to release 0.4.0, these commands ignored the login and the global ``--api``, which may have fewer permissions
+    or belong to another cluster.
+    """
+    return cloud_command(command, store_first=True)
 
 
 def project_command(*names: str) -> Callable[[Command], Command]:
