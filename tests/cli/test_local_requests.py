@@ -3,21 +3,30 @@
 import asyncio
 import re
 import socket
+from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, patch
 
 import httpx
 import msgspec
 import pytest
-from litestar import Litestar
+from litestar import Litestar, Request
 
+from plasmacloud.base.address import Address
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.client import Client, OutcomeUnknown, RequestRefused, SyncClient
 from plasmacloud.client.calls import NO_SPACE
 from plasmacloud.common.audit.entries import ENTRIES, HEAD, INTENTS, PREFIX, Entry
-from plasmacloud.common.http_api.access import make_access
+from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.common.authorization.decisions import Decision
+from plasmacloud.common.authorization.guard import needs
+from plasmacloud.common.http_api.access import Access, make_access
+from plasmacloud.common.http_api.authentication import PEER_SCOPE_KEY
+from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.operations.api.app import make_app
 from plasmacloud.operations.api.local import find_route
 from plasmacloud.rpc.status import StatusCode
+from plasmacloud.vmc.api.auth import Callers
 from support.cli import Cli
 
 NOT_LOCAL = re.compile(
@@ -53,6 +62,35 @@ def test_a_server_without_iam_refuses_to_administer_other_services():
     for request in ("GET /v1/s3/keys", "DELETE /v1/flaredb/tenants/shop", "DELETE /v1/pools/ceph"):
         response = asyncio.run(send(*request.split()))
         assert (response.status_code, "uses IAM" in response.text) == (403, True)
+
+
+@pytest.mark.parametrize("action", ["cluster.admin", "iam.change"])
+@pytest.mark.parametrize(
+    ("token", "client_ca", "store_ca", "is_admitted"),
+    [
+        ("shared", "", "", False),
+        ("shared", "ca", "ca", False),
+        ("", "other", "ca", False),
+        ("", "", "ca", False),
+        ("", "ca", "ca", True),
+        ("", "", "", True),
+    ],
+)
+def test_without_iam_only_callers_that_the_store_trusts_administer(action, token, client_ca, store_ca, is_admitted):
+    tls, store_tls = (TlsFiles(authority=Path(ca)) if ca else None for ca in (client_ca, store_ca))
+    callers = Callers(Access(Address("127.0.0.1", 1), token, tls), None, store_tls)
+    headers = [(b"host", b"127.0.0.1"), (b"authorization", f"Bearer {token}".encode())]
+    peer = {"subject": [[("commonName", "ann")]]} if client_ca and not token else None
+    scope = {"type": "http", "method": "POST", "headers": headers, "state": {}, "extensions": {PEER_SCOPE_KEY: peer}}
+
+    def admits(action):
+        try:
+            asyncio.run(callers.admit(Request(scope), MagicMock(opt=needs(action))))
+        except Problem:
+            return False
+        return True
+
+    assert (admits("cluster.change"), admits(action)) == (True, is_admitted)
 
 
 @pytest.fixture
@@ -120,3 +158,26 @@ def test_a_machine_whose_api_is_down_serves_backup_requests_itself(keys, root, m
         target = ApiTarget((f"http://127.0.0.1:{closed.getsockname()[1]}",), timeout_s=60)
         monkeypatch.setattr("plasmacloud.cli.common.cloud.choice.own_api", lambda _: target)
         assert root.json("backup", "destination", "list") == []
+
+
+def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(keys, root, tmp_path):
+    (rules := tmp_path / "rules.yml").write_text("groups: []")
+    root.ok("s3", "bucket", "create", "kept", "--project", "bank")
+    for command, *forbidden in (
+        ("s3 bucket create new", "s3.admin", "default", "new"),
+        ("s3 bucket set kept --project shop", "s3.admin", "bank", "kept"),
+        ("s3 bucket set kept --project shop", "s3.admin", "shop", "kept"),
+        ("s3 bucket delete kept", "s3.admin", "bank", "kept"),
+        *((f"s3 {words}", "s3.admin", "*", "") for words in ("user list", "user delete ann", "remove n1")),
+        *((f"s3 {words}", "s3.read", "*", "") for words in ("bucket list", "lost")),
+        ("flaredb tenant create bank", "metrics.write", "bank", ""),
+        ("flaredb tenant delete bank --yes", "metrics.delete", "bank", ""),
+        ("flaredb tenant set bank --retention 1d", "metrics.delete", "bank", ""),
+        ("flaredb tenant set bank --rollup 1h:shop", "metrics.read", "bank", ""),
+        ("flaredb tenant set bank --rollup 1h:shop", "metrics.write", "shop", ""),
+        *((f"flaredb tenant rules bank {rules}", action, "bank", "") for action in ("metrics.read", "metrics.write")),
+    ):
+        actor = Actor("ann", lambda *asked, forbidden=forbidden: Decision(allowed=[*asked] != forbidden, why="policy"))
+        with patch("plasmacloud.common.authorization.guard.UNRESTRICTED", actor):
+            assert "error: policy" in root(*command.split()).stderr, command
+    root.ok("s3", "bucket", "delete", "kept")

@@ -119,7 +119,7 @@ def make_app(
             **(values or {}),
         },
         max_body_bytes=MAX_BODY_BYTES,
-        guards=[Callers(access, verifier).admit],
+        guards=[Callers(access, verifier, pool_tls).admit],
         refusals={
             PlasmaError: answer_refusal,
             NetworkError: answer_network_refusal,

@@ -1,7 +1,7 @@
 """Access control for the API. Requests from other sites' web pages are always rejected.
 
 Depending on the server's options, either any caller with the server's token or a client certificate may change
-everything (`plasmacloud.common.http_api.authentication`), or each caller has an identity with roles
+VMs and hosts (`plasmacloud.common.http_api.authentication`), or each caller has an identity with roles
 (`plasmacloud.common.authorization`).
 """
 
@@ -9,24 +9,29 @@ from litestar.handlers import BaseRouteHandler
 
 from plasmacloud.base.address import is_loopback
 from plasmacloud.base.files.machine_roster import roster_of
-from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, caller_of
+from plasmacloud.base.tls import TlsFiles
+from plasmacloud.common.authorization.guard import OPEN, IdentityGuard, caller_of, requirement_of
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.common.http_api.authentication import Authenticator, certificate_name, client_certificate
 from plasmacloud.common.http_api.cross_origin import Connection, refuse_web_pages
-from plasmacloud.common.http_api.problems import UNAUTHENTICATED, Problem
+from plasmacloud.common.http_api.problems import FORBIDDEN, UNAUTHENTICATED, Problem
 from plasmacloud.common.tasks.origin import Origin, set_origin
 
 SECRET = {"secret": True}
 """A route option: reading this route requires the same credentials as making changes."""
 VIA = "plasma.via"
 """The key of a request's scope under which the console names itself as the origin of tasks."""
+_ADMINISTRATIVE = ("cluster.admin", "iam.change")
+"""The actions that the shared token lacks, because it was issued before the API offered them."""
 
 
 class Callers:
     """The route guard that authorizes callers. With ``verifier``, callers need IAM identities."""
 
-    def __init__(self, access: Access, verifier: Verifier | None) -> None:
+    def __init__(self, access: Access, verifier: Verifier | None, store_tls: TlsFiles | None = None) -> None:
+        self._client_ca = access.tls.authority if access.tls else None
+        self._store_ca = store_tls.authority if store_tls else None
         self._only_here = is_loopback(access.listen.host)
         self._identities = (
             None if verifier is None else IdentityGuard(verifier, only_here=self._only_here, tls=access.tls)
@@ -62,6 +67,17 @@ class Callers:
                 origin=connection.headers.get("origin", ""),
                 host=connection.headers.get("host", ""),
             )
+        if requirement_of(handler).action in _ADMINISTRATIVE and not self._is_trusted_by_store(connection):
+            hint = "run the command on a machine of the cluster without --api, or set iam = true for this server"
+            raise Problem(FORBIDDEN, "this request needs an API server that uses IAM", hint=hint)
+
+    def _is_trusted_by_store(self, connection: Connection) -> bool:
+        """Return whether the store accepts the caller's certificate, or neither it nor this server needs one."""
+        if (roster := roster_of(self._certificate)).closed:
+            return bool(roster.machine_of(client_certificate(connection.scope)))
+        if self._client_ca != self._store_ca:
+            return False
+        return bool(certificate_name(connection.scope)) if self._client_ca else not self._token()
 
     def _admit_by_token(self, connection: Connection) -> None:
         if not self._token():

@@ -5,12 +5,14 @@ from typing import Annotated, Any
 
 import msgspec
 from litestar import Controller, delete, get, patch, post, put
+from litestar.types import Scope
 from msgspec import Meta
 from msgspec.structs import asdict, replace
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.extras import need_flaredb
 from plasmacloud.client import Client
+from plasmacloud.common.authorization.guard import actor_of
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.flaredb import operations
 from plasmacloud.flaredb.health import judge_metrics, region_rows
@@ -97,8 +99,9 @@ class FlareDbRoutes(Controller):
         return data
 
     @post("/tenants", summary="Create a tenant", **CHANGE)
-    async def create_tenant(self, data: NewTenant, client: Client) -> NewTenant:
+    async def create_tenant(self, data: NewTenant, client: Client, scope: Scope) -> NewTenant:
         """Create a tenant with the same replica count as the default tenant."""
+        actor_of(scope).require_in("metrics.write", data.name)
         current_notes().details = f"tenant {data.name}"
         copies = (await operations.read_map(client)).tenants.get(DEFAULT_TENANT, Tenant(name="")).copies
         if not await operations.create_tenant(client, Tenant(name=data.name, copies=copies, last_wins=data.last_wins)):
@@ -106,8 +109,12 @@ class FlareDbRoutes(Controller):
         return data
 
     @patch("/tenants/{name:str}", summary="Change a tenant", **CHANGE)
-    async def change_tenant(self, name: str, data: TenantChange, client: Client) -> dict[str, Any]:
+    async def change_tenant(self, name: str, data: TenantChange, client: Client, scope: Scope) -> dict[str, Any]:
         """Return the tenant before and after the change. A shorter retention deletes samples."""
+        actor_of(scope).require_in("metrics.delete", name)
+        for rollup in data.rollups or ():
+            actor_of(scope).require_in("metrics.read", name)
+            actor_of(scope).require_in("metrics.write", rollup.into)
         changes = {field: value for field, value in asdict(data).items() if value is not None}
         current_notes().dry_run = changes.pop("dry_run")
         current_notes().details = msgspec.json.encode(changes).decode()
@@ -123,15 +130,18 @@ class FlareDbRoutes(Controller):
         return {"before": now.tenants[name], "after": after}
 
     @put("/tenants/{name:str}/rules", summary="Replace a tenant's rules", **CHANGE)
-    async def put_tenant_rules(self, name: str, data: TenantRules, client: Client) -> dict[str, int]:
+    async def put_tenant_rules(self, name: str, data: TenantRules, client: Client, scope: Scope) -> dict[str, int]:
         """Check and store the recording and alerting rules, and return their number."""
+        actor_of(scope).require_in("metrics.read", name)
+        actor_of(scope).require_in("metrics.write", name)
         count = await asyncio.to_thread(_count_rules, data.text)
         await operations.set_rules(client, name, data.text)
         return {"rules": count}
 
     @delete("/tenants/{name:str}", summary="Delete a tenant", **CHANGE)
-    async def delete_tenant(self, name: str, client: Client) -> dict[str, str]:
+    async def delete_tenant(self, name: str, client: Client, scope: Scope) -> dict[str, str]:
         """Delete a tenant and all its samples. The default tenant is emptied instead."""
+        actor_of(scope).require_in("metrics.delete", name)
         await operations.delete_tenant(client, name)
         return {"name": name}
 

@@ -5,12 +5,14 @@ from typing import Annotated, Any
 
 import msgspec
 from litestar import Controller, delete, get, patch, post
+from litestar.types import Scope
 from msgspec import Meta
 from msgspec.structs import asdict, replace
 
 from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client
-from plasmacloud.common.authorization.records import check_name
+from plasmacloud.common.authorization.guard import actor_of
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, check_name
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.lightningstor import operations
 from plasmacloud.lightningstor.metadata.catalog import Catalog
@@ -58,16 +60,18 @@ class S3Routes(Controller):
         return operations.status_report(await operations.read_layout(client))
 
     @get("/lost-objects", summary="List unreadable objects", **READ)
-    async def list_lost_objects(self, client: Client, pools: PoolAccess) -> list[list[str]]:
+    async def list_lost_objects(self, client: Client, pools: PoolAccess, scope: Scope) -> list[list[str]]:
         """Return the bucket, key and version of each object that the last healing pass could not read."""
+        actor_of(scope).require_in("s3.read", EVERYWHERE)
         async with _metadata(client, pools) as store:
             return [list(row) for row in await operations.list_lost_objects(store)]
 
     @post("/drain", summary="Drain object disks", **CHANGE)
     async def drain_object_disks(
-        self, data: ObjectDiskDrain, client: Client, pools: PoolAccess
+        self, data: ObjectDiskDrain, client: Client, pools: PoolAccess, scope: Scope
     ) -> list[dict[str, str]]:
         """Start or cancel moving all objects off a disk or machine, and return the disks."""
+        actor_of(scope).require_in("s3.admin", EVERYWHERE)
         kind = "cancel-drain" if data.undo else "start-drain"
         current_notes().details = f"{kind} {data.name}"
         async with recording_in_cloud(client, kind, data.name, "bucket") as task, _metadata(client, pools) as store:
@@ -78,37 +82,49 @@ class S3Routes(Controller):
         return [{"server": disk.server, "path": disk.path} for disk in disks]
 
     @get("/buckets", summary="List buckets", **READ)
-    async def list_buckets(self, client: Client, pools: PoolAccess) -> list[dict[str, Any]]:
+    async def list_buckets(self, client: Client, pools: PoolAccess, scope: Scope) -> list[dict[str, Any]]:
         """Return all buckets with their usage and replication backlog."""
+        actor_of(scope).require_in("s3.read", EVERYWHERE)
         async with _metadata(client, pools) as store:
             return await _bucket_rows(store)
 
     @post("/buckets", summary="Create a bucket", **CHANGE)
-    async def create_bucket(self, data: NewBucket, client: Client, pools: PoolAccess) -> dict[str, str]:
+    async def create_bucket(self, data: NewBucket, client: Client, pools: PoolAccess, scope: Scope) -> dict[str, str]:
         """Create a bucket for any owner."""
+        _require_admin(scope, data.name, data.project)
         fields: dict[str, Any] = {"owner": "root", **_checked(data), "versioning": "Enabled" if data.versioning else ""}
         async with _metadata(client, pools) as store:
             await _catalog(store).create_bucket(Bucket(created_ms=now_ms(), **fields))
         return {"name": data.name}
 
     @patch("/buckets/{name:str}", summary="Change a bucket", **CHANGE)
-    async def change_bucket(self, name: str, data: BucketSettings, client: Client, pools: PoolAccess) -> dict[str, str]:
+    async def change_bucket(
+        self, name: str, data: BucketSettings, client: Client, pools: PoolAccess, scope: Scope
+    ) -> dict[str, str]:
         """Change a bucket's owner, project or quotas."""
         changes = _checked(data)
+
+        def change(old: Bucket) -> Bucket:
+            _require_admin(scope, name, old.project)
+            _require_admin(scope, name, data.project or old.project)
+            return replace(old, **changes)
+
         async with _metadata(client, pools) as store:
-            await _catalog(store).update_bucket(name, lambda old: replace(old, **changes))
+            await _catalog(store).update_bucket(name, change)
         return {"name": name}
 
     @delete("/buckets/{name:str}", summary="Delete a bucket", **CHANGE)
-    async def delete_bucket(self, name: str, client: Client, pools: PoolAccess) -> dict[str, str]:
+    async def delete_bucket(self, name: str, client: Client, pools: PoolAccess, scope: Scope) -> dict[str, str]:
         """Delete a bucket that is empty."""
         async with _metadata(client, pools) as store:
+            _require_admin(scope, name, (await _catalog(store).bucket(name)).project)
             await _catalog(store).delete_bucket(name)
         return {"name": name}
 
     @get("/keys", summary="List access keys", **READ)
-    async def list_access_keys(self, client: Client, pools: PoolAccess) -> list[dict[str, Any]]:
+    async def list_access_keys(self, client: Client, pools: PoolAccess, scope: Scope) -> list[dict[str, Any]]:
         """Return all access keys, without their secrets."""
+        actor_of(scope).require_in("s3.admin", EVERYWHERE)
         async with _metadata(client, pools) as store:
             return [
                 {
@@ -122,10 +138,15 @@ class S3Routes(Controller):
             ]
 
     @delete("/keys/{name:str}", summary="Revoke access keys", **CHANGE)
-    async def revoke_access_keys(self, name: str, client: Client, pools: PoolAccess) -> dict[str, str]:
+    async def revoke_access_keys(self, name: str, client: Client, pools: PoolAccess, scope: Scope) -> dict[str, str]:
         """Revoke one key, or all keys of a user. Return the user of each revoked key."""
+        actor_of(scope).require_in("s3.admin", EVERYWHERE)
         async with _metadata(client, pools) as store:
             return {key.id: key.user for key in await operations.set_policies(store, name, None)}
+
+
+def _require_admin(scope: Scope, bucket: str, project: str | None) -> None:
+    actor_of(scope).require("s3.admin", f"{bucket}@{project or DEFAULT_PROJECT}")
 
 
 def _metadata(client: Client, pools: PoolAccess) -> AbstractAsyncContextManager[Client]:
