@@ -8,15 +8,22 @@ from msgspec.structs import replace
 from project_scenes import DIRECTORY, seen_by
 from stories import Story
 
-from plasmacloud.common.authorization.actor import Actor
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
+from plasmacloud.console.server import site_polling
+from plasmacloud.console.server.audience import Audience
+from plasmacloud.console.server.live import LivePages
 from plasmacloud.console.web.layout import document
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
-from plasmacloud.operations.api import site_routes
+from plasmacloud.operations.api import site_routes, site_services
+from plasmacloud.operations.backup import inventory as backup_inventory
 from plasmacloud.vmc.model.records import VMS, Phase
 from plasmacloud.vmc.model.site_roles import AWAITS_PEER
 from plasmacloud.vmc.sites.operations import SiteView, first_link
+from plasmacloud.vmc.sites.records import Replicated
 from support.permissions import denied
+from support.wait import wait_until_async
 
 
 @pytest.fixture
@@ -57,8 +64,39 @@ def test_neither_the_page_nor_the_api_names_a_vm_that_a_policy_hides(story, monk
     monkeypatch.setattr(site_routes, "actor_of", lambda _: Actor.of("root", lambda: DIRECTORY))
 
     def answers():
-        return page(story), repr(asyncio.run(site_routes.SiteRoutes.get_site.fn(None, None, None)))
+        return page(story), repr(asyncio.run(site_routes.SiteRoutes.get_site.fn(None, None, None, mock.Mock())))
 
     assert all("vault" in answer for answer in answers())
     with denied("vm.read vault@*"):
         assert not any("vault" in answer for answer in answers())
+
+
+def test_the_open_page_of_an_unpaired_cluster_lists_buckets_and_metrics_while_they_can_be_read(monkeypatch):
+    items = [Replicated(kind=kind, name=f"my-{kind}", role="primary", lag_s=7.0) for kind in ("bucket", "metrics")]
+    monkeypatch.setattr(site_polling, "read_services", read := mock.AsyncMock(return_value=tuple(items)))
+    monkeypatch.setattr(site_polling, "_INTERVAL_S", 0.2)
+    story = Story(1)
+    live = LivePages(mock.Mock(current=story.snapshot, view=story.cluster.store.view))
+
+    def shows(*texts):
+        return all(text in str(live.page(Audience((), False, "", UNRESTRICTED, None), "/site").parts) for text in texts)
+
+    async def watch():
+        polling = asyncio.create_task(site_polling.poll_services(None, live, None))
+        await wait_until_async(lambda: shows("my-bucket", "my-metrics", "the last 7.0s"))
+        read.side_effect = PlasmaError("no quorum")
+        await wait_until_async(lambda: shows("has not been read") and not shows("7.0s"))
+        assert polling.cancel()
+
+    asyncio.run(watch())
+
+
+def test_a_separate_metadata_store_that_hangs_is_one_problem_in_the_status(monkeypatch):
+    async def hang(_store):
+        yield await asyncio.Event().wait()
+
+    monkeypatch.setattr(backup_inventory, "object_metadata", mock.MagicMock())
+    monkeypatch.setattr(site_services, "_buckets", hang)
+    monkeypatch.setattr(site_services, "_METADATA_STORE_S", 0.01)
+    (item,) = asyncio.run(site_services.read_services(mock.AsyncMock(**{"get.return_value": ()})))
+    assert "metadata store" in item.problem

@@ -95,7 +95,7 @@ def serve(
             pool_tls=settings.tls,
             application=application,
             advertise=url,
-            background=lambda: coordinate(client, settings.tls, read_services),
+            background=lambda: coordinate(client, settings.tls, lambda store: read_services(store, settings.tls)),
             connect=connector(settings, service=True),
         ),
         service=True,

@@ -38,6 +38,7 @@ from plasmacloud.vmc.model.scrubs import SCRUB_REQUESTS
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS
 from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.task_history import history_in, log_in
+from plasmacloud.vmc.sites.records import Replicated
 
 PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS, OPEN, ALIVE, DONE, DRIVE_DRAINS, SCRUB_REQUESTS)
 """The records that pages show in addition to those of the health assessment."""
@@ -67,6 +68,8 @@ class LivePages:
         self._usage = Usage()
         self._logs: dict[str, KeyValue] = {}
         self.wants_usage = asyncio.Event()
+        self._services: tuple[Replicated, ...] | None = None
+        self.wants_services = asyncio.Event()
         self.version = 0
         self.scene = self._scene(snapshot)
 
@@ -118,6 +121,8 @@ class LivePages:
             raise Problem(FORBIDDEN, why)
         if path == "/vms" or path.startswith("/hosts/"):
             self.wants_usage.set()
+        elif path == "/site":
+            self.wants_services.set()
         if key not in self._pages:
             self._pages[key] = draw(path, msgspec.structs.replace(scene, query=dict(parse_qsl(query))))
         return self._pages[key]
@@ -134,6 +139,12 @@ class LivePages:
         """Show new measurements."""
         if usage != self._usage:
             self._usage = usage
+            self._look()
+
+    def set_services(self, services: tuple[Replicated, ...] | None) -> None:
+        """Show the replication of buckets and metrics."""
+        if services != self._services:
+            self._services = services
             self._look()
 
     def set_warnings(self, warnings: Iterable[Advice]) -> None:
@@ -159,6 +170,7 @@ class LivePages:
             warnings=self._warnings,
             view=view,
             usage=self._usage,
+            replicated_services=self._services,
             tasks=functools.cache(lambda: history_in(view)),
             log_of=lambda task_id: log_in({**view, **self._logs}, task_id, snapshot.now_ns),
         )

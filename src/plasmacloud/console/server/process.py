@@ -20,6 +20,7 @@ from plasmacloud.console.server.host_usage import poll_usage
 from plasmacloud.console.server.live import PREFIXES, LivePages
 from plasmacloud.console.server.reverse_proxy import BehindProxy, ProxySettings
 from plasmacloud.console.server.sign_in import IdentityService
+from plasmacloud.console.server.site_polling import poll_services
 from plasmacloud.console.server.viewer_routes import open_viewers
 from plasmacloud.operations.api.backup_routes import BackupTarget
 from plasmacloud.operations.health.doctor_checks import run_checks
@@ -83,7 +84,8 @@ async def serve(
 
         stop_on_signals(stop, log=log)
         log.info("serving", url=access.listen.url_with("https" if access.tls else "http"))
-        looking = asyncio.create_task(_together(live.run(), _examine(client, live, tls), poll_usage(live, tls)))
+        polls = poll_usage(live, tls), poll_services(client, live, tls)
+        looking = asyncio.create_task(_together(live.run(), _examine(client, live, tls), *polls))
         serving = asyncio.create_task(http.serve(sockets=[listener]))
         try:
             await asyncio.wait({looking, serving}, return_when=asyncio.FIRST_COMPLETED)

@@ -14,6 +14,7 @@ from plasmacloud.operations.health.overview import Overview
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.service.visibility import in_project, sees_cluster
+from plasmacloud.vmc.sites.records import Replicated
 
 
 class TimedEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,6 +43,8 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     view: View = {}
     """The store's records, for those that a `Snapshot` does not decode."""
     usage: Usage = Usage()
+    replicated_services: tuple[Replicated, ...] | None = None
+    """The replicated buckets and tenants, or None unless they have just been read."""
     tasks: Callable[[], Sequence[TaskRecord]] = tuple
     """Returns the task history. It is a function, because few pages need the records decoded."""
     log_of: Callable[[str], Sequence[LogLine]] = lambda _task_id: ()

@@ -7,14 +7,14 @@ from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.sites.records import Replicated
 from plasmacloud.vmc.sites.status import site_status
 
-_UNPAIRED = "This cluster is not paired with another. The Objects and Metrics pages show their own replication."
+_UNREAD = "The replication of buckets and metrics has not been read yet."
 
 
 def site_page(scene: PageContext) -> Page:
     """Render the replicated VMs, buckets and metrics, starting with those that have a problem."""
     now = scene.snapshot
-    status = site_status(now.inventory, now.site, now.now_ns)
-    summary = status.summary if status.settings.paired or status.items else _UNPAIRED
+    status = site_status(now.inventory, now.site, now.now_ns, scene.replicated_services)
+    summary = status.summary if status.settings.paired or scene.replicated_services is not None else _UNREAD
 
     def row(item: Replicated) -> list[Child]:
         is_local_vm = item.kind == "vm" and item.name in now.inventory.vms

@@ -90,10 +90,10 @@ class SiteRoutes(Controller):
     tags = ["site"]  # noqa: RUF012 - Litestar's convention
 
     @get("/", summary="Get the status of replication", responses=refusals(STORE), opt=needs("cluster.read"))
-    async def get_site(self, client: Client, scope: Scope) -> SiteStatus:
+    async def get_site(self, client: Client, scope: Scope, pools: PoolAccess) -> SiteStatus:
         """Return what the loss of either site would cost now, for VMs, buckets and metrics."""
         view, actor = await operations.read_view(client), actor_of(scope)
-        status = site_status(view.inventory, view.state, time.time_ns(), await read_services(client))
+        status = site_status(view.inventory, view.state, time.time_ns(), await read_services(client, pools.tls))
         return status.reduced_to(lambda name: sees_vm(actor, name))
 
     @patch("/", summary="Change the maps or the limits", responses=_REFUSALS, opt=_CHANGE)

@@ -1,17 +1,37 @@
 """Describes the replication of buckets and metrics in the terms of `plasma site status`."""
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
+from typing import Final
 
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.flaredb.errors import MetricsError
 from plasmacloud.flaredb.records import REMOTES, SITES
 from plasmacloud.vmc.sites.records import Replicated
 
+_METADATA_STORE_S: Final = 3.0
 
-async def read_services(client: Client) -> tuple[Replicated, ...]:
-    return tuple([item for service in (_buckets, _tenants) async for item in service(client)])
+
+async def read_services(client: Client, tls: TlsFiles | None = None) -> tuple[Replicated, ...]:
+    """Describe the buckets and tenants. A separate metadata store that is down must not hold up a promotion of VMs."""
+    from plasmacloud.operations.backup.inventory import object_metadata
+
+    metadata = None
+    try:
+        async with asyncio.timeout(_METADATA_STORE_S) as limit, object_metadata(client, tls) as metadata:
+            if metadata is client:
+                limit.reschedule(None)
+            buckets = [item async for item in _buckets(metadata)]
+    except (PlasmaError, TimeoutError) as error:
+        if metadata is client:
+            raise
+        problem = f"cannot read the metadata store of the buckets: {str(error) or 'no answer'}"
+        buckets = [Replicated(kind="bucket", name="*", role="", problem=problem)]
+    return (*buckets, *[item async for item in _tenants(client)])
 
 
 async def _buckets(client: Client) -> AsyncIterator[Replicated]:
