@@ -8,7 +8,6 @@ import secrets
 import pytest
 from msgspec.structs import replace
 from s3_cluster import MIB, S3Cluster, keys, read, refused, upload_in_parts
-from site_link import SiteLink
 
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client
@@ -16,6 +15,7 @@ from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.sites.failback import Failback
 from plasmacloud.operations.api.site_services import read_services
+from support.site_link import SiteLink
 from support.wait import DEADLINE_S, wait_until
 
 

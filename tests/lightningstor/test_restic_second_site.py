@@ -11,9 +11,9 @@ import sys
 
 import pytest
 from s3_cluster import MIB, S3Cluster
-from site_link import SiteLink
 
 from plasmacloud.lightningstor.records import now_ms
+from support.site_link import SiteLink
 from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [

@@ -1,12 +1,15 @@
 """The pure decisions around standbys: their status, their specs, their starts and their rehearsal copies."""
 
+import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from plasmacloud.operations.backup.coverage import vms_with_disks
+from plasmacloud.operations.backup.services import vm_restore
 from plasmacloud.operations.health.sites import site_conditions
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.vmc.model.devices import Devices, Disk, Nic
@@ -14,7 +17,7 @@ from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.network_names import ip_address, network_of, nics_of, uses_switch
 from plasmacloud.vmc.model.records import DiskServer, Owner, Phase, VmSpec, Volume
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
-from plasmacloud.vmc.model.site_roles import Role, SiteLink, with_survivors
+from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_survivors
 from plasmacloud.vmc.service.visibility import _visible_value
 from plasmacloud.vmc.sites import records, rehearsal, standbys
 from plasmacloud.vmc.sites.coordinator import unplaceable
@@ -172,3 +175,21 @@ def test_backups_cover_standbys_but_not_the_copies_of_a_rehearsal(role):
     owner = Owner(uuid=SPEC.uuid, generation=1, phase=Phase.STOPPED)
     vm = Vm(name="db", spec=replace(SPEC, site=SiteLink(role=role)), owner=owner)
     assert bool(vms_with_disks(Inventory(hosts={}, pools={}, vms={"db": vm}))) == (role is Role.STANDBY)
+
+
+@pytest.mark.parametrize(("in_backup", "in_store"), [(PRIMARY, None), (STANDBY, None), (None, PRIMARY)])
+def test_a_restored_vm_stays_fenced_whatever_the_other_site_reports_but_a_copy_starts(in_backup, in_store, monkeypatch):
+    monkeypatch.setattr(vm_restore, "restoring_ec2_records", AsyncMock(return_value=()))
+    monkeypatch.setattr(vm_restore.vm_service, "create", create := AsyncMock())
+    old = replace(SPEC, site=in_backup, running=True)
+
+    def restore(spec):
+        job = vm_restore.VmRestore(None, None, lambda _: None, site=in_store)
+        asyncio.run(job._create(vm_restore.SavedVm(old, None), spec, vm_restore.Txn()))
+        return create.call_args.args[1].running, create.call_args.kwargs["site"]
+
+    running, link = restore(old)
+    assert (running, link.resume) == (False, True)
+    for peer in (None, STANDBY, replace(PRIMARY, promotions=("p", "q"))):
+        assert after_report(link, peer, "", 1, ("h1",)).role is Role.FENCED
+    assert restore(replace(old, uuid="f" + old.uuid[1:])) == (True, None)

@@ -1,4 +1,4 @@
-"""Two real clusters, each with two storage servers. The tests continue each other's state."""
+"""Two real clusters, each with two storage servers. The tests that use ``sites`` continue each other's state."""
 
 import contextlib
 import json
@@ -10,10 +10,11 @@ import urllib.request
 
 import pytest
 
-from plasmacloud.guests import scribe
+from plasmacloud.guests import scribe, uefi_ticker
 from plasmacloud.sandbox.cloud.plan import roles
 from plasmacloud.vmc.sites.records import PEER
 from support.cloud import Cloud, cloud_timeout
+from support.site_link import SiteLink
 from support.wait import wait_until
 
 pytestmark = cloud_timeout
@@ -53,13 +54,31 @@ class Site:
         consoles = self.cloud.directory.glob("*/host/vms/db-????????.console")
         return [report for file in consoles for report in scribe.read_reports(file.read_bytes()) if not report.drive]
 
+    def ticks(self):
+        consoles = self.cloud.directory.glob("*/host/vms/db-????????.console")
+        return [
+            it.number for file in consoles for it in uefi_ticker.parse_console(file.read_bytes()) if it.kind == "tick"
+        ]
+
+    def firmware_boots(self):
+        """Return the UEFI variable MTC, which the firmware increments at each boot."""
+        (file,) = self.cloud.directory.glob(f"{self.primary()}/pool/disks/db-*@uefi-vars.raw")
+        return int.from_bytes(file.read_bytes().rsplit("MTC\0".encode("utf-16-le"), 1)[1][:4], "little")
+
+    def replicate(self, disk, *options):
+        (image := self.cloud.directory / "image").write_bytes(disk)
+        self.ok("image", "import", image, "--as", "guest")
+        self.ok("vm", "create", *(options or ("guest", "db")), "--stop-timeout", "1s")
+        self.ok("site", "add", "db")
+        self.wait_for(other_role="standby", problem="")
+
     def wait_until_equal(self):
         self.wait_for(problem="")
         self.ok("site", "compare", "db", "--within", "90s")
 
 
-@pytest.fixture(scope="module")
-def sites(tmp_path_factory):
+@contextlib.contextmanager
+def two_sites(tmp_path_factory):
     def cloud(name):
         machines = {f"{name}1": roles("store", "pool", "host", "api"), f"{name}2": roles("pool", "host")}
         return Cloud(tmp_path_factory.mktemp(name), machines)
@@ -68,6 +87,24 @@ def sites(tmp_path_factory):
         first.start()
         second.start()
         yield Site(first), Site(second)
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory):
+    with two_sites(tmp_path_factory) as both:
+        yield both
+
+
+@pytest.fixture
+def new_pair(tmp_path_factory):
+    """Yield two empty sites, and the relays through which they are paired."""
+    with two_sites(tmp_path_factory) as (a, b), contextlib.ExitStack() as stack:
+        links = [
+            stack.enter_context(contextlib.closing(SiteLink(7380, it.cloud.plan.founder.address))) for it in (a, b)
+        ]
+        to_a, to_b = (link.url.replace("http:", "https:") for link in links)
+        b.ok("site", "pair", a.run("site", "token", "--url", to_a).stdout.strip(), "--url", to_b)
+        yield a, b, links
 
 
 def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_started(sites, tmp_path):
@@ -211,3 +248,80 @@ def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pai
     count = len(b.reports())
     b.ok("site", "promote", "db", "--yes", "--within", "60s")
     b.wait("it is an ordinary, running VM", lambda: b.spec()["site"] is None and len(b.reports()) > count)
+
+
+@pytest.mark.release("scenarios")
+def test_a_link_outage_raises_the_alert_stalls_no_guest_and_is_followed_by_only_the_differences(new_pair):
+    a, b, links = new_pair
+    unchanged = os.urandom(32 << 20)
+    a.replicate(scribe.disk_content() + unchanged)
+    a.ok("site", "set", "--lag-target", "10s")
+    b.wait_for(problem="")
+    received = b.item()["received_bytes"]
+    assert received > len(unchanged)
+
+    for link in links:
+        link.passing.clear()
+    count = len(a.reports())
+    a.wait("the guest writes", lambda: len(a.reports()) > count + 5)
+    a.wait("the lag exceeds its target", lambda: "more than 10s behind" in a.item()["problem"])
+    a.wait("the status warns", lambda: "replication of VMs is interrupted" in a.run("status").output)
+    b.wait("the connection has timed out", lambda: "behind: the connection" in b.item()["problem"])
+    count = len(a.reports())
+    a.wait("the guest still writes", lambda: len(a.reports()) > count + 5)
+
+    for link in links:
+        link.passing.set()
+    b.wait_for(problem="")
+    assert 0 < b.item()["received_bytes"] - received < len(unchanged) / 10
+    a.wait_until_equal()
+    assert "replication of" not in a.run("status").output
+    assert len({report.boot for report in a.reports()}) == 1
+
+
+@pytest.mark.release("scenarios")
+def test_a_promoted_uefi_guest_boots_with_the_variables_that_it_wrote_at_the_first_site(new_pair):
+    a, b, _ = new_pair
+    hardware = ("--firmware", "uefi", "--disk", "8MiB", "--memory", f"{uefi_ticker.MEMORY_MIB}MiB")
+    a.replicate(uefi_ticker.installer_iso(), "blank", "db", "--cdrom", "guest", *hardware)
+    a.wait("the installed guest writes", a.ticks)
+    boots, tick = a.firmware_boots(), max(a.ticks())
+    a.wait_until_equal()
+    b.ok("site", "promote", "db", "--yes", "--within", "60s")
+    b.wait("the guest runs at the second site", b.ticks)
+    assert b.firmware_boots() == boots + 1 > 2
+    assert min(b.ticks()) > tick
+
+
+@pytest.mark.release("scenarios")
+def test_a_site_that_is_rebuilt_from_backups_keeps_replicated_vms_off_until_an_operator_decides(new_pair, tmp_path):
+    a, b, _ = new_pair
+    a.replicate(scribe.disk_content())
+    a.ok("vm", "create", "guest", "late")
+    a.ok("backup", "run", place := tmp_path / "nas")
+    a.ok("site", "add", "late")  # Only the store's backup knows that this VM is replicated.
+    a.ok("backup", "run", place, "--store-only")
+    a.cloud.__exit__()
+    b.ok("site", "promote", "db", "--yes", "--within", "60s")
+
+    with Cloud(tmp_path / "new", {"a1": roles("store", "pool", "host", "api")}) as cloud:
+        cloud.init("a1", "--from-backup", place, "--disks-lost")
+        a = Site(cloud)
+        result = a.run("backup", "restore-all", place)
+        assert (result.exit_code, "db stays off" in result.output) == (0, True), result.output
+        for name in ("db", "late"):
+            assert "role at this site is fenced" in a.run("vm", "start", name).output
+        a.ok("backup", "restore-vm", place, "db", "--as", "copy", "--start")
+        a.ok("site", "promote", "late", "--yes", "--within", "60s")
+        for name in ("copy", "late"):
+            a.wait(
+                f"{name} runs", lambda name=name: a.record(f"/plasmacloud/vmc/v1/owners/{name}")["phase"] == "running"
+            )
+            a.ok("vm", "delete", name, "--force")
+
+        a.ok("backup", "resume", "--yes")
+        b.ok("site", "pair", a.run("site", "token").stdout.strip())
+        a.wait_for(role="fenced", other_role="primary")
+        a.ok("site", "demote", "--all", "--yes")
+        b.wait_until_equal()
+        assert not a.reports()

@@ -23,6 +23,7 @@ from plasmacloud.operations.backup.records import ACCESS, EXCLUDED, FOLDERS, LOS
 from plasmacloud.operations.backup.restore import PointInTime
 from plasmacloud.operations.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
 from plasmacloud.vmc.model import records as vm_records
+from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.service.vms import read_inventory
 
 KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
@@ -48,6 +49,8 @@ class LostSource(msgspec.Struct, frozen=True, kw_only=True):
     """The creation time of a VM that the store has as never started, although it has a backup."""
     successor: str = ""
     """Says how to restore another VM or bucket that took this name after the store's backup."""
+    site: SiteLink | None = None
+    """A replicated VM's link, which the VM's own backup lacks if it is older than the replication."""
 
 
 async def read_lost(client: Client) -> dict[str, LostSource]:
@@ -61,10 +64,11 @@ async def mark_lost(client: Client, names: Iterable[str], point: PointInTime | N
     """List sources as waiting to be restored, unless they are excluded from backups."""
     incarnations = await read_incarnations(client, tls)
     limits = {f"metrics/{name}": tenant.max_series for name, tenant in (await read_map(client)).tenants.items()}
+    links = {f"vms/{name}": vm.spec.site for name, vm in (await read_inventory(client)).vms.items() if vm.spec}
     for name in set(names).difference(await read_names(client, EXCLUDED)):
         identity = incarnations[name].identity if name in incarnations else ""
-        record = msgspec.json.encode(LostSource(identity=identity, point=point, max_series=limits.get(name)))
-        await client.txn(Txn().when(missing(LOST + name)).then(put(LOST + name, record)))
+        lost = LostSource(identity=identity, point=point, max_series=limits.get(name), site=links.get(name))
+        await client.txn(Txn().when(missing(LOST + name)).then(put(LOST + name, msgspec.json.encode(lost))))
 
 
 async def unmark_lost(client: Client, source: str) -> None:

@@ -217,7 +217,7 @@ class Recovery:
             if vm is not None and vm.spec is not None and vm.spec.uuid in (lost.identity, backup.identity):
                 self._created.append(vm.spec)  # An interrupted run has already restored it.
                 return
-            job = VmRestore(client, self._tls, self._say, recovering=True, exempt=True)
+            job = VmRestore(client, self._tls, self._say, recovering=True, exempt=True, site=lost.site)
             self._created.append(await job.run(place, backup, self._key, folder.removeprefix("vms/"), name, start=None))
         elif kind == "metrics":
             tenant = (await read_map(client)).tenants.get(name)

@@ -122,6 +122,11 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
 
 def _role_problem(name: str, own: SiteLink, other: SiteLink | None, *, is_held: bool) -> str:
     """Describe a state in which both sites may be writing, or in which the VM waits for an operator."""
+    if own.role is Role.FENCED and (other is None or other.role not in (*SOURCES, Role.PROMOTING)):
+        return (
+            "it is fenced, and no other site reports being its primary; pair the sites if they are not paired, "
+            f"and run `plasma site promote {name}` at the site whose data you keep"
+        )
     if own.role is Role.FENCED:
         return (
             "it is fenced after a promotion or a restore, and may have writes that the other site lacks; save them "

@@ -34,6 +34,7 @@ from plasmacloud.vmc.model.origins import is_same_vm, with_origins
 from plasmacloud.vmc.model.quotas import allowance_refusals
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import moved_to
+from plasmacloud.vmc.model.site_roles import SiteLink, from_backup
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.adoption import list_orphans
@@ -48,6 +49,7 @@ class VmRestore:
     A VM returns to the project that its new name states, within that project's limits unless ``exempt`` is set. While
     ``recovering`` from a disaster, it keeps its identity under any name, and its dependencies may be restored later.
     ``known_as`` is a name that the VM got after its backup, under which it keeps its identity too.
+    A replicated VM that keeps its identity is fenced. ``site`` is its link if replication began after its backup.
     """
 
     def __init__(
@@ -62,8 +64,9 @@ class VmRestore:
         exempt: bool = False,
         lost: Lost = None,
         known_as: str = "",
+        site: SiteLink | None = None,
     ) -> None:
-        self._known_as = known_as
+        self._known_as, self._site = known_as, site
         self._lost = lost
         self._exempt = exempt
         self._recovering = recovering
@@ -123,12 +126,25 @@ class VmRestore:
         is_original = is_same_vm(spec.uuid, saved.spec.uuid) and spec.project == saved.spec.project
         if is_original:
             also = also.then(*await restoring_ec2_records(self._client, spec, saved.ec2))
-        spec = with_origins(spec, saved.spec)
-        spec = await vm_service.create(self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt)
+        site = self._site_link(saved.spec, spec)
+        spec = replace(with_origins(spec, saved.spec), running=spec.running and site is None)
+        spec = await vm_service.create(
+            self._client, spec, saved.seed, also=lambda _: also, exempt=self._exempt, site=site
+        )
+        if site is not None:
+            self._say(
+                f"{spec.name} stays off, because it was replicated, and the other site may run it or have newer data; "
+                f"to continue from this backup instead, run `plasma site promote {spec.name}`"
+            )
         for reference in saved.associations or ():
             if is_original and reference.kind == "floating" and reference.name in saved.floating:
                 await self._reassociate(spec, reference, saved.floating[reference.name])
         return spec
+
+    def _site_link(self, old: VmSpec, spec: VmSpec) -> SiteLink | None:
+        if (link := old.site or self._site) is None or not is_same_vm(spec.uuid, old.uuid):
+            return None
+        return from_backup(link, resume=spec.running or (self._recovering and link.resume))
 
     async def _reassociate(self, spec: VmSpec, reference: Reference, address: str) -> None:
         """Give the VM its Elastic IP back. It must exist already, or the address could expose another of its name."""
