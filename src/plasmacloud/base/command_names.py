@@ -16,7 +16,7 @@ ALIASES: Final = {
     "vm": {"launch": "create", "shutdown": "stop", "suspend": "pause"},
     "vm disk": {"add": "create"},
 }
-"""For each group, the current name of each alias."""
+"""The current name of each alias, by command group."""
 SYNONYMS: Final = ("shutdown", "suspend")
 """Aliases that have always existed beside their command, which therefore does not inherit their configuration."""
 

@@ -64,7 +64,7 @@ _ADDED_FIELDS: Final = {
     LIVE_OBJECTS: ("last_call", "authenticates"),
     LIVE_METRICS: ("format", "site_revision"),
 }
-"""By registration: a field that release 0.3.0 added, and one that 0.4.0 added."""
+"""Each registration has a field that release 0.3.0 added, and one that 0.4.0 added."""
 _STORE_IDS: Final = 1 << 26
 """The low bits of a FlareDB replica's ID identify its store."""
 

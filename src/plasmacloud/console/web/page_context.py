@@ -51,7 +51,7 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     """Returns the log of a task. It checks no permission."""
     actor: Actor = UNRESTRICTED
     hidden: HiddenVms = HiddenVms()
-    """For sentences that a page derives from records about the whole cluster."""
+    """The VMs whose names must not appear in sentences about the whole cluster."""
     reads_only: bool = False
     """Whether this is a wall display, which offers no actions."""
     directory: Directory | None = None

@@ -15,7 +15,7 @@ from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, CephError, ignori
 _MONITOR_CAPS: Final = "allow service mon r, allow service osd r"
 """Ceph's ``profile rbd`` would also let a guest's QEMU blocklist other clients."""
 _KEY_TYPES: Final = {1: "aes", 2: "aes256k"}
-"""By a key's first byte. The hosts' library has the type of the pool's key, but may lack Ceph's default type."""
+"""A key's first byte gives its type. The hosts' library has that of the pool's key, but may lack Ceph's default."""
 
 
 def user_name(ceph_pool: str, pool: str, disk: str, generation: int) -> str:

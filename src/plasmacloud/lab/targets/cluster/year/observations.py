@@ -29,7 +29,7 @@ class YearObservations(msgspec.Struct):
     limits: dict[str, int] = {}
     reboots_ms: list[float] = []
     failovers_ms: dict[str, float] = {}
-    """For each VM of the host that lost power, the time until its guest wrote again."""
+    """The time until each guest of the host that lost power wrote again."""
 
     def reach(self, limit: str) -> None:
         self.limits[limit] = self.limits.get(limit, 0) + 1

@@ -44,7 +44,7 @@ class ChunkCopy(msgspec.Struct, frozen=True):
     """Whether it has at least every flushed write."""
     crcs: list[bytes | None] = []
     trust: list[Trust] = []
-    """For a volume, except under release 0.4.0: the stored CRC of each block, and its comparison with the block."""
+    """The stored CRC of each block of a volume, and its comparison with the block. Release 0.4.0 sends neither."""
     has_missed_nothing: bool = False
     """Whether the primary's change log shows no write to the chunk since a checkpoint that this replica shares."""
 

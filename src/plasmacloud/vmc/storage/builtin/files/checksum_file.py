@@ -52,7 +52,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: int
     digests: dict[int, bytes]
     period: int = 0
-    """For a volume of release 0.4.0: the page describes the beginning of this period of the change log."""
+    """In a volume of release 0.4.0, the page describes the beginning of this period of the change log."""
     folded: dict[int, bytes] = {}
     """The CRCs that a reflink has inherited from its volume. They stand in for `UNKNOWN` digests."""
 

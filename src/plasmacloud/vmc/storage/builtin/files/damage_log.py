@@ -23,7 +23,7 @@ class DamageLog:
         self.repaired_chunks = 0
         self.unrepaired: dict[int, Problem] = {}
         self.blocks: dict[int, tuple[Problem, bytes]] = {}
-        """For a volume: the blocks behind `unrepaired`, with the CRCs of their bad contents. Changes need its lock."""
+        """A volume's blocks behind `unrepaired`, with the CRCs of their bad contents. Changes need its lock."""
         self._path = path
 
     def record_blocks(self, blocks: dict[int, tuple[Problem, bytes]]) -> None:

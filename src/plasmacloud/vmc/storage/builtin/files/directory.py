@@ -114,7 +114,7 @@ class PoolDirectory:
         self.images = self.directory / "images"
         self._disks = self.directory / "disks"
         self.unreadable: dict[str, str] = {}
-        """By disk: why `read_metadata` could not read its metadata, until that is replaced."""
+        """The reason why `read_metadata` could not read each disk's metadata, until that is replaced."""
         self.drives = DriveSet(self.directory)
         self.linked: dict[str, dict[str, Path]] = {}
         """The volume files that `volumes` last found on further drives, indexed by disk and volume name."""

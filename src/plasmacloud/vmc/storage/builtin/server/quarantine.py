@@ -17,7 +17,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 QUARANTINE_S: Final = 24 * 3600.0
 _SAVE_EVERY_S: Final = 600.0
 _Terms = dict[str, tuple[int, int, float]]
-"""By disk: the store's ID, the replica's epoch, and the start (in memory) or the time served (in the file)."""
+"""Each disk's store ID, replica epoch, and start (in memory) or time served (in the file)."""
 
 
 class Quarantine:
