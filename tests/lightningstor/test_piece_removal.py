@@ -96,3 +96,18 @@ def test_garbage_collection_spares_blobs_that_are_in_use_again_or_within_their_g
     with ChainFire(tmp_path) as store:
         asyncio.run(main(store.endpoints))
     assert [call.args[1:3] for call in peers.ask.call_args_list] == [(DiskCall.REMOVE, [b"deleted"])]
+
+
+def test_only_pieces_that_can_no_longer_be_committed_are_quarantined():
+    disk, ask = Mock(id="d1", leaving=False), AsyncMock()
+    names = [bytes(12) + epoch.to_bytes(4) + bytes(2) for epoch in (3, 4, 5)]
+    healer, layout = Mock(_peers=Mock(ask=ask), _quarantine_ms=1), Mock(epoch=5, disks={"d1": disk})
+    orphans = {name: [(disk, 0)] for name in names}
+    asyncio.run(Healer._quarantine(healer, layout, orphans, (b"", b"\xff"), ["d1"], Mock(orphans=0)))
+    assert ask.call_args.args[4] == names[:1]
+
+
+@pytest.mark.parametrize(("cataloged", "missing", "expected"), [(True, 0, True), (False, 0, False), (True, 1, False)])
+def test_orphans_are_collected_only_while_the_store_matches_the_disks(cataloged, missing, expected):
+    tally = records.HealTally(began_ms=0, revision=1, cataloged=cataloged, missing=missing)
+    assert Healer._may_collect(Mock(_last=tally), Mock(accepted_orphans=0), tally) == expected

@@ -1,10 +1,14 @@
 """The cleanup after an interrupted backup or pruning deletes no chunk that another backup may use."""
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from plasmacloud.base.errors import StorageError
+from plasmacloud.operations.backup import pruning
 from plasmacloud.operations.backup.chunks import references
 from plasmacloud.operations.backup.chunks.blobs import FolderBlobs
 
@@ -49,3 +53,13 @@ def test_an_interrupted_pruning_is_not_resumed_for_a_backup_that_still_exists(bl
     for name in (OLD, NEW):
         asyncio.run(references.mark_pruned(blobs, name))
     assert asyncio.run(references.unreleased(blobs)) == [OLD]
+
+
+def test_a_backup_that_cannot_be_removed_keeps_its_chunks(blobs, monkeypatch):
+    monkeypatch.setattr(pruning, "find_prunable", lambda backups, *_: backups)
+    place = Mock(blobs=lambda: contextlib.nullcontext(blobs), remove=AsyncMock(side_effect=StorageError("injected")))
+    place.backups = AsyncMock(return_value=[SimpleNamespace(name=NEW, layout=1)])
+    with pytest.raises(StorageError, match="injected"):
+        asyncio.run(pruning.prune(place, "", 1))
+    assert asyncio.run(blobs.read(f"chunks/{OLD}/0")) == b"data"
+    assert asyncio.run(references.unreleased(blobs)) == []
