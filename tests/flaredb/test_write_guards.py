@@ -7,10 +7,13 @@ import pytest
 
 from plasmacloud.base.checksum import crc32
 from plasmacloud.base.errors import StorageError
-from plasmacloud.flaredb.errors import RegionUnavailable, SenderFenced
+from plasmacloud.client import Txn, missing, mod_revision
+from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable, SenderFenced
+from plasmacloud.flaredb.jobs import placement_driver, retention
 from plasmacloud.flaredb.jobs.region_merge import merge_regions
 from plasmacloud.flaredb.node.replica_maintenance import ReplicaMaintenance
-from plasmacloud.flaredb.sites import write_gate
+from plasmacloud.flaredb.records import PAUSED
+from plasmacloud.flaredb.sites import failback, promotion, write_gate
 
 
 @pytest.mark.parametrize(("on_disk", "marks"), [((1, 2), [5]), ((1, 2, 3), [])])
@@ -60,3 +63,57 @@ def test_a_sender_is_fenced_by_a_promotion_that_commits_during_its_check(monkeyp
     gate = write_gate.WriteGate(Mock(client=Mock(txn=AsyncMock(return_value=Mock(succeeded=False)))))
     with pytest.raises(SenderFenced):
         asyncio.run(gate.admit("t", "1/7").__aenter__())
+
+
+def test_a_placement_change_that_loses_its_epoch_retires_no_replica(monkeypatch):
+    monkeypatch.setattr(placement_driver, "replace", Mock(return_value=MagicMock(members={2})))
+    router = AsyncMock(**{"describe.return_value": "another change"})
+    assert asyncio.run(placement_driver.commit(router, Mock(epoch=1, members={1}), Mock())) is None
+    router.client.put.assert_not_called()
+
+
+def test_a_deposed_placement_driver_is_fenced_and_resigns():
+    router, leadership = AsyncMock(), Mock(fence=missing("successor"))
+    router.client.txn.side_effect = lambda txn: Mock(succeeded=leadership.fence not in txn.compares)
+    asyncio.run(placement_driver.PlacementDriver(router, None, leadership)._write(Txn()))
+    leadership.resign.assert_called_once()
+
+
+@pytest.mark.parametrize("obstacle", [None, "cut off", "restored", "deletion", "changed"])
+def test_samples_expire_only_under_current_settings_and_with_final_rollups(monkeypatch, obstacle):
+    tenant = Mock(regions=[Mock()], rollups=[Mock()])
+    router = AsyncMock(tenant=lambda _: Mock() if obstacle == "changed" else tenant)
+    router.confirmed.return_value, router.refresh.return_value = tenant, obstacle != "cut off"
+    monkeypatch.setattr(retention, "is_silent", AsyncMock(return_value=obstacle == "restored"))
+    monkeypatch.setattr(retention, "read_state", AsyncMock(return_value=Mock(deletions=obstacle == "deletion")))
+    monkeypatch.setattr(retention, "read_time", AsyncMock(return_value=0))
+    asyncio.run(retention.RetentionJob(AsyncMock(), router, None)._expire(tenant, 1000))
+    assert router.propose.called == (obstacle is None)
+
+
+@pytest.mark.parametrize(
+    "error",
+    ["not a standby", "not caught up", "another failback", "earlier writes", "missing", "refused", "pause expired"],
+)
+def test_a_failback_stops_at_each_sign_that_the_standby_may_lack_samples(monkeypatch, error):
+    false = {"another failback": missing(PAUSED + "t"), "pause expired": mod_revision(PAUSED + "t") == 7}
+    client, link = MagicMock(), Mock(update=lambda site: Txn(), **{"tenant.name": "t"})
+    client.lease.return_value.__aenter__.return_value.id = 1
+    client.txn = AsyncMock(
+        side_effect=lambda txn: Mock(succeeded=false.get(error) not in txn.compares, header=Mock(revision=7))
+    )
+    result = Mock(missing=Mock(samples=int(error == "missing")), different=Mock(samples=0))
+    stores = {1: Mock(site_revision=7), 2: Mock(site_revision=6 if error == "earlier writes" else 7)}
+    monkeypatch.setattr(promotion, "read_map", AsyncMock(return_value=Mock(stores=stores)))
+    monkeypatch.setattr(promotion, "poll", lambda condition, _: condition())
+    for name, fake in {
+        "poll": AsyncMock(return_value=error != "not a standby"),
+        "flush": AsyncMock(side_effect=lambda *_: not (error == "not caught up" and client.txn.called)),
+        "read_link": AsyncMock(return_value=Mock() if error == "refused" else link),
+        "Comparer": Mock(return_value=Mock(run=AsyncMock(return_value=result))),
+        "comparable": MagicMock(),
+        "replace": Mock(),
+    }.items():
+        monkeypatch.setattr(failback, name, fake)
+    with pytest.raises(MetricsError, match=error):
+        asyncio.run(failback.Failback(client, link, None, 1, Mock())._hand_over(None, [], 2, keep_extra=True))

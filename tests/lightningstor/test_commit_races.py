@@ -6,13 +6,18 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.client import Client, missing
 from plasmacloud.client.errors import LeadershipLost
 from plasmacloud.lightningstor import expiry, records
 from plasmacloud.lightningstor.data.healer import Healer
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.catalog import Catalog
-from plasmacloud.lightningstor.records import Blob, BlobEpoch, Bucket, CatalogState, Hold, Version
+from plasmacloud.lightningstor.records import Blob, BlobEpoch, Bucket, CatalogState, Hold, Site, SiteRole, Version
+from plasmacloud.lightningstor.sites import failback
+from plasmacloud.lightningstor.sites.outbox import Pending, Refusal
+from plasmacloud.lightningstor.sites.queue import upload_lane
+from plasmacloud.lightningstor.sites.workers import OutboxWorkers
 from support.store import ChainFire
 from support.wait import DEADLINE_S
 
@@ -141,4 +146,43 @@ def test_a_leaving_disk_is_unregistered_only_by_the_leader_and_if_it_is_still_di
         await Healer._forget_leavers(healer, Mock(disks={"d1": disk}, changed_at=lambda _: revision))
         assert bool((await client.get(key)).kvs) == bool(obstacle)
 
+    run(test)
+
+
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_a_key_stays_in_the_outbox_if_it_changes_while_it_is_sent(run, is_rewritten):
+    async def test(client, catalog):
+        key, sender = records.outbox_key("bucket", "a"), AsyncMock(**{"send.return_value": None})
+        await catalog.change(BUCKET, "a", upload)
+        await client.put(key, records.pack(Pending()))
+        if is_rewritten:
+            client.rival = lambda: client.put(key, records.pack(Pending()))
+        await OutboxWorkers(catalog, "bucket", sender)._process(Mock(), Mock(), Mock(key="a", lane=upload_lane(100)))
+        assert bool((await client.get(key)).kvs) == is_rewritten
+
+    run(test)
+
+
+@pytest.mark.parametrize("error", ["waiting to be sent", "could not be replicated", "site changed", "another command"])
+def test_a_bucket_stays_promoted_if_the_last_step_of_its_failback_is_unsafe(run, monkeypatch, error):
+    async def test(client, catalog):
+        bucket = msgspec.structs.replace(BUCKET, site=Site(role=SiteRole.PROMOTED))
+        await catalog.update_bucket("bucket", lambda _: bucket)
+
+        async def read_peer():
+            if error == "another command":
+                await catalog.update_bucket("bucket", lambda _: bucket)
+            return Mock(site=Site(role=SiteRole.FOLLOWING, id="new" if error == "site changed" else "first"))
+
+        if error == "could not be replicated":
+            await client.put(records.refusal_key("bucket", "a"), records.pack(Refusal("Denied", "", 0, Pending())))
+        attempt = failback.Failback(catalog, bucket, Mock(), within_s=0, force=False)
+        with pytest.raises(PlasmaError, match=error):
+            await attempt._hand_over(Mock(read_state=read_peer), "first")
+        assert (await catalog.bucket("bucket")).site.role is SiteRole.PROMOTED
+
+    status = Mock(scanning=False, pending=int(error == "waiting to be sent"), lag_s=0)
+    monkeypatch.setattr(failback, "read_status", AsyncMock(return_value=status))
+    monkeypatch.setattr(failback, "destination_of", lambda _: Mock(prefix=""))
+    monkeypatch.setattr(failback, "_LONGEST_PAUSE_S", -1)
     run(test)

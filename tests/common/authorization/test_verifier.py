@@ -185,3 +185,19 @@ def test_a_certificate_bound_token_requires_its_certificate(installation: Instal
         "an unbound token must work with any certificate"
     )
     assert "cnf" not in jwt.decode(installation.token(), options={"verify_signature": False})
+
+
+def test_a_stale_cache_accepts_no_api_token(installation: Installation) -> None:
+    made = secret_tokens.make_token(secret_tokens.API)
+    installation.write({records.API_TOKENS + made.id: ApiToken(id=made.id, user="ann", digest=made.digest)})
+    installation.age_s = MAX_STALE_S + 1
+    with pytest.raises(Stale):
+        installation.verifier.identify(str(made))
+
+
+def test_a_certificate_bound_token_is_temporary_and_gets_no_grace_period(installation: Installation) -> None:
+    bound, expired_s = {"x5t#S256": "thumbprint"}, int(NOW_S) - 1
+    assert installation.verifier.identify(installation.token(cnf=bound)).temporary
+    assert installation.verifier.identify(installation.token(exp=expired_s), grace_s=60)
+    with pytest.raises(TokenRefused, match="expired"):
+        installation.verifier.identify(installation.token(exp=expired_s, cnf=bound), grace_s=60)
