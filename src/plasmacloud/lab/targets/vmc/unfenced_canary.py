@@ -5,6 +5,7 @@ export and credentials, because the pool would reject a direct write to the disk
 run prove nothing.
 """
 
+import asyncio
 from itertools import pairwise
 from pathlib import Path
 
@@ -34,7 +35,7 @@ async def start_second_copy(rig: VmRig, vm: str) -> ManagedProcess:
     program = [*words[: words.index(_OWN)], "-name", "second copy", "-nodefaults", "-display", "none", "-vga", "none"]
     same = [word for option in ("-machine", "-accel", "-cpu", "-m") for word in _option(words, option)]
     log = rig.directory / "logs" / f"second-copy-{vm}.log"
-    directory = Path(f"/proc/{guest.pid}/cwd").readlink()
+    directory = await asyncio.to_thread(Path(f"/proc/{guest.pid}/cwd").readlink)
     argv = [*rig.machines.inside(guest.host), "env", f"--chdir={directory}", *program, *same, *_disk_options(words)]
     copy = ManagedProcess(f"second copy of {vm}", [*argv, "-device", "virtio-blk-pci,drive=disk"], log_path=log)
     copy.start()
