@@ -3,6 +3,7 @@
 This module runs the guards alone. `test_api_contract` checks what the handlers behind them reveal and change.
 """
 
+import contextvars
 import re
 import tomllib
 from collections import defaultdict
@@ -75,7 +76,8 @@ def admit(operation: Operation, token: str) -> tuple[int, Any]:
     scope: Any = {"type": "http", "method": operation.method, "path": path, "headers": headers, "state": {}}
     scope |= {"path_params": parameters}
     try:
-        operation.handler.authorize_connection(Request(scope)).send(None)
+        # The guard sets context variables, which must not reach later tests.
+        contextvars.copy_context().run(operation.handler.authorize_connection(Request(scope)).send, None)
     except Problem as problem:
         return problem.kind.status, scope
     except StopIteration:
