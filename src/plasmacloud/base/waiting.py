@@ -4,6 +4,7 @@ Poll only what cannot send a notification. To wait for the store, use a watch or
 """
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final, Self, TypeVar
@@ -44,6 +45,13 @@ async def wait_until(condition: Callable[[], Awaitable[T]], timeout_s: float, ev
         if result := await condition():
             break
     return result
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
+    """Return when the event is set, or after ``timeout_s``."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
 
 
 def backoff_s(doublings: int, first_s: float, longest_s: float) -> float:

@@ -212,6 +212,13 @@ class Mirror:
             self._show(answer.header.revision, changed=False)
 
 
+async def read_prefixes(client: "Client", *prefixes: str) -> dict[str, KeyValue]:
+    """Read the keys below ``prefixes`` once, at one revision. Raises `ClientError`."""
+    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes)))
+    ranges = (result for result in answer.responses if isinstance(result, RangeResult))
+    return {kv.key.decode(errors="surrogateescape"): kv for result in ranges for kv in result}
+
+
 def _without_covered(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
     """Sort the prefixes and drop those that another prefix covers."""
     kept: list[bytes] = []

@@ -8,7 +8,8 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.client import Client, KeyValue, RangeResult, Txn, delete, get, mod_revision
+from plasmacloud.client import Client, KeyValue, Txn, delete, mod_revision
+from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.common.authorization.project_limits import ALLOCATIONS, LIMITS, withdraw_networks
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
@@ -39,9 +40,7 @@ async def release_project(client: Client, project: str) -> Txn:
     """
     marker = ALLOCATIONS + project
     prefixes = (networks.VMS, networks.TOPOLOGY, networks.TRIAL, IMAGES, BUCKETS, TENANTS, LIMITS, marker)
-    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes)))
-    found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
-    view = {kv.key.decode(errors="surrogateescape"): kv for kv in found}
+    view = await read_prefixes(client, *prefixes)
     try:
         owned = list(dict.fromkeys(_owned(view, project)))
     except NetworkError as error:

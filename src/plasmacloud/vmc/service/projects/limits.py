@@ -8,7 +8,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.client import OutcomeUnknown, RangeResult, Txn, get, put, still_unknown
+from plasmacloud.client import OutcomeUnknown, put, still_unknown
+from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.authorization.project_limits import (
     LIMITS,
@@ -173,8 +174,4 @@ def _quotas(view: View, projects: list[str]) -> list[ProjectQuota]:
 
 
 async def _read(client: "Client") -> View:
-    answer = await client.txn(
-        Txn().then(*(get(key, prefix=True) for key in (*quotas.PREFIXES, SNAPSHOTS, PREFIX, PROJECTS)))
-    )
-    found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
-    return {kv.key.decode(errors="surrogateescape"): kv for kv in found}
+    return await read_prefixes(client, *quotas.PREFIXES, SNAPSHOTS, PREFIX, PROJECTS)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import ClientError, Txn, mod_revision, put
 from plasmacloud.client.mirror import Mirror
 from plasmacloud.control.record_rewrite import rewrite
@@ -171,9 +172,7 @@ class PoolContents:
             if self._library_cleanup.is_due():
                 self._start("delete unused images", self._library_cleanup.run)
             await delete_abandoned(self._pool.client, [each for of_disk in by_disk.values() for each in of_disk])
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S):
-                    await self._usage.cleanup_due.wait()
+            await wait_for_event(self._usage.cleanup_due, _LOOK_S)
 
     def _records_changed(self, keys: Iterable[str]) -> None:
         if not all(key.startswith(SNAPSHOTS) for key in keys):

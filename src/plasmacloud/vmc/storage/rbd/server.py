@@ -1,7 +1,6 @@
 """The server of an RBD pool on one host: watches the records, and executes the `steps` of each disk in its own task."""
 
 import asyncio
-import contextlib
 import functools
 import time
 from collections.abc import Sequence
@@ -10,6 +9,7 @@ from typing import Final
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.vmc.model.grants import Instance
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS
 from plasmacloud.vmc.storage.rbd import steps
@@ -99,9 +99,7 @@ class RbdServer:
             due, self._due = self._due - self._working.keys(), set()  # A running task looks again before it ends.
             for disk in due:
                 self._working[disk] = asyncio.create_task(self._work(disk))
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, _LOOK_S)
 
     async def _work(self, disk: str) -> None:
         """Execute steps until nothing is left to do for this disk."""

@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Container, Iterator
 
 from plasmacloud.base.files.free_space import Fullness
-from plasmacloud.client import Client, RangeResult, Txn, get
+from plasmacloud.client import Client
+from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.vmc.model.drives import MOVE_SLACK, FileSystemUsage
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import Copies, DiskServer, VmSpec
@@ -138,7 +139,5 @@ def _filled(used_bytes: int, promised: int) -> float:
 
 async def read_placement(client: Client) -> Placement:
     """Read the records that placement depends on, at one revision. Raises `ClientError`."""
-    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in PREFIXES)))
-    found = [kv for result in answer.responses if isinstance(result, RangeResult) for kv in result]
-    view = {kv.key.decode(errors="surrogateescape"): kv for kv in found}
+    view = await read_prefixes(client, *PREFIXES)
     return Placement(InventoryReader().read(view), replica_status_in(view))

@@ -4,11 +4,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from plasmacloud.client import Client, RangeResult, Txn, get
+from plasmacloud.client import Client, Txn
+from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.common.authorization.project_limits import ProjectLimits, claim, keys_of, limits_in
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model import quotas
-from plasmacloud.vmc.model.inventory import InventoryReader, View
+from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.quotas import ProjectUsage
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
@@ -43,19 +44,13 @@ class ImageAllowance(NamedTuple):
 async def read_allowance(client: Client, key: str) -> ImageAllowance:
     """Read the allowance for the image with this catalog key. Raises `ProjectError` and `ClientError`."""
     project = project_of(key.rpartition("/")[2])
-    view = await _read(client, *keys_of(project))
+    view = await read_prefixes(client, *keys_of(project))
     if (limits := limits_in(view, project)).disk_bytes is None:
         return ImageAllowance(project, limits, claim(view, project, exclusive=False))
-    view = await _read(client, *keys_of(project), *quotas.PREFIXES)
+    view = await read_prefixes(client, *keys_of(project), *quotas.PREFIXES)
     usage = quotas.usage_of(project, InventoryReader().read(view), replica_status_in(view).copies, view)
     sizes = quotas.image_bytes_of(view, project)
     has_too_many = not sizes.get(key) and sum(map(bool, sizes.values())) >= MAX_IMAGES
     return ImageAllowance(
         project, limits_in(view, project), claim(view, project, exclusive=True), usage, sizes.get(key, 0), has_too_many
     )
-
-
-async def _read(client: Client, *prefixes: str) -> View:
-    answer = await client.txn(Txn().then(*(get(prefix, prefix=True) for prefix in prefixes)))
-    found = (kv for result in answer.responses if isinstance(result, RangeResult) for kv in result)
-    return {kv.key.decode(errors="surrogateescape"): kv for kv in found}
