@@ -39,6 +39,12 @@ BROKEN_PIPE = 128 + 13
 """Exit code when the reader of standard output went away; what a shell reports for a process ended by SIGPIPE."""
 
 
+class Incomplete(PlasmaError):
+    """A command has done only a part of its work."""
+
+    exit_code = ExitCode.INCOMPLETE
+
+
 class ReaderGoneError(Exception):
     """Standard output was closed by its reader. Raised instead of `BrokenPipeError`, which click would intercept."""
 

@@ -9,13 +9,15 @@ import os
 import re
 import sys
 import time
-from collections.abc import Collection, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
 
 import click
 
 from plasmacloud.base.printable import without_commands
 from plasmacloud.cli.common import errors
+
+T = TypeVar("T")
 
 _CONTROLS = re.compile(r"[\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """Characters that JSON allows unescaped but that terminals treat as control codes or bidirectional overrides."""
@@ -82,13 +84,19 @@ def _as_escape(control: "re.Match[str]") -> str:
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:
-    """Serialise plain values as lossless JSON that is safe to print on a terminal."""
+    """Serialise plain values and structs as lossless JSON that is safe to print on a terminal."""
     import json
 
-    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    text = json.dumps(value, indent=indent, ensure_ascii=False, default=_to_builtins)
     if _NOT_UTF8.search(text):
-        text = json.dumps(_lossless(value), indent=indent, ensure_ascii=False)
+        text = json.dumps(_lossless(_to_builtins(value)), indent=indent, ensure_ascii=False)
     return _CONTROLS.sub(_as_escape, text)
+
+
+def _to_builtins(value: Any) -> Any:
+    import msgspec
+
+    return msgspec.to_builtins(value)
 
 
 def _lossless(value: Any) -> Any:
@@ -101,14 +109,39 @@ def _lossless(value: Any) -> Any:
 
 
 def emit(value: Any, output: str) -> None:
-    """Write plain values (dicts, lists, text, numbers) as JSON or YAML."""
+    """Write plain values (dicts, lists, text, numbers) and structs as JSON or YAML."""
     if output == "json":
         click.echo(json_text(value, indent=2))
     else:
         import yaml
 
-        text = yaml.safe_dump(_lossless(value), sort_keys=False, allow_unicode=True, default_flow_style=False)
+        text = yaml.safe_dump(_lossless(_to_builtins(value)), sort_keys=False, allow_unicode=True)
         click.echo(text, nl=False)
+
+
+def emit_event(value: Any, output: str, text: str) -> None:
+    """Print one item of a stream: ``text`` for people, or ``value`` as a line of JSON or a YAML document."""
+    if output == "yaml":
+        click.echo("---")
+        emit(value, output)
+    else:
+        click.echo(text if output == "table" else json_text(value))
+
+
+def print_listing(
+    items: Sequence[T], output: str, columns: Mapping[str, Callable[[T], object]], *, empty: str = ""
+) -> None:
+    """Print ``items`` as JSON or YAML, or as a table whose ``columns`` map each heading to the function for its cells.
+
+    A cell that is None or "" is shown as a dash. The text ``empty`` replaces a table without rows.
+    """
+    if output != "table":
+        emit(items, output)
+    elif items or not empty:
+        rows = ([cell(item) for cell in columns.values()] for item in items)
+        table(list(columns), (["-" if value in (None, "") else value for value in row] for row in rows))
+    else:
+        click.echo(empty)
 
 
 def print_result(value: Any, output: str, text: str) -> None:

@@ -22,6 +22,7 @@ from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.auditing import auditing
 from plasmacloud.cli.common.command_flags import flags_of
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.param_type import ParamType
 
 if TYPE_CHECKING:
@@ -186,6 +187,9 @@ class Duration(ParamType[float]):
         return seconds
 
 
+duration_option = functools.partial(option, type=Duration(), metavar="TIME")
+
+
 class Size(ParamType[int]):
     """A size with a unit, converted to bytes. ``0`` needs no unit."""
 
@@ -274,8 +278,8 @@ def root_options(command: Command) -> Command:
             help="TOML file with settings; keys have the same names as flags.",
         ),
     )
-    for option in reversed(options):
-        command = option(command)
+    for each in reversed(options):
+        command = each(command)
     return command
 
 
@@ -400,8 +404,8 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
         click.option("--password-file", "as_user_file", type=_FILE, hidden=True, **shared),
     )
     wrapped: Any = with_settings
-    for option in reversed(options):
-        wrapped = option(wrapped)
+    for each in reversed(options):
+        wrapped = each(wrapped)
     return wrapped  # type: ignore[no-any-return]
 
 
