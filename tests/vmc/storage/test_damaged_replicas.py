@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import shutil
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -20,7 +21,6 @@ from plasmacloud.vmc.storage.builtin.server.serials import SERIALS
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.shared.nbd.client import PULSE
-from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.cli import Cli
 from support.wait import DEADLINE_S, wait_until_async
 
@@ -204,8 +204,9 @@ def test_a_truncated_snapshot_is_refused_and_counts_as_missing(store, tmp_path):
             files.begin(snapshot.id, "d")
             files.path(snapshot.id, "", draft=True).write_bytes(bytes(SECTOR))
             files.publish(snapshot.id)
+            directory = Mock(directory=tmp_path, drives=files.drives)
             with pytest.raises(ImageRefused, match="truncated"):
-                await SnapshotManager(client, "p", "a", tmp_path, None, PoolTls(), {}).source("d", f"1:{snapshot.id}")
+                await SnapshotManager(client, "p", "a", Mock(files=directory), {}).source("d", f"1:{snapshot.id}")
             assert files.stored({snapshot.id: snapshot.sizes}) == {snapshot.id: ("d", frozenset())}
 
     asyncio.run(main())

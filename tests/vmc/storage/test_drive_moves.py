@@ -25,7 +25,6 @@ from plasmacloud.vmc.storage.builtin.files.drive_set import VolumeRequest
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.shared.tls import PoolTls
 from support.wait import DEADLINE_S
 
 
@@ -293,7 +292,7 @@ def test_a_rollback_that_the_store_has_forgotten_waits_for_all_volumes_of_its_sn
         path.write_bytes(b"data")
     files.publish(snapshot_id)
     client = AsyncMock(get=AsyncMock(return_value=[]))
-    manager = SnapshotManager(client, "p", "s", tmp_path / "home", None, PoolTls(), {}, drives=server.drives)
+    manager = SnapshotManager(client, "p", "s", Mock(files=server.files.directory), {})
 
     (tmp_path / "b").rename(tmp_path / "unmounted")
     with pytest.raises(ImageRefused, match="not available"):

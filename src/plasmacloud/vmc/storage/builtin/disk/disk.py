@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import TypeVar, TypeVarTuple
 
 from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
@@ -27,6 +27,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     StepDown,
 )
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.replica import Replica
 from plasmacloud.vmc.storage.builtin.disk.volume_tasks import VolumeTasks
@@ -47,7 +48,7 @@ RETRY_S = 2.0
 _QUICK_S = 0.5
 """A disk that is created within this time is published without a progress report."""
 
-P = ParamSpec("P")
+Args = TypeVarTuple("Args")
 T = TypeVar("T")
 log = get_logger("pool")
 
@@ -155,21 +156,16 @@ class Disk:
     async def confirm(self) -> bool:
         return True
 
-    async def run(
-        self, function: Callable[Concatenate["Disk", P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
-    ) -> T:
-        return await function(self, *arguments, **keywords)
+    async def run(self, function: Callable[["Disk", *Args], Awaitable[T]], *arguments: *Args) -> T:
+        return await function(self, *arguments)
 
-    def post(self, function: Callable[Concatenate["Disk", P], None], *arguments: P.args, **keywords: P.kwargs) -> None:
-        function(self, *arguments, **keywords)
+    def post(self, function: Callable[["Disk", *Args], None], *arguments: *Args) -> None:
+        function(self, *arguments)
 
     def stream(
-        self,
-        function: Callable[Concatenate["Disk", P], AsyncGenerator[T, None]],
-        *arguments: P.args,
-        **keywords: P.kwargs,
+        self, function: Callable[["Disk", *Args], AsyncGenerator[T, None]], *arguments: *Args
     ) -> AsyncGenerator[T, None]:
-        return function(self, *arguments, **keywords)
+        return function(self, *arguments)
 
     async def committed(self, incarnation: str, before: Copies | None, copies: Copies) -> None:
         """Note a commit of this primary, unless it was chosen for an earlier incarnation, whose term has ended."""
@@ -237,6 +233,9 @@ class Disk:
         self.replace_site_end()
         for export in self._exports.values():
             export.cut()
+
+    async def open_moment(self, label: str, since: str) -> MomentSource:
+        return MomentSource.of(await self.capture(label, since))
 
     async def capture(self, label: str = "", since: str = "") -> Moment:
         """Return a crash-consistent view of all volumes, with the chunks written ``since`` an earlier checkpoint.

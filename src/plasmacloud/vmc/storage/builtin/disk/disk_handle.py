@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Protocol, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -12,11 +12,11 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
-from plasmacloud.vmc.storage.builtin.disk.moments import Moment
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.replication.mirrors import MirrorStatus
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 
-P = ParamSpec("P")
+Args = TypeVarTuple("Args")
 T = TypeVar("T")
 
 
@@ -47,7 +47,7 @@ class DiskHandle(Protocol):
     def mirrors(self) -> Mapping[str, MirrorStatus]: ...
     def volumes(self) -> Mapping[str, Path]: ...
     def damage(self) -> list[DataDamage]: ...
-    async def capture(self, label: str = "", since: str = "") -> Moment: ...
+    async def open_moment(self, label: str, since: str) -> MomentSource: ...
 
     async def confirm(self) -> bool:
         """Return whether the disk really has the state that this handle showed when the call began."""
@@ -55,19 +55,14 @@ class DiskHandle(Protocol):
     async def do(self, step: Step, generation: int) -> None:
         """Execute a step, unless the disk no longer has the state that this handle showed when the call began."""
 
-    async def run(
-        self, function: Callable[Concatenate[Disk, P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
-    ) -> T:
+    async def run(self, function: Callable[[Disk, *Args], Awaitable[T]], *arguments: *Args) -> T:
         """Return the result of a function. The handle then shows the state that the function has left."""
 
-    def post(self, function: Callable[Concatenate[Disk, P], None], *arguments: P.args, **keywords: P.kwargs) -> None:
+    def post(self, function: Callable[[Disk, *Args], None], *arguments: *Args) -> None:
         """Call a function that does not block, without waiting for it. This does not raise."""
 
     def stream(
-        self,
-        function: Callable[Concatenate[Disk, P], AsyncGenerator[T, None]],
-        *arguments: P.args,
-        **keywords: P.kwargs,
+        self, function: Callable[[Disk, *Args], AsyncGenerator[T, None]], *arguments: *Args
     ) -> AsyncGenerator[T, None]:
         """Yield the items of a generator. The caller must close the result."""
 

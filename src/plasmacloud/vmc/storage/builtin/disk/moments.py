@@ -1,96 +1,103 @@
-"""Uses a disk's point-in-time view, whose methods block, from the event loop."""
+"""Reads a disk's point-in-time view from the event loop, whichever process holds that view."""
 
 import asyncio
 import contextlib
-import errno
-import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+import functools
+import itertools
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Any, Final, Self
 
-from plasmacloud.vmc.storage.shared.images.protocol import Extent, ImageRefused, Narrow
+from plasmacloud.vmc.storage.builtin.engine.moment import Moment
+from plasmacloud.vmc.storage.shared.images.protocol import Extent, Narrow
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, check_space
+from plasmacloud.vmc.storage.shared.workers import in_thread
 
-T = TypeVar("T")
+_PAGE_EXTENTS: Final = 4096
+"""The extents of a large volume are sent in pages, because one long message would block the main process."""
+_PROGRESS_S: Final = 0.2
 
 
-class Moment(Protocol):
-    """All volumes of a disk at one point in time. Its methods block, and raise `OSError`."""
+class _Reader:
+    """The part of a `MomentSource` that stays in the disk's process. Its methods block."""
 
-    @property
-    def sizes(self) -> Mapping[str, int]: ...
-    @property
-    def checkpoint(self) -> str: ...
-    def read(self, volume: str, offset: int, length: int) -> bytes: ...
-    def extents(self, volume: str) -> Iterable[Extent]: ...
-    def changed(self, volume: str) -> Iterable[Extent] | None: ...
-    def save(self, volume: str, path: Path, progress: Callable[[int, int], None] | None = None) -> None: ...
-    def narrow(self, volume: str, start: int, changed: bool) -> None: ...
-    def close(self) -> None: ...
+    def __init__(self, moment: Moment) -> None:
+        self.read, self.narrow, self.close = moment.read, moment.narrow, moment.close
+        self._moment = moment
+        self._listing: Iterator[Extent] = iter(())
+        self._copied: dict[str, tuple[int, int]] = {}  # by volume: the bytes that are saved, and those due
+
+    def execute(self, method: str, *arguments: object) -> object:
+        return getattr(self, method)(*arguments)
+
+    def incremental(self) -> frozenset[str]:
+        return frozenset(volume for volume in self._moment.sizes if self._moment.changed(volume) is not None)
+
+    def begin_listing(self, volume: str, changed: bool) -> None:
+        listing = self._moment.changed(volume) if changed else self._moment.extents(volume)
+        assert listing is not None, "the changes of this volume are not known"
+        self._listing = listing
+
+    def next_page(self) -> list[Extent]:
+        return list(itertools.islice(self._listing, _PAGE_EXTENTS))
+
+    def save(self, paths: Mapping[str, Path]) -> None:
+        def report(volume: str, done_bytes: int, total_bytes: int) -> None:
+            self._copied[volume] = done_bytes, total_bytes
+            check_space(paths[volume].parent, total_bytes - done_bytes)
+
+        for volume, path in paths.items():
+            self._moment.save(volume, path, functools.partial(report, volume))
+
+    def progress(self) -> tuple[int, int]:
+        copied = list(self._copied.values())
+        return sum(done for done, _ in copied), sum(total for _, total in copied)
 
 
 class MomentSource:
-    """A `VolumeSource` for a moment. A cancelled call waits for its thread, so that the moment can then be closed."""
+    """A `VolumeSource` for one task, which must close it. ``call`` executes a method of `_Reader` by its name."""
 
-    def __init__(self, moment: Moment) -> None:
-        self.sizes = moment.sizes
-        self.checkpoint = moment.checkpoint
+    def __init__(self, call: Callable[..., Awaitable[Any]], checkpoint: str, sizes: Mapping[str, int]) -> None:
+        self.call, self.checkpoint, self.sizes = call, checkpoint, sizes
         self.incremental = frozenset[str]()
-        self._moment = moment
-        self._changes: dict[str, list[Extent]] = {}
-        self._cancelled = threading.Event()
+
+    @classmethod
+    def of(cls, moment: Moment) -> Self:
+        reader = _Reader(moment)
+        return cls(lambda *call: in_thread(reader.execute, *call), moment.checkpoint, moment.sizes)
 
     async def find_changes(self) -> None:
-        """Read the change log, which sets ``incremental``."""
-        for volume in self.sizes:
-            if (changed := await self._call(self._changed, volume)) is not None:
-                self._changes[volume] = changed
-        self.incremental = frozenset(self._changes)
+        self.incremental = await self.call("incremental")
 
     async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
-        return self._changes[volume] if changed else await self._call(lambda: list(self._moment.extents(volume)))
+        await self.call("begin_listing", volume, changed)
+        extents: list[Extent] = []
+        while page := await self.call("next_page"):
+            extents += page
+        return extents
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
-        return await self._call(self._moment.read, volume, offset, length)
+        data: bytes = await self.call("read", volume, offset, length)
+        return data
 
     async def narrow(self, request: Narrow) -> None:
-        await self._call(self._moment.narrow, request.volume, request.start, request.changed)
+        await self.call("narrow", request.volume, request.start, request.changed)
 
     async def save(self, paths: Mapping[str, Path], progress: CopyProgress) -> None:
-        """Write these volumes to durable files. Raises `OSError`, and `ImageRefused` if they do not fit."""
-        for volume, path in paths.items():
-            await self._call(self._save, volume, path, progress)
+        """Write these volumes to durable files. Raises `OSError`, and `ImageRefused` if they do not fit.
 
-    def _changed(self, volume: str) -> list[Extent] | None:
-        changed = self._moment.changed(volume)
-        return None if changed is None else list(changed)
-
-    def _save(self, volume: str, path: Path, progress: CopyProgress) -> None:
-        before_bytes = progress.total_bytes
-
-        def report(done_bytes: int, total_bytes: int) -> None:
-            if self._cancelled.is_set():
-                raise OSError(errno.ECANCELED, "the copy was cancelled")
-            progress.done_bytes, progress.total_bytes = before_bytes + done_bytes, before_bytes + total_bytes
-            check_space(path.parent, total_bytes - done_bytes)
-
-        self._moment.save(volume, path, report)
-
-    async def _call(self, function: Callable[..., T], *arguments: object) -> T:
-        running = asyncio.ensure_future(asyncio.to_thread(function, *arguments))
+        Cancelling this closes the moment, which ends the copy, and waits until nothing writes to the files.
+        """
+        saving, is_done = asyncio.ensure_future(self.call("save", paths)), False
         try:
-            return await asyncio.shield(running)
-        except asyncio.CancelledError:
-            self._cancelled.set()
-            with contextlib.suppress(OSError, ImageRefused):
-                await running
+            while not is_done:
+                is_done = bool((await asyncio.wait({saving}, timeout=_PROGRESS_S))[0])
+                progress.done_bytes, progress.total_bytes = await self.call("progress")
+        except BaseException:
+            await asyncio.gather(saving, self.aclose(), return_exceptions=True)
             raise
+        saving.result()
 
-
-@contextlib.asynccontextmanager
-async def using(moment: Moment) -> AsyncIterator[MomentSource]:
-    """Yield a source for a moment, and close the moment afterwards."""
-    try:
-        yield MomentSource(moment)
-    finally:
-        await asyncio.to_thread(moment.close)
+    async def aclose(self) -> None:
+        with contextlib.suppress(OSError):  # It is closed already, or has vanished with its worker.
+            await asyncio.shield(self.call("close"))

@@ -1,12 +1,13 @@
 """What the disks of a storage server share."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.builtin.disk.moments import Moment
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
@@ -39,7 +40,7 @@ class Pool:
     """Verifies and repairs the snapshots and images that are read."""
     limit: RateLimit = field(default_factory=lambda: RateLimit(0))
     checksum_limit: RateLimit = field(default_factory=lambda: RateLimit(0))
-    captured: Callable[[str, str, Moment], None] = lambda _disk, _label, moment: moment.close()
+    captured: Callable[[str, str, MomentSource], object] = lambda _disk, _label, it: asyncio.create_task(it.aclose())
     """Called on a secondary with a disk, the label of its primary's capture, and the moment, which it must close."""
     snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots
     """Returns the volumes and the checkpoint of the snapshot that a disk's rollback names. Raises `PlasmaError`."""

@@ -29,6 +29,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Share,
 )
 from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.disk.receiver import Receiver
 from plasmacloud.vmc.storage.builtin.engine.moment import Moment
@@ -385,7 +386,7 @@ class Replica:
         self.files.write_metadata(partial=False, suspect=False, boot_id=boot_id())
 
     def _captured(self, label: str, moment: Moment) -> None:
-        self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, moment)
+        self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, MomentSource.of(moment))
 
     def _remind(self, after_s: float) -> float:
         """Have the disk checked again after a pause, and return the end of that pause."""

@@ -6,20 +6,19 @@ Messages are pickled. That is safe because the socket has no name, and both proc
 import asyncio
 import contextlib
 import errno
-import functools
 import inspect
 import itertools
 import pickle
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar, TypeVarTuple
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 
 _LENGTH_BYTES: Final = 4
 
-P = ParamSpec("P")
+Args = TypeVarTuple("Args")
 T = TypeVar("T")
 Remote = TypeVar("Remote")
 log = get_logger("pool")
@@ -35,7 +34,6 @@ class _Call(NamedTuple):
     """The number of the reply, or 0 if none is wanted."""
     function: Callable[..., object]
     arguments: tuple[object, ...]
-    keywords: dict[str, object]
 
 
 class _Reply(NamedTuple):
@@ -79,16 +77,14 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
         for task in self._running:
             task.cancel()
 
-    async def call(
-        self, method: Callable[Concatenate[Remote, P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
-    ) -> T:
+    async def call(self, method: Callable[[Remote, *Args], Awaitable[T]], *arguments: *Args) -> T:
         """Return the result of a method, or raise its error or ``OSError``. Cancelling this also cancels the method."""
         if self.closed.is_set():
             raise unavailable()
         number = next(self._numbers)
         self._replies[number] = self._loop.create_future()
         try:
-            self._send(_Call(number, method, arguments, keywords))
+            self._send(_Call(number, method, arguments))
             reply = await self._replies[number]
         except asyncio.CancelledError:
             self._send(_Cancel(number))
@@ -99,9 +95,9 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
             raise reply.error
         return reply.result  # type: ignore[return-value]
 
-    def post(self, method: Callable[Concatenate[Remote, P], object], *arguments: P.args, **keywords: P.kwargs) -> None:
+    def post(self, method: Callable[[Remote, *Args], object], *arguments: *Args) -> None:
         """Call a method without waiting for it. Nothing happens if the other process has ended."""
-        self._send(_Call(0, method, arguments, keywords))
+        self._send(_Call(0, method, arguments))
 
     def wait(self, call: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
         """Return the result of a `call` to a thread other than that of the event loop."""
@@ -137,7 +133,7 @@ class Endpoint(asyncio.Protocol, Generic[Remote]):
 
     async def _execute(self, call: _Call) -> None:
         try:
-            result = call.function(self._local, *call.arguments, **call.keywords)
+            result = call.function(self._local, *call.arguments)
             self._reply(_Reply(call.number, await result if inspect.isawaitable(result) else result))
         except asyncio.CancelledError:
             self._reply(_Reply(call.number, error=OSError(errno.ECANCELED, "the call was cancelled")))
@@ -165,16 +161,3 @@ def _portable(error: Exception) -> Exception:
     if isinstance(error, OSError):
         return OSError(*error.args)
     return PlasmaError(str(error), hint=error.hint) if isinstance(error, PlasmaError) else RuntimeError(repr(error))
-
-
-def bind(
-    function: Callable[Concatenate[Remote, P], T], *arguments: P.args, **keywords: P.kwargs
-) -> Callable[[Remote], T]:
-    """Return a picklable function that lacks only its first argument."""
-    return functools.partial(_call_bound, function, arguments, keywords)
-
-
-def _call_bound(
-    function: Callable[..., T], arguments: tuple[object, ...], keywords: dict[str, object], first: object
-) -> T:
-    return function(first, *arguments, **keywords)

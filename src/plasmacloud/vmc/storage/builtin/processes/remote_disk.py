@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import TypeVar, TypeVarTuple
 
 from msgspec.structs import replace
 
@@ -15,15 +15,15 @@ from plasmacloud.vmc.model.scrubs import DataDamage
 from plasmacloud.vmc.storage.builtin.decisions.state import ReplicaState, Step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_files import FileStatus
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata
-from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint, bind, unavailable
-from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, StepBasis
-from plasmacloud.vmc.storage.builtin.processes.remote_moment import RemoteMoment
+from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint, unavailable
+from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, MomentReference, StepBasis
 from plasmacloud.vmc.storage.builtin.processes.worker import Worker
 from plasmacloud.vmc.storage.builtin.replication.mirrors import MirrorStatus
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState
 
-P = ParamSpec("P")
+Args = TypeVarTuple("Args")
 T = TypeVar("T")
 
 
@@ -91,35 +91,30 @@ class RemoteDisk:
         with contextlib.suppress(ConnectionError):  # The next worker's report will show how far the step got.
             await self.run(_do_if_unchanged, self.report.basis, step, generation)
 
-    async def capture(self, label: str = "", since: str = "") -> RemoteMoment:
+    async def open_moment(self, label: str, since: str) -> MomentSource:
         key = secrets.token_hex(8)
         try:
             worker = self._ready_worker()
-            return RemoteMoment(worker, await worker.call(Worker.capture, key, self.name, label, since))
+            return remote_moment(worker, await worker.call(Worker.capture, key, self.name, label, since))
         except OSError as error:
             raise PlasmaError(f"cannot capture the disk {self.name}: {error.strerror}", hint="try again") from error
         except asyncio.CancelledError:
-            worker.post(Worker.close_moment, key)
+            worker.post(Worker.use_moment, key, ("close",))
             raise
 
-    async def run(
-        self, function: Callable[Concatenate[Disk, P], Awaitable[T]], *arguments: P.args, **keywords: P.kwargs
-    ) -> T:
-        return await self._ready_worker().call(Worker.run, self.name, bind(function, *arguments, **keywords))
+    async def run(self, function: Callable[[Disk, *Args], Awaitable[T]], *arguments: *Args) -> T:
+        return await self._ready_worker().call(Worker.run, self.name, function, arguments)
 
-    def post(self, function: Callable[Concatenate[Disk, P], None], *arguments: P.args, **keywords: P.kwargs) -> None:
+    def post(self, function: Callable[[Disk, *Args], None], *arguments: *Args) -> None:
         if self.is_ready:
-            self._ready_worker().post(Worker.apply, self.name, bind(function, *arguments, **keywords))
+            self._ready_worker().post(Worker.apply, self.name, function, arguments)
 
     async def stream(
-        self,
-        function: Callable[Concatenate[Disk, P], AsyncGenerator[T, None]],
-        *arguments: P.args,
-        **keywords: P.kwargs,
+        self, function: Callable[[Disk, *Args], AsyncGenerator[T, None]], *arguments: *Args
     ) -> AsyncGenerator[T, None]:
         worker, key = self._ready_worker(), secrets.token_hex(8)
         try:
-            await worker.call(Worker.stream_disk, key, self.name, bind(function, *arguments, **keywords))
+            await worker.call(Worker.open_stream, key, self.name, function, arguments)
             while items := await worker.call(Worker.next_item, key, self.name):
                 yield items[0]
         finally:
@@ -129,6 +124,10 @@ class RemoteDisk:
         if self._worker is None or not self.is_ready:
             raise unavailable()
         return self._worker
+
+
+def remote_moment(worker: Endpoint[Worker], moment: MomentReference) -> MomentSource:
+    return MomentSource(lambda *call: worker.call(Worker.use_moment, moment.key, call), moment.checkpoint, moment.sizes)
 
 
 async def _has_state(disk: Disk, basis: StepBasis) -> bool:

@@ -17,8 +17,7 @@ from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe
 from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
 from plasmacloud.vmc.storage.builtin.processes.messages import DiskReport, ServerView, WorkerConfig
-from plasmacloud.vmc.storage.builtin.processes.remote_disk import RemoteDisk
-from plasmacloud.vmc.storage.builtin.processes.remote_moment import RemoteMoment
+from plasmacloud.vmc.storage.builtin.processes.remote_disk import RemoteDisk, remote_moment
 from plasmacloud.vmc.storage.builtin.processes.server_calls import ServerCalls
 from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner, WorkerProcess
 from plasmacloud.vmc.storage.builtin.processes.worker import Worker, run_worker
@@ -102,7 +101,7 @@ class Supervisor:
         calls = ServerCalls(
             pool=self._pool,
             on_report=functools.partial(self._on_report, worker),
-            on_capture=lambda disk, label, moment: self._pool.captured(disk, label, RemoteMoment(worker, moment)),
+            on_capture=lambda disk, label, moment: self._pool.captured(disk, label, remote_moment(worker, moment)),
             reclaim_in_other_workers=functools.partial(self._reclaim, self),
         )
         with contextlib.closing(worker), contextlib.closing(await self._spawn(worker, calls)) as process:
@@ -141,10 +140,8 @@ class Supervisor:
             await worker.connect(our_calls, calls)
             our_pipe, their_pipe = socket.socketpair(type=socket.SOCK_SEQPACKET)
             with their_pipe:
-                pipe, descriptors = (
-                    ConnectionPipe(our_pipe),
-                    (their_calls.fileno(), their_pipe.fileno(), pool.files.lock),
-                )
+                pipe = ConnectionPipe(our_pipe)
+                descriptors = their_calls.fileno(), their_pipe.fileno(), pool.files.lock
                 process = await in_thread(self._spawner.spawn, functools.partial(run_worker, config), descriptors)
         self.pipe = pipe
         self._listener.accept_from(pipe, is_routed=False)

@@ -12,7 +12,7 @@ from plasmacloud.base.memory.allocator import keep_large_buffers
 from plasmacloud.base.memory.out_of_memory import crash_when_out_of_memory
 from plasmacloud.base.tasks import run_until_first_ends
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
-from plasmacloud.vmc.storage.builtin.disk.moments import Moment
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.routing import ConnectionPipe, disk_of
@@ -39,6 +39,7 @@ RECLAIM_S: Final = 2.0
 """How long a write on a full drive waits for other workers to free space. This is too short to count as a hang."""
 _SPARE_BYTES: Final = 10 << 20
 
+_Arguments = tuple[object, ...]
 T = TypeVar("T")
 log = get_logger("pool")
 
@@ -90,7 +91,7 @@ class Worker:
         reserve.reclaim_elsewhere = lambda path: server.wait(server.call(ServerCalls.reclaim, path), RECLAIM_S)
         self._local = LocalDisks(pool, lambda: self._view.silent_servers)
         self._reports: dict[str, DiskReport] = {}  # by disk, once it is loaded: the last one sent
-        self._moments: dict[str, Moment] = {}
+        self._moments: dict[str, MomentSource] = {}
         self._streams: dict[str, tuple[AsyncGenerator[Any, None], asyncio.Lock]] = {}
 
     async def serve(self, calls: socket.socket) -> None:
@@ -143,15 +144,15 @@ class Worker:
         self._local.remove(name)
         self._reports.pop(name, None)
 
-    async def run(self, name: str, function: Callable[[Disk], Awaitable[T]]) -> T:
+    async def run(self, name: str, function: Callable[..., Awaitable[T]], arguments: _Arguments) -> T:
         """Return the result of a function of a disk. The disk's new state is reported before the reply."""
         try:
-            return await function(self._disk(name))
+            return await function(self._disk(name), *arguments)
         finally:
             self._report(name)
 
-    def apply(self, name: str, function: Callable[[Disk], None]) -> None:
-        function(self._disk(name))
+    def apply(self, name: str, function: Callable[..., None], arguments: _Arguments) -> None:
+        function(self._disk(name), *arguments)
         self._report(name)
 
     def _disk(self, name: str) -> Disk:
@@ -172,31 +173,25 @@ class Worker:
     # -- moments and streams, which are kept under a key until the main process closes them --------------------------
 
     async def capture(self, key: str, name: str, label: str, since: str) -> MomentReference:
-        return self._keep(key, await self._disk(name).capture(label, since))
+        return self._keep(key, await self._disk(name).open_moment(label, since))
 
-    def _captured(self, disk: str, label: str, moment: Moment) -> None:
+    def _captured(self, disk: str, label: str, moment: MomentSource) -> None:
         self._server.post(ServerCalls.captured, disk, label, self._keep(secrets.token_hex(8), moment))
 
-    def _keep(self, key: str, moment: Moment) -> MomentReference:
+    def _keep(self, key: str, moment: MomentSource) -> MomentReference:
         self._moments[key] = moment
         return MomentReference(key, moment.checkpoint, moment.sizes)
 
-    async def use_moment(self, key: str, function: Callable[[Moment], T]) -> T:
-        return await in_thread(function, self._moments[key])
+    async def use_moment(self, key: str, call: _Arguments) -> object:
+        if key not in self._moments:
+            raise OSError("the point-in-time view is closed")
+        moment = self._moments.pop(key) if call == ("close",) else self._moments[key]
+        return await moment.call(*call)
 
-    async def close_moment(self, key: str) -> None:
-        if (moment := self._moments.pop(key, None)) is not None:
-            await in_thread(moment.close)
+    async def open_stream(self, key: str, name: str, function: Callable[..., Any], arguments: _Arguments) -> None:
+        self._streams[key] = function(self._disk(name), *arguments), asyncio.Lock()
 
-    async def stream_disk(self, key: str, name: str, function: Callable[[Disk], AsyncGenerator[Any, None]]) -> None:
-        self._streams[key] = function(self._disk(name)), asyncio.Lock()
-
-    async def stream_moment(
-        self, key: str, moment: str, function: Callable[[Moment], AsyncGenerator[Any, None]]
-    ) -> None:
-        self._streams[key] = function(self._moments[moment]), asyncio.Lock()
-
-    async def next_item(self, key: str, disk: str = "") -> list[Any]:
+    async def next_item(self, key: str, disk: str) -> list[Any]:
         """Return the next item of a stream, or an empty list at its end. The ``disk`` is reported before the reply."""
         items, lock = self._streams[key]
         async with lock:

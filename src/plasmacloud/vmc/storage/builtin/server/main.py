@@ -165,18 +165,8 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
         listener = stack.enter_context(contextlib.closing(NbdListener(config.listen, disk_tls)))
         if config.settings.host_data_dir is not None:
             listener.serve_local_guests(config.settings.host_data_dir, str(config.advertise))
-        server = PoolServer(
-            client,
-            config.name,
-            str(config.advertise),
-            files,
-            qemu,
-            listener,
-            tls,
-            config.host,
-            config.settings,
-            spawner,
-        )
+        own = msgspec.structs.replace(own, name=files.server_name(), tls=tls.required)
+        server = PoolServer(client, own, files, qemu, listener, tls, config.settings, spawner)
         async with receiving_images(
             client,
             config.name,

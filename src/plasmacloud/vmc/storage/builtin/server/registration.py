@@ -8,6 +8,7 @@ record. It recognises a record left from before its own restart by the address.
 import asyncio
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 
@@ -17,10 +18,7 @@ from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
-from plasmacloud.vmc.model.scrubs import ScrubStatus
-from plasmacloud.vmc.model.storage_records import STORAGE_STOPS, ResyncProgress
-from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
-from plasmacloud.vmc.storage.builtin.files.health import DiskHealth
+from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
 from plasmacloud.vmc.storage.builtin.images.unbootable import UnbootableImages
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S, PoolSettings
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
@@ -34,7 +32,7 @@ log = get_logger("pool")
 
 
 class Registration:
-    """Maintains the records of ``server``, of which the changing fields are filled in here.
+    """Maintains the records of ``server``. ``describe`` returns its present state.
 
     ``held`` is set while the server is registered, and ``leads`` is true while it also holds the pool's record.
     """
@@ -43,13 +41,9 @@ class Registration:
         self,
         client: Client,
         server: DiskServer,
-        files: PoolDirectory,
-        health: DiskHealth,
+        images: Path,
         settings: PoolSettings,
-        resyncs: Callable[[], dict[str, ResyncProgress]],
-        scrub: Callable[[], ScrubStatus | None] = lambda: None,
-        links: Callable[[], dict[str, str]] = dict,
-        with_drives: Callable[[DiskServer], DiskServer] = lambda server: server,
+        describe: Callable[[], DiskServer],
     ) -> None:
         self.held = asyncio.Event()
         self.leads = False
@@ -58,14 +52,9 @@ class Registration:
         self._held_since = 0.0
         self._first_held_at: float | None = None
         self._client = client
-        self._own = server
         self._name, self._server, self._address = server.pool, server.name, server.address
-        self._images = files.images
-        self._health = health
-        self._resyncs = resyncs
-        self._scrub = scrub
-        self._links = links
-        self._with_drives = with_drives
+        self._images = images
+        self._describe = describe
         self._pool = PoolRecord(
             name=server.pool,
             address=server.address,
@@ -123,15 +112,16 @@ class Registration:
             await asyncio.sleep(_RETRY_S)
 
     async def _keep(self, lease: Lease) -> None:
-        told: tuple[DiskServer, PoolRecord] | None = None
+        published: tuple[DiskServer, PoolRecord] | None = None
         while not lease.lost.is_set():
-            server, pool = self._records()
-            outdated = (server, pool) != told or not self.leads
+            server = msgspec.structs.replace(self._describe(), images=self._pool.images)
+            pool = msgspec.structs.replace(self._pool, free_bytes=server.free_bytes)
+            outdated = (server, pool) != published or not self.leads
             if outdated and await self._write(f"{SERVERS}{self._name}/{self._server}", server, lease):
                 if self._first_held_at is None and server.host:
                     await self._client.delete(STORAGE_STOPS + server.host)
                 self._registered(await self._write(POOLS + self._name, pool, lease))
-                told = server, pool
+                published = server, pool
             try:
                 async with asyncio.timeout(_UPDATE_S if self.leads else _RETRY_S):
                     await lease.lost.wait()
@@ -148,22 +138,6 @@ class Registration:
             self._held_since = time.monotonic()
             self._first_held_at = self._first_held_at or self._held_since
             self.held.set()
-
-    def _records(self) -> tuple[DiskServer, PoolRecord]:
-        health = self._health
-        server = msgspec.structs.replace(
-            self._own,
-            free_bytes=health.rounded_free_bytes,
-            total_bytes=health.total_bytes,
-            full=health.is_full,
-            problem=health.problem,
-            resyncs=self._resyncs(),
-            scrub=self._scrub(),
-            links=self._links(),
-            images=self._pool.images,
-        )
-        server = self._with_drives(server)
-        return server, msgspec.structs.replace(self._pool, free_bytes=server.free_bytes)
 
     async def _write(self, key: str, record: DiskServer | PoolRecord, lease: Lease) -> bool:
         """Write a record under the lease, and return False if the key belongs to another server."""

@@ -15,9 +15,8 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, ClientError
-from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.drives import DRIVE_DRAINS
@@ -39,7 +38,7 @@ from plasmacloud.vmc.model.records import (
     decode_record,
 )
 from plasmacloud.vmc.model.replica_status import replica_status_in
-from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS, ResyncProgress
+from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
@@ -103,25 +102,21 @@ log = get_logger("pool")
 
 
 class PoolServer:
-    """Serves the pool ``name`` from its directory through ``listener``, which hosts reach at ``address``."""
+    """Serves a pool's directory through ``listener``. ``own`` has the constant fields of the server's record."""
 
     def __init__(
         self,
         client: Client,
-        name: str,
-        address: str,
+        own: DiskServer,
         files: PoolDirectory,
         qemu: Qemu,
         listener: NbdListener,
         tls: PoolTls,
-        host: str = "",
-        settings: PoolSettings | None = None,
-        spawner: Spawner | None = None,
+        settings: PoolSettings,
+        spawner: Spawner | None,
     ) -> None:
-        settings = settings or PoolSettings()
         self._client = client
-        self._name = name
-        self._address = address
+        self._record, self._name, self._server = own, own.pool, own.name
         self._listener = listener
         self._wake = asyncio.Event()
         self._pool = Pool(
@@ -133,9 +128,7 @@ class PoolServer:
             limit=RateLimit(settings.resync_rate),
             checksum_limit=RateLimit(settings.scrub_rate),
         )
-        self._server = files.server_name()
         self._health = DiskHealth(files.directory)
-        own = DiskServer(name=self._server, pool=name, address=address, host=host, tls=tls.required)
         self._guest_authorities = frozenset[str]()
         self._workers = None if spawner is None else WorkerPool(spawner, self._pool, listener, self._view_for_workers)
         self._disk_set = self._workers or LocalDisks(self._pool, self._silent_servers)
@@ -143,33 +136,12 @@ class PoolServer:
         self.stored = self._pool.stored = StoredFiles(files.directory, tls, self._linked_addresses)
         self._drives = DriveManager(self._pool, self._server, settings.drives, self._health, self.disks, self.stored)
         self._usage = UsageMeter(files.directory, self._health, files.drives, self.disks)
-        self._rebalancer = Rebalancer(client, name)
+        self._rebalancer = Rebalancer(client, own.pool)
         self._scrubber = Scrubber(client, own, files.directory, self.disks, self.stored, settings)
         self._monitor = PeerMonitor(client, self._server, tls, self.disks, self._wake.set)
-        self._registration = Registration(
-            client,
-            own,
-            files,
-            self._health,
-            settings,
-            self._resyncs,
-            self._scrubber.status,
-            self._monitor.peers.report,
-            with_drives=self._describe_drives,
-        )
+        self._registration = Registration(client, own, files.images, settings, self._describe)
         self._errors = ErrorThrottle("read the store")
-        self.snapshots = SnapshotManager(
-            client,
-            name,
-            self._server,
-            files.directory,
-            qemu,
-            tls,
-            self.disks,
-            self.stored,
-            files.drives,
-            self._pool.limit,
-        )
+        self.snapshots = SnapshotManager(client, own.pool, own.name, self._pool, self.disks)
         self._pool.term_of = self._read_term
         self._pool.captured, self._pool.snapshot_source = self.snapshots.keep, self.snapshots.source
         self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
@@ -186,7 +158,7 @@ class PoolServer:
         self._changed_keys: set[str] = set()
         self._own: set[str] = set()  # the VMs for which `_concerns` holds
         self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
-        self._pool_view = PoolView(name=self._server, pool=name, address=address, tls=tls.required)
+        self._pool_view = PoolView(name=self._server, pool=own.pool, address=own.address, tls=tls.required)
         self._quarantine = Quarantine(files.directory / "quarantine", time.monotonic())
         self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._moving = ""  # the disk that may move now
@@ -215,12 +187,12 @@ class PoolServer:
         self._unclaimed = volumes
         try:
             await self._disk_set.reopen()
-            log.info("serving disks", pool=self._name, address=self._address, disks=len(self.disks))
+            log.info("serving disks", pool=self._name, address=self._record.address, disks=len(self.disks))
             async with asyncio.TaskGroup() as tasks:
                 for job in (self._registration.run(), self._health.run(), self._quarantine.run(), self._follow()):
                     tasks.create_task(job)
                 tasks.create_task(self._monitor.probes.run())
-                tasks.create_task(self.snapshots.run())
+                tasks.create_task(self.snapshots.follower.run())
                 tasks.create_task(self._scrubber.run())
                 tasks.create_task(Checksummer({}, self.stored, self._pool.checksum_limit).run())
                 tasks.create_task(self._serials.run())
@@ -242,10 +214,21 @@ class PoolServer:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._serials.advance(), _LOOK_S)
 
-    def _describe_drives(self, server: DiskServer) -> DiskServer:
-        return msgspec.structs.replace(
-            self._drives.describe(server), file_systems=self._usage.report(), uncopied_snapshots=self.snapshots.uncopied
+    def _describe(self) -> DiskServer:
+        mirrors = [(name, mirror) for name, disk in self.disks.items() for mirror in disk.mirrors().values()]
+        server = msgspec.structs.replace(
+            self._record,
+            free_bytes=self._health.rounded_free_bytes,
+            total_bytes=self._health.total_bytes,
+            full=self._health.is_full,
+            problem=self._health.problem,
+            resyncs={disk: mirror.progress for disk, mirror in mirrors if mirror.progress is not None},
+            scrub=self._scrubber.status(),
+            links=self._monitor.peers.report(),
+            file_systems=self._usage.report(),
+            uncopied_snapshots=self.snapshots.follower.uncopied,
         )
+        return self._drives.describe(server)
 
     def _servers_to_balance(self) -> dict[str, DiskServer]:
         servers = self._placement.places.active(self._name) if self._registration.leads else {}
@@ -274,15 +257,6 @@ class PoolServer:
             drives=tuple(DriveView(each.path, each.drive_class, each.folder, each.health.problem) for each in drives),
         )
 
-    def _resyncs(self) -> dict[str, ResyncProgress]:
-        """Return the progress of the resyncs that have been running for long enough to be worth a record."""
-        return {
-            disk.name: mirror.progress
-            for disk in self.disks.values()
-            for mirror in disk.mirrors().values()
-            if mirror.progress is not None
-        }
-
     # -- watching the store -----------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
@@ -299,22 +273,12 @@ class PoolServer:
                         self._wake.clear()
                         revision = mirror.revision
                         self._look()
-                        await self._change(mirror, revision)
+                        await run_until_first_ends(mirror.changed(revision, _LOOK_S), self._wake.wait())
             except ClientError as error:
                 self._errors.failed(error)
                 await asyncio.sleep(RETRY_S)
             except ConnectionError:  # A worker has ended during the check of the serial numbers.
                 await asyncio.sleep(RETRY_S)
-
-    async def _change(self, mirror: Mirror, revision: int) -> None:
-        """Wait until there may be something to do."""
-        waits = [asyncio.ensure_future(mirror.changed(revision, _LOOK_S)), asyncio.ensure_future(self._wake.wait())]
-        try:
-            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            for wait in done:
-                wait.result()
-        finally:
-            await cancel_all(*waits)
 
     def _look(self) -> None:
         """Start a task for each VM that needs a step. Changed VMs are checked at once, and its own periodically."""

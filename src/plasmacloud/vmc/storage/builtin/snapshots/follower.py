@@ -7,7 +7,7 @@ import errno
 import functools
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -15,7 +15,7 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
+from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.client import Client, ClientError, KeyValue, Txn, delete, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
@@ -37,11 +37,7 @@ from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_aban
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint, RemoteVolumes, open_volumes
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadSnapshot
-from plasmacloud.vmc.storage.shared.images.volume_io import (
-    SYNC_BYTES,
-    split_extents,
-    sync_path,
-)
+from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, split_extents, sync_path
 
 _LOOK_S: Final = 2.0
 _PAUSE_S: Final = 0.05
@@ -147,11 +143,7 @@ class SnapshotFollower:
                     await self._clear_rollbacks(view)
                 await delete_abandoned(self._client, (each for each in snapshots if each.pool == self._pool))
                 await asyncio.sleep(_PAUSE_S)
-                waits = [asyncio.ensure_future(each) for each in (mirror.changed(revision), self._wake.wait())]
-                try:
-                    await asyncio.wait(waits, timeout=_LOOK_S, return_when=asyncio.FIRST_COMPLETED)
-                finally:
-                    await cancel_all(*waits)
+                await run_until_first_ends(mirror.changed(revision, _LOOK_S), self._wake.wait())
 
     def _sweep(self, drafts: list[str]) -> None:
         """Start to delete the drafts that nobody is writing. They remain if a drive fails during their deletion."""
@@ -213,11 +205,14 @@ class SnapshotFollower:
                 await self._client.txn(Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, cleared)))
 
     def _start(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, revision: int) -> None:
-        if snapshot_id in self._users or time.monotonic() < self._retry_at.get(snapshot_id, 0.0):
-            return
+        if snapshot_id not in self._users and time.monotonic() >= self._retry_at.get(snapshot_id, 0.0):
+            self.start_job(snapshot_id, self._execute(snapshot_id, step, snapshot, revision))
+
+    def start_job(self, snapshot_id: str, job: Coroutine[object, object, None]) -> None:
+        """Run a job in the background. Its snapshot is in use from now on."""
         stack = contextlib.ExitStack()
         stack.enter_context(self.in_use(snapshot_id))
-        task = asyncio.create_task(self._execute(snapshot_id, step, snapshot, revision))
+        task = asyncio.create_task(job)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: stack.close())

@@ -12,27 +12,25 @@ import contextlib
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.client import Client, Txn, missing, mod_revision, put
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
-from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.builtin.disk.moments import Moment, using
-from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet
+from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.files.links import data_path
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
-from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.importing import receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
@@ -50,8 +48,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     TakeSnapshot,
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, Verifier, reflink
-from plasmacloud.vmc.storage.shared.tls import PoolTls
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, reflink
 
 _VERIFY_S: Final = 60.0
 """How long the check of a rollback reads the snapshot. The client waits for twice as long."""
@@ -60,66 +57,23 @@ _ATTEMPTS: Final = 10
 log = get_logger("pool")
 
 
-class LocalDisk(Protocol):
-    """This server's replica of a disk."""
-
-    @property
-    def is_ready(self) -> bool: ...
-
-    def volumes(self) -> Mapping[str, Path]: ...
-
-    async def capture(self, label: str = "", since: str = "") -> Moment:
-        """Fix a point in time. Raises `PlasmaError` unless this server is the primary."""
-
-
 class SnapshotManager:
-    """The snapshots of the server named ``server``, below the pool's ``directory``. ``disks`` is by disk name."""
+    """The snapshots of a ``server`` of the pool ``name``. Run `follower` once ``disks`` has every replica."""
 
-    def __init__(
-        self,
-        client: Client,
-        pool: str,
-        server: str,
-        directory: Path,
-        qemu: Qemu,
-        tls: PoolTls,
-        disks: Mapping[str, LocalDisk],
-        verifier: Verifier | None = None,
-        drives: DriveSet | None = None,
-        limit: RateLimit | None = None,
-    ) -> None:
+    def __init__(self, client: Client, name: str, server: str, pool: Pool, disks: Mapping[str, DiskHandle]) -> None:
         self._client = client
         self._server = server
-        self._qemu = qemu
         self._disks = disks
-        self._verifier = verifier
-        self._files = SnapshotFiles(directory, drives)
+        self._verifier = pool.stored
+        self._files = SnapshotFiles(pool.files.directory, pool.files.drives)
         self._files.discard_drafts()
-        peers = Peers(client, pool, server, tls)
-        self._follower = SnapshotFollower(client, pool, server, self._files, peers, self._has_replica, limit)
+        peers = Peers(client, name, server, pool.tls)
+        self.follower = SnapshotFollower(client, name, server, self._files, peers, self._has_replica, pool.limit)
         self._naming = asyncio.Lock()
-        self._keeping: set[asyncio.Task[None]] = set()
 
-    @property
-    def uncopied(self) -> tuple[str, ...]:
-        """See `DiskServer.uncopied_snapshots`."""
-        return self._follower.uncopied
-
-    async def run(self) -> None:
-        """Fetch and delete snapshots until cancelled. ``disks`` must already have every replica in the directory."""
-        try:
-            await self._follower.run()
-        finally:
-            await cancel_all(*self._keeping)
-
-    def keep(self, disk: str, label: str, moment: Moment) -> None:
+    def keep(self, disk: str, label: str, source: MomentSource) -> None:
         """Save, in the background, a moment that this secondary has captured for the snapshot with the ID ``label``."""
-        stack = contextlib.ExitStack()
-        stack.enter_context(self._follower.in_use(label))
-        task = asyncio.create_task(self._keep(disk, label, moment))
-        self._keeping.add(task)
-        task.add_done_callback(self._keeping.discard)
-        task.add_done_callback(lambda _: stack.close())
+        self.follower.start_job(label, self._keep(disk, label, source))
 
     async def source(self, disk: str, value: str) -> tuple[dict[str, Path], str]:
         """Return the files and the checkpoint of the snapshot that `VmSpec.rollback` names. Raises `PlasmaError`."""
@@ -143,16 +97,16 @@ class SnapshotManager:
         """Answer a request, except for its last response. Raises `PlasmaError` and `OSError`."""
         match request:
             case TakeSnapshot():
-                with self._follower.in_use(request.id):
+                with self.follower.in_use(request.id):
                     await self._take(request, session)
             case ImportSnapshot():
-                await receive_snapshot(self._follower, self._files, request, session)
+                await receive_snapshot(self.follower, self._files, request, session)
             case ReadSnapshot():
-                with self._follower.in_use(request.id):
+                with self.follower.in_use(request.id):
                     paths = self._paths(await self._find(request.id))
                     await session.serve_volumes(FileSource(paths, self._verifier))
             case ReadDisk():
-                async with using(await self._capture(request.disk, since=request.since)) as source:
+                async with contextlib.aclosing(await self._capture(request.disk, since=request.since)) as source:
                     if request.since:
                         await source.find_changes()
                     await session.serve_volumes(source, source.checkpoint, source.narrow)
@@ -168,9 +122,9 @@ class SnapshotManager:
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
         """Take a snapshot. If this fails, the follower finds an abandoned record and deletes it."""
         snapshot, progress = await self._reserve(request), CopyProgress()
-        async with using(await self._capture(request.disk, label=request.id)) as source:
+        async with contextlib.aclosing(await self._capture(request.disk, label=request.id)) as source:
             await session.respond(Answer())
-            async with self._follower.writing(request.id, request.disk):
+            async with self.follower.writing(request.id, request.disk):
                 paths = await self._allocate(request.id, request.disk, source.sizes)
                 await session.reporting(source.save(paths, progress), progress)
         session.check_connected()
@@ -214,9 +168,9 @@ class SnapshotManager:
                 raise ImageRefused(GAVE_WAY)
         return snapshot
 
-    async def _keep(self, disk: str, label: str, moment: Moment) -> None:
+    async def _keep(self, disk: str, label: str, source: MomentSource) -> None:
         try:
-            async with using(moment) as source, self._follower.writing(label, disk):
+            async with contextlib.aclosing(source), self.follower.writing(label, disk):
                 paths = await self._allocate(label, disk, source.sizes)
                 await source.save(paths, CopyProgress())
         except (PlasmaError, OSError) as error:
@@ -234,11 +188,11 @@ class SnapshotManager:
     def _volumes_of(self, disk: str) -> Mapping[str, Path]:
         return self._disks[disk].volumes() if disk in self._disks else {}
 
-    async def _capture(self, disk: str, label: str = "", since: str = "") -> Moment:
+    async def _capture(self, disk: str, label: str = "", since: str = "") -> MomentSource:
         if disk not in self._disks:
             raise ImageRefused(NOT_HERE)
         try:
-            return await self._disks[disk].capture(label, since)
+            return await self._disks[disk].open_moment(label, since)
         except PlasmaError as error:
             raise ImageRefused(NOT_HERE, hint=str(error)) from error
 
@@ -248,7 +202,7 @@ class SnapshotManager:
         deadline = time.monotonic() + _VERIFY_S
         to_copy: dict[str, list[Extent]] = {}
         reflinks = await asyncio.to_thread(self._has_reflinks, snapshot_id)
-        async with using(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
+        async with contextlib.aclosing(await self._capture(snapshot.disk, since=snapshot.checkpoint)) as live:
             await live.find_changes()
             for volume in saved.sizes.keys() & live.sizes.keys():
                 changed = await live.extents(volume, changed=True) if volume in live.incremental else None

@@ -1,0 +1,92 @@
+"""A disk's point-in-time view behaves alike in the server's process and behind the socket of a worker."""
+
+import asyncio
+import contextlib
+import socket
+import threading
+from types import SimpleNamespace
+
+import pytest
+from replica_rig import write
+
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.storage.builtin.disk import moments
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
+from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.processes.calls import Endpoint
+from plasmacloud.vmc.storage.builtin.processes.remote_disk import remote_moment
+from plasmacloud.vmc.storage.builtin.processes.worker import Worker
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress
+from support.wait import DEADLINE_S, wait_until_async
+
+DATA = (b"x" * CHUNK_BYTES + bytes(CHUNK_BYTES)) * 3
+EXTENTS = [(chunk * CHUNK_BYTES, CHUNK_BYTES) for chunk in (0, 2, 4)]
+
+
+@pytest.fixture(params=["server", "worker"])
+def with_source(request, tmp_path):
+    with contextlib.closing(PoolDirectory(tmp_path)) as directory:
+        files = DiskFiles(directory, DiskMetadata(vm="web", uuid="01234567", tracked=True), {}, lambda *_: None)
+    volume = files.create("", len(DATA))
+    for offset, length in EXTENTS:
+        assert not write(files.group, offset, b"x" * length)
+
+    async def main(test):
+        source, worker = moments.MomentSource.of(files.group.capture([""], "", 0)), SimpleNamespace(_moments={})
+        with contextlib.closing(Endpoint()) as ours, contextlib.closing(Endpoint()) as theirs:
+            if request.param == "worker":
+                for endpoint, end in zip((ours, theirs), socket.socketpair(), strict=True):
+                    await endpoint.connect(end, worker)
+                source = remote_moment(ours, Worker._keep(worker, "key", source))
+            async with contextlib.aclosing(source):
+                await test(source, volume)
+        assert not volume.observers
+        assert not worker._moments
+
+    yield lambda test: asyncio.run(main(test))
+    files.group.close()
+
+
+def test_a_moment_is_listed_in_pages_and_saved_whole(with_source, tmp_path, monkeypatch):
+    monkeypatch.setattr(moments, "_PAGE_EXTENTS", 2)
+
+    async def test(source, _volume):
+        await source.find_changes()
+        assert not source.incremental
+        assert await source.extents("") == EXTENTS
+        await source.save({"": tmp_path / "saved.raw"}, CopyProgress())
+        assert await source.read("", 0, len(DATA)) == (tmp_path / "saved.raw").read_bytes() == DATA
+
+    with_source(test)
+
+
+def test_a_copy_that_does_not_fit_is_refused_with_its_hint(with_source, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise ImageRefused("no space", hint="delete something")
+
+    async def test(source, _volume):
+        with pytest.raises(ImageRefused, match="no space") as refusal:
+            await source.save({"": tmp_path / "saved.raw"}, CopyProgress())
+        assert refusal.value.hint == "delete something"
+
+    monkeypatch.setattr(moments, "check_space", refuse)
+    with_source(test)
+
+
+def test_a_cancelled_copy_closes_its_moment_and_waits_for_its_thread(with_source, tmp_path, monkeypatch):
+    begun, released = threading.Event(), threading.Event()
+    monkeypatch.setattr(moments, "check_space", lambda *_: (begun.set(), released.wait(DEADLINE_S)))
+
+    async def test(source, volume):
+        saving = asyncio.create_task(source.save({"": tmp_path / "saved.raw"}, CopyProgress()))
+        await wait_until_async(begun.is_set)
+        cancelling = asyncio.create_task(cancel_all(saving))
+        await wait_until_async(lambda: not volume.observers)
+        assert not saving.done()
+        released.set()
+        await cancelling
+        assert saving.cancelled()
+
+    with_source(test)
