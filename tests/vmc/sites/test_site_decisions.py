@@ -19,7 +19,7 @@ from plasmacloud.vmc.model.records import DiskServer, Owner, Phase, VmSpec, Volu
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_survivors
 from plasmacloud.vmc.service.visibility import _visible_value
-from plasmacloud.vmc.sites import records, rehearsal, standbys
+from plasmacloud.vmc.sites import operations, records, rehearsal, standbys
 from plasmacloud.vmc.sites.coordinator import unplaceable
 from plasmacloud.vmc.sites.peer import SiteAddress
 from plasmacloud.vmc.sites.promotion import in_start_order
@@ -193,3 +193,30 @@ def test_a_restored_vm_stays_fenced_whatever_the_other_site_reports_but_a_copy_s
     for peer in (None, STANDBY, replace(PRIMARY, promotions=("p", "q"))):
         assert after_report(link, peer, "", 1, ("h1",)).role is Role.FENCED
     assert restore(replace(old, uuid="f" + old.uuid[1:])) == (True, None)
+
+
+@pytest.mark.parametrize(
+    ("verb", "role", "outdated", "current"),
+    [
+        ("switch_over", Role.PRIMARY, state_with(STANDBY, 101, problem="the volume was removed"), STANDBY),
+        ("demote", Role.FENCED, state_with(replace(PRIMARY, role=Role.PROMOTING), 101), PRIMARY),
+        ("compare", Role.PRIMARY, state_with(replace(STANDBY, role=Role.FENCED), 101), STANDBY),
+    ],
+)
+def test_a_request_is_refused_only_if_later_reports_still_show_the_obstacle(verb, role, outdated, current, monkeypatch):
+    def request(within_s, *states):
+        inventory = inventory_of(replace(SPEC, site=replace(PRIMARY, role=role)))
+        views = [operations.SiteView(inventory, state, 1) for state in states]
+        monkeypatch.setattr(operations, "read_view", AsyncMock(side_effect=views))
+        monkeypatch.setattr(operations, "_REPORT_S", within_s)
+        options = {"repair" if verb == "compare" else "dry_run": False}
+        asyncio.run(getattr(operations, verb)(None, records.SiteSelection(vms=("db",)), **options))
+
+    monkeypatch.setattr(operations, "time", SimpleNamespace(time_ns=lambda: 101 * S))
+    monkeypatch.setattr(operations, "_POLL_S", 0)
+    monkeypatch.setattr(standbys, "set_link", set_link := AsyncMock())
+    with pytest.raises(records.SiteError, match=r"cannot be|not confirmed"):
+        request(0, outdated, outdated)
+    set_link.assert_not_called()
+    request(3600, outdated, outdated, state_with(current, 101))
+    set_link.assert_called_once()

@@ -118,6 +118,7 @@ def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_start
     a.ok("image", "import", image, "--as", "scribe")
     a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan", "--stop-timeout", "1s")
     a.wait_for(role="primary", other_role="standby", problem="")
+    b.wait("the standby has the definition of its first round", lambda: b.spec()["segment"])
     assert (b.spec()["uuid"], b.spec()["segment"]) == (a.spec()["uuid"], "far")
     for command in (("start", "db"), ("snapshot", "rollback", "db", "any")):
         assert "role at this site is standby" in b.run("vm", *command).output

@@ -1,13 +1,15 @@
 """An operator's requests. Each checks all selected VMs, and then records a wish that the coordinator carries out."""
 
+import contextlib
 import secrets
 import time
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, OutcomeUnknown
 from plasmacloud.common.http_api.discovery import read_servers
 from plasmacloud.vmc.model import site_roles
@@ -32,6 +34,14 @@ from plasmacloud.vmc.sites.records import (
     live_hosts,
 )
 from plasmacloud.vmc.sites.status import vm_status
+
+_REPORT_S: Final = 10.0
+"""A change at the other site reaches this site's records within this time."""
+_POLL_S: Final = 0.5
+
+
+class _NotReady(SiteError):
+    """A request was refused because of the other site's last report, which may be outdated. Nothing was changed."""
 
 
 class SiteView(NamedTuple):
@@ -146,14 +156,16 @@ async def remove(client: Client, selection: SiteSelection) -> list[str]:
 
 async def switch_over(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
     """Shut the VMs down, so that the other site starts them once it has their last writes."""
-    view = await read_view(client)
+    return await _when_ready(client, lambda view: _switch_over(client, view, selection, dry_run=dry_run))
 
+
+async def _switch_over(client: Client, view: SiteView, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
     def drain(spec: VmSpec, link: SiteLink) -> SiteLink:
         if link.role is Role.DRAINING:
             return link
         stalled = view.state.observed.peer.progress.standbys.get(spec.uuid, records.StandbyProgress()).problem
         if problem := view.status(spec, link).problem or view.state.observed.peer_problem or stalled:
-            raise SiteError(f"{spec.name} cannot be switched over: {problem}")
+            raise _NotReady(f"{spec.name} cannot be switched over: {problem}")
         return site_roles.draining(link, _new_id())
 
     return await _change(client, view, view.select(selection, *SOURCES)[::-1], drain, dry_run=dry_run)
@@ -193,13 +205,15 @@ async def promote(client: Client, selection: SiteSelection, *, dry_run: bool) ->
 
 async def demote(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
     """Give up this site's data, so that the VMs become standbys of the other site."""
-    view = await read_view(client)
+    return await _when_ready(client, lambda view: _demote(client, view, selection, dry_run=dry_run))
 
+
+async def _demote(client: Client, view: SiteView, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
     def release(spec: VmSpec, link: SiteLink) -> SiteLink:
         other = view.other_link(spec)
         if other is None or other.role is not Role.PRIMARY or view.state.observed.peer_problem:
             hint = "use `plasma site switchover`, or promote it at one of the sites"
-            raise SiteError(f"the other site has not confirmed that it is the primary of {spec.name}", hint=hint)
+            raise _NotReady(f"the other site has not confirmed that it is the primary of {spec.name}", hint=hint)
         return link if site_roles.may_follow(link, other) else site_roles.demoted(link, other, _new_id(), view.store_id)
 
     roles = (Role.FENCED, Role.STANDBY, Role.PROMOTING, *SOURCES)
@@ -209,15 +223,28 @@ async def demote(client: Client, selection: SiteSelection, *, dry_run: bool) -> 
 
 async def compare(client: Client, selection: SiteSelection, *, repair: bool) -> list[Replicated]:
     """Ask the follower to read every byte at both sites. The result appears in the status."""
-    view = await read_view(client)
+    return await _when_ready(client, lambda view: _compare(client, view, selection, repair=repair))
 
+
+async def _compare(client: Client, view: SiteView, selection: SiteSelection, *, repair: bool) -> list[Replicated]:
     def request(spec: VmSpec, link: SiteLink) -> SiteLink:
         other = view.other_link(spec)
         if other is None or not (site_roles.may_follow(link, other) or site_roles.may_follow(other, link)):
-            raise SiteError(f"{spec.name} cannot be compared: {view.status(spec, link).problem}")
+            raise _NotReady(f"{spec.name} cannot be compared: {view.status(spec, link).problem}")
         return replace(link, comparison=_new_id(), repair=repair)
 
     return await _change(client, view, view.select(selection, Role.PRIMARY, Role.STANDBY), request, dry_run=False)
+
+
+async def _when_ready(client: Client, request: Callable[[SiteView], Awaitable[list[Replicated]]]) -> list[Replicated]:
+    """Carry out a request that depends on the other site. Refuse it only once a newer report has had time to arrive.
+
+    The stored report may still show a promotion that has finished, or the reconnection after a change of disks.
+    """
+    async for _ in Polling(_REPORT_S, _POLL_S):
+        with contextlib.suppress(_NotReady):
+            return await request(await read_view(client))
+    return await request(await read_view(client))
 
 
 async def _change(
