@@ -20,7 +20,7 @@ from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _LOOK_S: Final = 1.0
 _SURVEY_S: Final = 300.0
-"""Each survey may change the server's record, so it runs sooner only if the reported free space has changed."""
+"""Each survey may change the server's record, so it runs sooner only after a deletion or a change in free space."""
 _HUNG_S: Final = 30.0
 _HOUR_S, _DAY_S, _WEEK_S = 3600, 86_400, 7 * 86_400
 
@@ -50,6 +50,10 @@ class UsageMeter:
         self._file = directory / "usage-history"
         self._history: dict[str, Samples] = {}  # by mount point
         self._sizes: dict[tuple[int, bool], Counter[str]] = {}  # by device, for replicas and snapshots: by disk
+        self._snapshots = directory / "snapshots"
+        self._measured: set[Path] = set()  # the volumes and snapshot directories that the sizes include
+        self._surveyed_free: list[int] = []
+        self._due_at = 0.0
 
     def report(self) -> tuple[FileSystemUsage, ...]:
         working = [drive for drive in self._all if not drive.health.problem]
@@ -72,34 +76,44 @@ class UsageMeter:
     async def run(self) -> None:
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._history = msgspec.json.decode(await in_thread(self._file.read_bytes), type=dict[str, Samples])
-        surveyed, due_at = None, 0.0
         while True:
             await asyncio.sleep(_LOOK_S)
-            free = [health.rounded_free_bytes for health in self._file_systems().values()]
-            if free and (free != surveyed or time.monotonic() > due_at):
-                surveyed, due_at = free, time.monotonic() + _SURVEY_S
-                owners = {path: disk.name for disk in self._disks.values() for path in disk.volumes().values()}
-                with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.
-                    await asyncio.wait_for(in_thread(self._survey, owners), _HUNG_S)
+            with contextlib.suppress(OSError):  # `DriveHealth` reports a drive that fails or hangs.
+                async with asyncio.timeout(_HUNG_S):
+                    await self.refresh()
+
+    async def refresh(self) -> None:
+        """Measure the files again if their sizes are outdated. Raises ``OSError``."""
+        free = [health.rounded_free_bytes for health in self._file_systems().values()]
+        if not free or self._all[0].health.problem:  # The data directory lists the files of all drives.
+            return
+        owners = {path: disk.name for disk in self._disks.values() for path in disk.volumes().values()}
+        if gone := self._measured - owners.keys():
+            gone -= await in_thread(lambda: set(self._snapshots.glob("*")))
+        if gone or free != self._surveyed_free or time.monotonic() > self._due_at:
+            self._surveyed_free, self._due_at = free, time.monotonic() + _SURVEY_S
+            await in_thread(self._survey, owners)
 
     def _file_systems(self) -> dict[int, DriveHealth]:
         return {it.health.device: it.health for it in self._all if it.health.total_bytes and not it.health.problem}
 
     def _survey(self, owners: Mapping[Path, str]) -> None:
         sizes, history = defaultdict[tuple[int, bool], Counter[str]](Counter), {}
+        measured = set[Path]()
         for path, file in self._drives.links.scan().items():
             if file == path or not self._drives.has_failed(file):
                 with contextlib.suppress(OSError):
                     disk = owners.get(path) or (path.parent / "disk").read_text(errors="replace").strip()
                     status = file.stat()
                     sizes[status.st_dev, path not in owners][disk] += status.st_blocks * 512
+                    measured.add(path if path in owners else self._snapshots / path.parent.name)
         for device, health in self._file_systems().items():
             used_bytes, snapshots = health.total_bytes - health.free_bytes, sizes[device, True]
             # A shared block counts in each of its files, but all of them cannot take more than is in use.
             scale = min(1.0, max(0, used_bytes - sizes[device, False].total()) / max(1, snapshots.total()))
             sizes[device, True] = Counter({disk: int(size * scale) for disk, size in snapshots.items()})
             history[health.mount] = with_sample(self._history.get(health.mount, []), time.time(), used_bytes)
-        self._sizes = sizes
+        self._sizes, self._measured = sizes, measured
         if history != self._history:
             self._history = history
             self._file.write_bytes(msgspec.json.encode(history))  # Its loss would only delay the forecast.
