@@ -97,13 +97,18 @@ async def connect(path: str, *, within_s: float = _CONNECT_S) -> AsyncIterator[G
                     break
                 except (QMPError, OSError) as error:
                     problem = str(error)
+                except AssertionError:  # This is how the library reports a QEMU that exits right after the handshake.
+                    problem = "QEMU has closed the connection"
+                    await _disconnect(client)
                 await asyncio.sleep(_AGAIN_S)
     except TimeoutError:
         raise MonitorError(f"cannot connect to QEMU's monitor: {problem}") from None
     try:
         yield GuestMonitor(client)
     finally:
-        try:
-            await client.disconnect()
-        except (QMPError, OSError, EOFError):
-            pass  # QEMU has already closed the connection
+        await _disconnect(client)
+
+
+async def _disconnect(client: QMPClient) -> None:
+    with contextlib.suppress(QMPError, OSError, EOFError):  # QEMU has already closed the connection.
+        await client.disconnect()
