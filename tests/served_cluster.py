@@ -85,7 +85,9 @@ class ServedCluster:
         return done
 
     def ask(self, *words, code=0):
-        return json.loads(self.run(self.service, *words, "-o", "json", code=code).stdout)
+        done = self.run(self.service, *words, "-o", "json", code=code)
+        assert done.stdout, (done.output, done.exception)
+        return json.loads(done.stdout)
 
     def status(self):
         return self.ask("status", code=None)

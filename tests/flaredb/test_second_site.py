@@ -112,6 +112,8 @@ def test_refused_samples_are_counted_until_the_operator_clears_them(flare, first
 
 
 def test_a_tenant_restored_from_a_backup_does_not_overwrite_its_destination(flare, first, second):
+    # These are the writes of --disks-lost. Without the first, the surviving region could repair the record.
+    flare.run("kv", "put", f"{records.ABANDONED}{first.record()['regions'][0]['founders'][0]}", "")
     flare.run("kv", "put", records.TENANTS + first.name, json.dumps(first.record() | {"regions": []}))
     wait_until(lambda: first.record()["regions"], "the tenant has a new, empty region")
     first.wait_for("error", "restored from a backup")
