@@ -34,8 +34,7 @@ def begin_round(before, after, *, is_closed=True):
     async def run(function, *_):
         return is_closed if function is site_sessions._is_closed else rounds.Round()
 
-    reads = {"_read_records": mock.AsyncMock(return_value=after), "stored_seed": mock.AsyncMock(return_value=None)}
-    with mock.patch.multiple(site_sessions, **reads):
+    with mock.patch.object(site_sessions, "_read_records", mock.AsyncMock(return_value=after)):
         return asyncio.run(site_sessions._Source(None, None, SimpleNamespace(run=run), "", before).call(rounds.Begin()))
 
 

@@ -37,7 +37,7 @@ def replica():
     return Mock(
         file_status=lambda: files,
         replica_state=lambda: ReplicaState(history=RECORD.history, record=RECORD),
-        run=AsyncMock(side_effect=lambda _, definition: files.configure_mock(definition=definition)),
+        run=AsyncMock(side_effect=lambda _use, _save, definition: files.configure_mock(definition=definition)),
     )
 
 

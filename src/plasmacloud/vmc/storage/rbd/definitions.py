@@ -8,11 +8,6 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.common.network_model.nics import is_on_ovn
-from plasmacloud.common.network_model.records import TOPOLOGY
-from plasmacloud.common.network_model.state import read_state
-from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
@@ -20,6 +15,7 @@ from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import current_spec, new_copies, with_contents
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.disks.definition_reader import DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
@@ -36,7 +32,7 @@ class Definitions:
     def __init__(self, pool: RbdPool, records: Callable[[str], Vm]) -> None:
         self._pool, self._records = pool, records
         self._saved: dict[str, VmDefinition] = {}
-        self._topology: Topology | None = None
+        self._reader = DefinitionReader(pool.client)
 
     async def run(self) -> None:
         errors, reread_at = ErrorThrottle("update the VM definitions in Ceph"), 0.0
@@ -44,7 +40,7 @@ class Definitions:
             self._saved = {disk: saved for disk, saved in self._saved.items() if disk in self._pool.disks}
             try:
                 if time.monotonic() >= reread_at:
-                    self._topology, reread_at = None, time.monotonic() + _REREAD_S
+                    reread_at = time.monotonic() + _REREAD_S
                     await self._report_orphans()
                 for disk in tuple(self._pool.disks):
                     if (spec := current_spec(self._records(disk))) is not None and self._has_data(spec):
@@ -59,13 +55,8 @@ class Definitions:
         return copies is not None and bool(copies.size_bytes) and not (copies.deleted or spec.deleted)
 
     async def _save(self, spec: VmSpec) -> None:
-        client, saved, groups = self._pool.client, self._saved.get(spec.disk), {}
-        if is_on_ovn(spec.segment):
-            if saved is None or saved.spec != spec or self._topology is None:
-                self._topology = (await read_state(client, TOPOLOGY)).confirmed
-            groups = self._topology.groups_of(spec.name)
-        if saved is None or (saved.spec, saved.groups) != (spec, groups):
-            definition = VmDefinition(spec, await stored_seed(client, spec) if spec.cloud_init else None, groups)
+        saved = self._saved.get(spec.disk)
+        if (definition := await self._reader.read(spec, saved)) != saved:
             await in_thread(_write_definition, self._pool.ceph, definition)
             self._saved[spec.disk] = definition
 

@@ -217,6 +217,6 @@ class StepDown(msgspec.Struct, frozen=True):
     """Whether this server stays the primary, and begins a new term as after a restart."""
 
 
-ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach | StepDown
+ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
-Step = steps.Step | Commit | AmendSpec | ReplicaStep | VolumeStep
+Step = steps.Step | Commit | AmendSpec | StepDown | ReplicaStep | VolumeStep

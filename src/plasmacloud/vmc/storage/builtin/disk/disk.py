@@ -167,6 +167,10 @@ class Disk:
     ) -> AsyncGenerator[T, None]:
         return function(self, *arguments)
 
+    async def use_files(self, method: Callable[..., object], *arguments: object) -> object:
+        """Call a blocking method of `DiskFiles`."""
+        return await in_thread(method, self._files, *arguments)
+
     async def committed(self, incarnation: str, before: Copies | None, copies: Copies) -> None:
         """Note a commit of this primary, unless it was chosen for an earlier incarnation, whose term has ended."""
         if incarnation == self.incarnation:
@@ -190,7 +194,7 @@ class Disk:
                 case steps.Close(generations, rest):
                     await self._close(generations)
                     if rest:
-                        await self._rest()
+                        await self._close_files()
                 case steps.Make(image, size_bytes):
                     self._making = asyncio.create_task(self._make(image, size_bytes, generation))
                     await asyncio.wait({self._making}, timeout=_QUICK_S)
@@ -277,7 +281,7 @@ class Disk:
     async def stop(self) -> None:
         """Close and sync the disk, so that its guest need not restart if this machine reboots. Raises ``OSError``."""
         self.disconnect_hosts()
-        await self._leave()
+        await self._cancel_tasks()
         await self.replica.stop()
         if self._files.metadata.unflushed and not self._lost_generation() and self.state().exists:
             await in_thread(self._files.group.sync)
@@ -286,7 +290,7 @@ class Disk:
         if self._files.has_unsaved_record:
             await in_thread(self._files.save_record)
 
-    async def _leave(self) -> None:
+    async def _cancel_tasks(self) -> None:
         await self._tasks.abandon()
         if self._making is not None:
             await cancel_all(self._making)
@@ -334,14 +338,14 @@ class Disk:
             del self.pool.exports[self._exports.pop(generation).name]
         self._closed, self._closed_ns = max(generations, default=self._closed), time.time_ns()
 
-    async def _rest(self) -> None:
+    async def _close_files(self) -> None:
         with contextlib.suppress(OSError):  # The replica has been told of the fault.
             await in_thread(self._files.group.close)
 
     async def _step_down(self, generations: frozenset[int], *, reconnects: bool) -> None:
         """Disconnect the hosts first, so that no write that only this server has is acknowledged."""
         self.disconnect_hosts()
-        await self._leave()
+        await self._cancel_tasks()
         await self.replica.remove_mirrors()
         await self._close(generations)
         if reconnects:
@@ -366,7 +370,7 @@ class Disk:
             self.pool.changed(self._vm)
 
     async def _remove(self) -> None:
-        await self._leave()
+        await self._cancel_tasks()
         await self.replica.remove_mirrors()
         await in_thread(self._files.remove)
         self.replica.forget_faults()

@@ -25,6 +25,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     MirrorView,
     OpenIncoming,
     ReplicaState,
+    ReplicaStep,
     SaveHistory,
     Share,
 )
@@ -71,7 +72,7 @@ class Replica:
         self._synced = 0  # the number of in-sync secondaries in this primary's last commit
         self._fresh: dict[str, int] = {}
         self._failures: dict[str, tuple[int, float]] = {}  # by server: failures in a row, and when to try it again
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self._problem = ""  # the last logged error
 
     def state(self) -> ReplicaState:
@@ -92,7 +93,7 @@ class Replica:
             mirrors={name: MirrorView(mirror.to.epoch, mirror.state) for name, mirror in self.mirrors.items()},
             fresh=self._fresh,
             avoided=frozenset(name for name, (_, retry_at) in self._failures.items() if now < retry_at),
-            pausing=now < self._again_at,
+            pausing=now < self._retry_at,
             history=self.files.history,
             record=self.files.record,
             suspect=metadata.suspect,
@@ -220,13 +221,13 @@ class Replica:
 
     # -- steps ------------------------------------------------------------------------------------------------------
 
-    async def do(self, step: OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach) -> None:
+    async def do(self, step: ReplicaStep) -> None:
         """Execute a step. A failed step is retried."""
         try:
             await self._do(step)
             self._problem = ""
         except (PlasmaError, OSError) as error:
-            self._again_at = self._remind(_PAUSE_S)
+            self._retry_at = self._check_again_in(_PAUSE_S)
             if isinstance(step, Share) and step.shared:
                 for mirror in self.mirrors.values():  # Only the joining secondary has one.
                     mirror.break_off(f"cannot write the disk's metadata: {error}")
@@ -236,9 +237,7 @@ class Replica:
                 self._problem, name = str(error), type(step).__name__
                 log.warning("a replication step failed; retrying", disk=self.files.name, step=name, problem=str(error))
 
-    def _do(
-        self, step: OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach
-    ) -> Awaitable[None]:
+    def _do(self, step: ReplicaStep) -> Awaitable[None]:
         match step:
             case Share(shared):
                 return self.files.update_metadata(shared=shared)
@@ -255,10 +254,10 @@ class Replica:
             case Detach(replica):
                 return self._detach(replica)
 
-    def break_off(self, server: str) -> None:
-        """Stop waiting for a server that is unreachable. It may be tried again as soon as it returns."""
-        self._failures.pop(server, None)
-        if (mirror := self.mirrors.get(server)) is not None:
+    def break_off(self, server: str, created_at: float) -> None:
+        """Stop waiting for an unreachable server, unless its mirror has been replaced. It may return at once."""
+        if (mirror := self.mirrors.get(server)) is not None and mirror.created_at == created_at:
+            self.forgive(server)
             mirror.break_off("its server does not respond")
             mirror.is_peers_fault = False
 
@@ -296,7 +295,7 @@ class Replica:
         await mirror.close()
         count, last_at = self._failures.get(server, (0, 0.0))
         count = count + 1 if mirror.is_peers_fault and time.monotonic() < last_at + _FORGIVE_S else 0
-        self._failures[server] = count, self._remind(backoff_s(count, _PAUSE_S, _LONGEST_PAUSE_S))
+        self._failures[server] = count, self._check_again_in(backoff_s(count, _PAUSE_S, _LONGEST_PAUSE_S))
         log.info("removed a secondary replica", disk=self.files.name, server=server, secondaries=len(self.mirrors))
 
     async def _close_incoming(self, epochs: frozenset[int]) -> None:
@@ -388,7 +387,7 @@ class Replica:
     def _captured(self, label: str, moment: Moment) -> None:
         self._loop.call_soon_threadsafe(self._pool.captured, self.files.name, label, MomentSource.of(moment))
 
-    def _remind(self, after_s: float) -> float:
+    def _check_again_in(self, after_s: float) -> float:
         """Have the disk checked again after a pause, and return the end of that pause."""
         self._loop.call_later(after_s + 0.01, self._changed)
         return time.monotonic() + after_s

@@ -16,6 +16,7 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.drives import DriveStatus, drain_key
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
 from plasmacloud.vmc.storage.builtin.drives.mover import Mover
@@ -189,10 +190,10 @@ class DriveManager:
         async with disk.lock:
             if not drive.health.problem:
                 for name in names - disk.volumes().keys():
-                    if await disk.run(_reattach, name):
+                    if await disk.run(Disk.use_files, DiskFiles.reattach, name):
                         log.info("a volume is available again", disk=disk.name, volume=name, drive=str(drive.path))
             elif names & disk.volumes().keys() and self._is_dropped(disk):
-                await disk.run(_leave_failed_drives)
+                await disk.run(Disk.use_files, DiskFiles.leave_failed_drives)
 
     def _is_dropped(self, disk: DiskHandle) -> bool:
         copies = self._placement.places.copies.get(disk.name) if self._placement else None
@@ -203,14 +204,6 @@ class DriveManager:
 def _can_grow(server: DiskServer, disk: str) -> bool:
     holding = [usage for usage in server.file_systems if disk in usage.replicas]
     return all(usage.room(Fullness.FULL, 2) for usage in holding) if holding else not server.full
-
-
-async def _reattach(disk: Disk, volume: str) -> bool:
-    return await in_thread(disk.replica.files.reattach, volume)
-
-
-async def _leave_failed_drives(disk: Disk) -> None:
-    await in_thread(disk.replica.files.leave_failed_drives)
 
 
 def _status(drive: Drive, volumes: dict[str, tuple[str, ...]]) -> DriveStatus:

@@ -121,8 +121,8 @@ class Mover:
 
     async def _move(self, file: _Misplaced, target: Drive) -> None:
         data_bytes = file.source.files[file.path]
-        facts = {"file": str(file.path), "source": str(file.source.path), "target": str(target.path)}
-        log.info("moving a volume to another drive", **facts)
+        fields = {"file": str(file.path), "source": str(file.source.path), "target": str(target.path)}
+        log.info("moving a volume to another drive", **fields)
         progress = self._begin(file, target)
         try:
             async for copied_bytes in progress:
@@ -133,9 +133,9 @@ class Mover:
                     self.moving = VolumeMove(
                         disk=file.disk, volume=file.volume, target=str(target.path), percent=percent
                     )
-            log.info("moved a volume to another drive", **facts)
+            log.info("moved a volume to another drive", **fields)
         except OSError as error:
-            log.warning("cannot move a volume to another drive; retrying", **facts, error=str(error))
+            log.warning("cannot move a volume to another drive; retrying", **fields, error=str(error))
             if error.errno not in (errno.ECANCELED, errno.ECONNRESET):  # The end of a worker is no fault of a drive.
                 attempts = self._failures[file].attempts + (error.errno != errno.EBUSY)
                 problem = f"the copy to {target.path} failed: {error.strerror}"

@@ -111,9 +111,7 @@ class PeerMonitor:
 
 
 def _break_off(disk: Disk, server: str, created_at: float) -> None:
-    """Break the mirror that was judged, unless another one has replaced it."""
-    if (mirror := disk.replica.mirrors.get(server)) is not None and mirror.created_at == created_at:
-        disk.replica.break_off(server)
+    disk.replica.break_off(server, created_at)
 
 
 def _forgive(disk: Disk, server: str) -> None:

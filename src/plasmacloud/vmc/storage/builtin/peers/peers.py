@@ -1,7 +1,7 @@
 """A storage server's judgement of its peers: whom to probe, for whom to wait, and which side is at fault.
 
 It does no I/O, and time is an argument. Safety does not depend on it: a wrong verdict costs a stall, a handover or a
-resync, because every change of roles is still a commit of `replication.steps`.
+resync, because every change of roles is still a commit of `decisions.steps`.
 """
 
 from collections.abc import Collection, Mapping
@@ -142,9 +142,8 @@ class Peers:
             return seen.is_confirmed_down and seen.down_s >= self._limit_s(name)
         if name in self.excused(now):
             return False
-        return (seen.is_down and (self.is_settled or seen.is_confirmed_down)) or now >= self._absent_since[
-            name
-        ] + SETTLE_S
+        is_down = seen.is_down and (self.is_settled or seen.is_confirmed_down)
+        return is_down or now >= self._absent_since[name] + SETTLE_S
 
     def _limit_s(self, name: str) -> float:
         """Return how long a server that holds its lease may be silent."""

@@ -11,11 +11,12 @@ import msgspec
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
+from plasmacloud.base.waiting import Polling
 from plasmacloud.vmc.model.records import copy_name
 from plasmacloud.vmc.model.storage_records import ROOT, ResyncProgress, volume_export_name
 from plasmacloud.vmc.storage.builtin.decisions.state import Attach, MirrorState
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup
-from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, NoSuchExport, dial
+from plasmacloud.vmc.storage.builtin.engine.link import Link, NoSuchExport, dial
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.replication.resync import Progress, RateLimit, VolumeResync
 from plasmacloud.vmc.storage.shared.nbd import wire
@@ -35,6 +36,7 @@ class MirrorStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     state: MirrorState
     is_strict: bool
+    """Whether the secondary may be recorded as in sync."""
     created_at: float
     broken_at: float
     is_joining: bool
@@ -85,18 +87,13 @@ class Mirror:
             return MirrorState.READY
         return MirrorState.COPYING if self._linked else MirrorState.CONNECTING
 
-    @property
-    def is_strict(self) -> bool:
-        """Whether the secondary may be recorded as in sync."""
-        return self._strict
-
     def status(self) -> MirrorStatus:
         state = self.state
         is_joining = state is not MirrorState.READY and not self.to.in_sync
         is_lengthy = state is MirrorState.COPYING and time.monotonic() > self.progress.began + _REPORT_AFTER_S
         return MirrorStatus(
             state=state,
-            is_strict=self.is_strict,
+            is_strict=self._strict,
             created_at=self.created_at,
             broken_at=self.broken_at,
             is_joining=is_joining,
@@ -116,8 +113,7 @@ class Mirror:
 
         def flush(links: list[Link]) -> None:
             with contextlib.suppress(OSError):
-                for answer in [link.ask(wire.FLUSH) for link in links]:
-                    answer.get()
+                _flush(links)
             self._probing = False
 
         if not self._probing:
@@ -171,34 +167,31 @@ class Mirror:
             await in_thread(VolumeResync, self._group, volume, self._links[volume], self._limit, progress)
             for volume in new.values()
         ]
-        facts = {"disk": self._disk, "server": self.to.replica, "epoch": self.to.epoch}
+        fields = {"disk": self._disk, "server": self.to.replica, "epoch": self.to.epoch}
         if new:
-            log.info("starting a replica resync", **facts, what="whole disk" if progress.whole else "changes")
+            log.info("starting a replica resync", **fields, what="whole disk" if progress.whole else "changes")
         for resync in resyncs:
             await in_thread(resync.run)
-        await in_thread(_ask, lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))))
+        await in_thread(lambda: self._links[volumes[ROOT]].control(wire.Finish(list(self._group.volumes))).get())
         # From here on the secondary may be recorded as in sync. Earlier flushes are covered by the next one.
         self._strict = True
         for link in self._links.values():
             link.strict = link.identical = True
         await in_thread(self._group.barrier)
-        for link in self._links.values():
-            await in_thread(_ask, lambda link=link: link.ask(wire.FLUSH))  # type: ignore[misc]
+        await in_thread(_flush, list(self._links.values()))
         if new:
             await in_thread(self._group.checkpoint)
             took_s, sent = round(time.monotonic() - progress.began, 2), format_size(progress.sent_bytes)
             log.info(
-                "finished a replica resync", **facts, compared=format_size(progress.done_bytes), sent=sent, s=took_s
+                "finished a replica resync", **fields, compared=format_size(progress.done_bytes), sent=sent, s=took_s
             )
         self._equal = set(volumes.values())
 
     async def _await_other_secondaries(self) -> None:
         """Overwrite nothing before all in-sync secondaries are linked, because any may have the intact block."""
-        deadline = time.monotonic() + 3 * _OPEN_S
-        while time.monotonic() < deadline:
+        async for _ in Polling(3 * _OPEN_S, _RETRY_S):
             if all(len(self._group.links(volume)) >= self._synced() for volume in self._links):
                 return
-            await asyncio.sleep(_RETRY_S)
 
     def _link_broke(self, volume: Volume, problem: str) -> None:
         if volume in self._links:  # Otherwise the volume was removed.
@@ -225,5 +218,6 @@ class Mirror:
         await in_thread(self._group.link, volume, link)
 
 
-def _ask(request: Callable[[], Answer]) -> None:
-    request().get()
+def _flush(links: list[Link]) -> None:
+    for answer in [link.ask(wire.FLUSH) for link in links]:
+        answer.get()

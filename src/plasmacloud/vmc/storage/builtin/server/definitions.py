@@ -11,18 +11,14 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError, KeyValue
-from plasmacloud.common.network_model.nics import is_on_ovn
-from plasmacloud.common.network_model.records import TOPOLOGY
-from plasmacloud.common.network_model.state import read_state
-from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.records import COPIES, Copies, VmSpec
-from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
+from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan
 from plasmacloud.vmc.storage.builtin.decisions.recovery_steps import is_another_disk
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
+from plasmacloud.vmc.storage.shared.disks.definition_reader import DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
-from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _INTERVAL_S: Final = 1.0
 _REREAD_S: Final = 30.0
@@ -42,8 +38,8 @@ class Definitions:
     ) -> None:
         self._client, self._server, self._disks, self._view = client, server, disks, view
         self._reported: set[str] | None = None
-        self._topology = Topology()
-        self._topology_due = self._reports_due = 0.0
+        self._reader = DefinitionReader(client)
+        self._reports_due = 0.0
 
     async def run(self) -> None:
         """Keep the files and the reports up to date until cancelled. Whatever fails is tried again in the next pass."""
@@ -65,21 +61,14 @@ class Definitions:
 
     async def _save(self, disk: DiskHandle, spec: VmSpec | None, copies: Copies | None = None) -> None:
         if disk.file_status().has_unsaved_record:
-            await disk.run(_save_record)
+            await disk.run(Disk.use_files, DiskFiles.save_record)
         if spec is None or spec.deleted:
             return
         if copies is not None and is_another_disk(copies, disk.replica_state()):
             return  # The replica needs its own definition to be adopted.
         saved = disk.file_status().definition
-        if is_on_ovn(spec.segment) and (saved is None or saved.spec != spec or time.monotonic() >= self._topology_due):
-            self._topology = (await read_state(self._client, TOPOLOGY)).confirmed
-            self._topology_due = time.monotonic() + _REREAD_S
-        seed = saved.seed if saved is not None and saved.spec.cloud_init == spec.cloud_init else None
-        if spec.cloud_init and seed is None:
-            seed = await stored_seed(self._client, spec)
-        definition = VmDefinition(spec, seed, self._topology.groups_of(spec.name) if is_on_ovn(spec.segment) else {})
-        if definition != saved:
-            await disk.run(_save_definition, definition)
+        if (definition := await self._reader.read(spec, saved)) != saved:
+            await disk.run(Disk.use_files, DiskFiles.save_definition, definition)
 
     async def _report(self, orphans: Mapping[str, DiskHandle]) -> None:
         prefix = f"{ORPHANS}{self._server}/"
@@ -103,11 +92,3 @@ class Definitions:
             await self._client.put(prefix + name, msgspec.json.encode(orphan))
             self._reported.add(name)
             log.warning("the store does not know a replica's disk; see `plasma pool adopt`", disk=name)
-
-
-async def _save_record(disk: Disk) -> None:
-    await in_thread(disk.replica.files.save_record)
-
-
-async def _save_definition(disk: Disk, definition: VmDefinition) -> None:
-    await in_thread(disk.replica.files.save_definition, definition)

@@ -24,9 +24,8 @@ class GrantLedger:
         self._name = name
         self._inherited_until_s = promised_until_s
         self._promises: dict[str, dict[Instance, float]] = {}  # by VM: when each promise ends
-        self._proposals: dict[
-            str, dict[str, int]
-        ] = {}  # by UUID and added server: the revision that the write replaces
+        # By UUID and added server: the revision that the write replaces.
+        self._proposals: dict[str, dict[str, int]] = {}
 
     def grant(self, instance: Instance, known: Known, started_at: int, now_s: float) -> tuple[str, ...]:
         """Grant an instance and return the servers whose grants it needs, or refuse it and return none.

@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -20,9 +20,10 @@ from plasmacloud.client.mirror import Mirror
 from plasmacloud.client.ops import Compare
 from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.grants import PROMISE_S, GrantReply, GrantRequest, Instance
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, decode_record
+from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner
 from plasmacloud.vmc.model.replica_status import find_disk
 from plasmacloud.vmc.storage.builtin.server.grant_ledger import GrantLedger, Known
+from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 
 _STORE_ANSWERS_S: Final = 0.6
 _REPLY_S: Final = 2.0
@@ -32,7 +33,6 @@ _MARK_AHEAD_S: Final = 60.0
 """The marker is written well ahead of need, so that a slow disk does not interrupt the grants."""
 
 log = get_logger("pool")
-Record = TypeVar("Record", Owner, Copies)
 
 
 class GrantServer:
@@ -89,8 +89,8 @@ class GrantServer:
         elif isinstance(record, Copies):
             replaces = next(each.operand for each in compares if each.key == key.encode())
             assert isinstance(replaces, int)
-            found = self._view().get(key)
-            before = _decode(found, Copies) if found is not None and found.mod_revision == replaces else None
+            stored = self._view().get(key)
+            before = decoded(stored, Copies) if stored is not None and stored.mod_revision == replaces else None
             at_s = self._ledger.propose(record, before, replaces)
         if at_s > boottime_s():
             log.info("waiting for a grant to expire", key=key, wait_s=round(at_s - boottime_s(), 1))
@@ -144,14 +144,7 @@ def _marked_until_s(marker: Path | None) -> float:
 
 def _known(view: Mapping[str, KeyValue], instance: Instance) -> Known | None:
     stored = view.get(COPIES + find_disk(view, instance.vm, instance.uuid))
-    owner, copies = _decode(view.get(OWNERS + instance.vm), Owner), _decode(stored, Copies)
+    owner, copies = decoded(view.get(OWNERS + instance.vm), Owner), decoded(stored, Copies)
     if stored is None or owner is None or copies is None or copies.deleted:
         return None
     return Known(owner, copies, stored.mod_revision)
-
-
-def _decode(stored: KeyValue | None, kind: type[Record]) -> Record | None:
-    try:
-        return None if stored is None else decode_record(stored.value, kind)
-    except msgspec.MsgspecError:
-        return None

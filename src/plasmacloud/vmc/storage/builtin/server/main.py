@@ -111,16 +111,12 @@ def make_config(
 
 @contextlib.contextmanager
 def worker_spawner(count: int) -> Iterator[Spawner | None]:
-    """Yield the spawner for ``count`` workers, if any. Enter this before the process has a thread or an event loop."""
-    _configure_process()
-    with contextlib.closing(Spawner(count)) if count else contextlib.nullcontext() as spawner:
-        yield spawner
-
-
-def _configure_process() -> None:
+    """Configure the process, and yield the spawner of its workers, if any. Enter this before any thread or loop."""
     os.umask(0o077)  # Guests' disks are private.
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()
+    with contextlib.closing(Spawner(count)) if count else contextlib.nullcontext() as spawner:
+        yield spawner
 
 
 async def run(config: PoolConfig, client: Client, spawner: Spawner | None = None) -> None:
@@ -141,7 +137,6 @@ async def run(config: PoolConfig, client: Client, spawner: Spawner | None = None
 async def _verify_and_serve(config: PoolConfig, client: Client, spawner: Spawner | None) -> None:
     """Serve once the store has confirmed the directory. One that is in use is served during a store outage too."""
     qemu = find_qemu()
-    _configure_process()
     machine = config.host or config.advertise.host
     is_in_use = await asyncio.to_thread((config.data_dir / "server").exists)
     await check_release_if_reachable(client)

@@ -14,6 +14,7 @@ import msgspec
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.base.logging import get_logger
+from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.client import Client, ClientError, Txn
 from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
@@ -122,11 +123,7 @@ class Registration:
                     await self._client.delete(STORAGE_STOPS + server.host)
                 self._registered(await self._write(POOLS + self._name, pool, lease))
                 published = server, pool
-            try:
-                async with asyncio.timeout(_UPDATE_S if self.leads else _RETRY_S):
-                    await lease.lost.wait()
-            except TimeoutError:
-                pass
+            await wait_for_event(lease.lost, _UPDATE_S if self.leads else _RETRY_S)
 
     def _registered(self, leads: bool) -> None:
         if leads != self.leads or not self.held.is_set():

@@ -1,4 +1,4 @@
-"""The storage server: watches the records, and executes for each VM the steps that `replication.steps` chooses.
+"""The storage server: watches the records, and executes for each VM the steps that `decisions.steps` chooses.
 
 Each VM has its own task, so that a failover never waits for another VM's disk. The event loop touches no disk.
 The disks live in worker processes (see `processes`), or else in threads of this process.
@@ -35,7 +35,6 @@ from plasmacloud.vmc.model.records import (
     Copies,
     DiskServer,
     Export,
-    decode_record,
 )
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
@@ -72,7 +71,7 @@ from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.disks import placement
 from plasmacloud.vmc.storage.shared.disks.membership import members
-from plasmacloud.vmc.storage.shared.disks.record_view import RETRY_S, RecordView, vm_of
+from plasmacloud.vmc.storage.shared.disks.record_view import RETRY_S, RecordView, decoded, vm_of
 from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
@@ -91,7 +90,7 @@ _PREFIXES: Final = (
     STORAGE_STOPS,
 )
 _VM_PREFIXES: Final = (COPIES, EXPORTS, OWNERS, REPORTS, VMS)
-_LOOK_S: Final = 1.0
+_RECHECK_S: Final = 1.0
 _PAUSE_WITHIN_S: Final = 2.0
 _RESYNCS_AT_ONCE: Final = 8
 _STOP_S: Final = 20.0
@@ -147,23 +146,23 @@ class PoolServer:
         self._grants = GrantServer(client, self._server, None if files.shared else files.directory / "grants")
         self._records = RecordView(client, self._grants.before_write)
         self._serials = Serials(client, self._server, self.disks)
-        self._definitions = Definitions(client, self._server, self.disks, lambda: (self._looked_at, self._placement))
+        self._definitions = Definitions(client, self._server, self.disks, lambda: (self._watched, self._placement))
         self._working: dict[str, asyncio.Task[None]] = {}  # by VM
-        self._overtaking: dict[str, asyncio.Task[None]] = {}  # by VM: see `_overtake`
+        self._giving_up: dict[str, asyncio.Task[None]] = {}  # by VM: see `_give_up_if_hung`
         self._due: set[str] = set()  # VMs to check next
-        self._looked_at: Mapping[str, KeyValue] = {}
+        self._watched: Mapping[str, KeyValue] = {}
         self._reader = InventoryReader()
         self._placement = placement.Placement(self._reader.read({}), replica_status_in({}))
         self._unclaimed: dict[str, dict[str, int]] = {}  # by disk: the volumes that have no metadata
         self._changed_keys: set[str] = set()
-        self._own: set[str] = set()  # the VMs for which `_concerns` holds
+        self._own_vms: set[str] = set()  # the VMs for which `_concerns` holds
         self._needs_all_records = True  # whether a placement decision of this server depends on foreign disks
         self._pool_view = PoolView(name=self._server, pool=own.pool, address=own.address, tls=tls.required)
         self._quarantine = Quarantine(files.directory / "quarantine", time.monotonic())
         self._await_until: dict[str, float] = {}  # by disk: when its wait for `Copies.awaited` ends
         self._moving = ""  # the disk that may move now
         self._moves_at = 0.0  # when to move it even if its guest has not paused
-        self._all_at = 0.0  # when to check all its own VMs again
+        self._recheck_at = 0.0  # when to check all its own VMs again
 
     async def run(self) -> None:
         """Serve until cancelled. Raises `PlasmaError` if the server cannot start."""
@@ -206,13 +205,13 @@ class PoolServer:
                     tasks.create_task(log_hosts_without_certificates(self._client))
         finally:
             self._listener.close()
-            await cancel_all(*self._working.values(), *self._overtaking.values())
+            await cancel_all(*self._working.values(), *self._giving_up.values())
             stops = (asyncio.wait_for(disk.run(Disk.stop), _STOP_S) for disk in self.disks.values())
             for problem in await asyncio.gather(*stops, return_exceptions=True):
                 if problem is not None:
                     log.warning("cannot sync a replica at shutdown", problem=str(problem) or "timeout")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._serials.advance(), _LOOK_S)
+                await asyncio.wait_for(self._serials.advance(), _RECHECK_S)
 
     def _describe(self) -> DiskServer:
         mirrors = [(name, mirror) for name, disk in self.disks.items() for mirror in disk.mirrors().values()]
@@ -239,8 +238,7 @@ class PoolServer:
         return [view.alive[name] for name in (*view.linked, *view.unprobed)]
 
     async def _read_term(self, disk: str) -> int | None:
-        stored = (await self._client.get(COPIES + disk)).first
-        copies = None if stored is None else decode_record(stored.value, Copies)
+        copies = decoded((await self._client.get(COPIES + disk)).first, Copies)
         if copies is None or copies.deleted or copies.awaited or self._server in copies.diverged:
             return None
         return copies.term if copies.server == self._server and disk not in self._serials.unchecked else None
@@ -272,25 +270,25 @@ class PoolServer:
                     while True:
                         self._wake.clear()
                         revision = mirror.revision
-                        self._look()
-                        await run_until_first_ends(mirror.changed(revision, _LOOK_S), self._wake.wait())
+                        self._dispatch()
+                        await run_until_first_ends(mirror.changed(revision, _RECHECK_S), self._wake.wait())
             except ClientError as error:
                 self._errors.failed(error)
                 await asyncio.sleep(RETRY_S)
             except ConnectionError:  # A worker has ended during the check of the serial numbers.
                 await asyncio.sleep(RETRY_S)
 
-    def _look(self) -> None:
+    def _dispatch(self) -> None:
         """Start a task for each VM that needs a step. Changed VMs are checked at once, and its own periodically."""
         if not self._registration.held.is_set():
-            self._all_at = 0.0
+            self._recheck_at = 0.0
             self._monitor.peers.restart_absences(time.monotonic())
             return
         self._refresh()
         self._survey_peers()
-        if time.monotonic() >= self._all_at:
-            self._all_at = time.monotonic() + _LOOK_S
-            self._due |= self._own
+        if time.monotonic() >= self._recheck_at:
+            self._recheck_at = time.monotonic() + _RECHECK_S
+            self._due |= self._own_vms
             self._forget_foreign_disks()
         due, self._due = self._records.with_new_names(self._due | self._monitor.waiting), set()
         self._monitor.waiting.clear()
@@ -299,17 +297,19 @@ class PoolServer:
             if name not in self._working and any(self._next(vm) is not None for vm in self._claim(name)):
                 self._start(self._working, name, self._work(name))
             elif name in self._working or has_unready_disks:
-                self._overtake(name)
+                self._give_up_if_hung(name)
 
     def _claim(self, name: str) -> list[Vm]:
         """Return the VMs of this name that concern this server, and note whether to check the name periodically."""
         own = [vm for vm in self._records.vms(name) if self._concerns(vm)]
-        (self._own.add if own else self._own.discard)(name)
+        (self._own_vms.add if own else self._own_vms.discard)(name)
         return own
 
     def _forget_foreign_disks(self) -> None:
         for name, disk in list(self.disks.items()):
-            if disk.is_blank and self._own.isdisjoint(self._records.with_new_names({disk.file_status().metadata.vm})):
+            if disk.is_blank and self._own_vms.isdisjoint(
+                self._records.with_new_names({disk.file_status().metadata.vm})
+            ):
                 self._disk_set.remove(name)
                 self._quarantine.forget(name)
                 self._monitor.forget(name)
@@ -317,24 +317,15 @@ class PoolServer:
     def _concerns(self, vm: Vm) -> bool:
         """Return whether this server has a part of the VM's disk, or may have to create or delete the disk."""
         disk, copies = self.disks.get(vm.disk or ""), vm.copies
-        if (
-            (disk is not None and not disk.is_blank)
-            or vm.disk in self._unclaimed
-            or vm.disk in self._pool.files.unreadable
-        ):
-            return True
-        if copies is not None and self._server in (
-            *members(copies),
-            *copies.holders,
-            *copies.awaited,
-            *copies.diverged,
-        ):
+        has_unloaded_files = vm.disk in self._unclaimed or vm.disk in self._pool.files.unreadable
+        listed = () if copies is None else (*members(copies), *copies.holders, *copies.awaited, *copies.diverged)
+        if has_unloaded_files or self._server in listed or (disk is not None and not disk.is_blank):
             return True
         return vm.spec is not None and vm.spec.pool == self._name and (vm.spec.deleted or copies is None)
 
     def _is_foreign(self, key: str) -> bool:
         """Return whether a record belongs to a VM that neither concerns this server nor did so before."""
-        if not key.startswith(_VM_PREFIXES) or vm_of(key) in self._own:
+        if not key.startswith(_VM_PREFIXES) or vm_of(key) in self._own_vms:
             return False
         if key.startswith(COPIES):
             copies = self._records.copies(key)
@@ -350,7 +341,7 @@ class PoolServer:
         if not is_outdated:
             return
         self._due.update(vm_of(key) for key in relevant if key.startswith(_VM_PREFIXES))
-        view = self._looked_at = self._records.mirror.view
+        view = self._watched = self._records.mirror.view
         self._records.index(view)
         self._placement = placement.Placement(self._reader.read(view), replica_status_in(view))
         self._drives.follow(view, self._placement, self._name)
@@ -360,7 +351,9 @@ class PoolServer:
         if (turn := self._placement.turn(self._name)) != self._moving:
             self._due.update(vm_of(COPIES + disk) for disk in (turn, self._moving) if disk)
             self._moving, self._moves_at = turn, time.monotonic() + _PAUSE_WITHIN_S
-        self._needs_all_records = any(map(self._awaits_placement, self._records.with_new_names(self._own | self._due)))
+        self._needs_all_records = any(
+            map(self._awaits_placement, self._records.with_new_names(self._own_vms | self._due))
+        )
         peers = self._monitor.peers
         peers.settings, peers.hosts = failover_settings_in(view), self._placement.inventory.hosts
         peers.stopped = {key.removeprefix(STORAGE_STOPS) for key in view if key.startswith(STORAGE_STOPS)}
@@ -383,22 +376,22 @@ class PoolServer:
             self._pool_view,
             leads=self._registration.leads,
             failing=frozenset(failing | {self._server} if self._health.problem else failing),
-            holds=REPLICA_HOLD in self._looked_at,
+            holds=REPLICA_HOLD in self._watched,
             settled=self._registration.held_s >= SETTLE_S,
             starting=self._registration.age_s < SETTLE_S,
             store_id=self._registration.store_id,
         )
         view = self._monitor.survey(view, has_store=self._registration.held.is_set())
         if view != self._pool_view:
-            self._pool_view, self._all_at = view, 0.0
+            self._pool_view, self._recheck_at = view, 0.0
         if self._workers is not None:
             self._workers.share_view()
 
     def _start(self, tasks: dict[str, asyncio.Task[None]], name: str, job: Coroutine[object, object, None]) -> None:
         tasks[name] = asyncio.create_task(job)
-        tasks[name].add_done_callback(functools.partial(self._worked, tasks, name))
+        tasks[name].add_done_callback(functools.partial(self._task_ended, tasks, name))
 
-    def _worked(self, tasks: dict[str, asyncio.Task[None]], name: str, task: asyncio.Task[None]) -> None:
+    def _task_ended(self, tasks: dict[str, asyncio.Task[None]], name: str, task: asyncio.Task[None]) -> None:
         del tasks[name]
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("internal error in the task of a disk", vm=name, exc_info=error)
@@ -456,13 +449,13 @@ class PoolServer:
         view = self._monitor.for_disk(vm, disk, replica, view, self._placement)
         if is_member and copies is not None and copies.epoch >= replica.epoch:
             self._quarantine.exempt(disk.name)
-        elif copies is not None and is_surplus(copies, replica, view) and not self._may_get_back(copies):
+        elif copies is not None and is_surplus(copies, replica, view) and not self._may_move_here(copies):
             is_due = self._quarantine.has_ended(disk.name, view.store_id, replica.epoch, time.monotonic())
             is_full = self._health.is_full or self._drives.is_on_full_drive(disk)
             view = msgspec.structs.replace(view, may_discard=is_due or is_full)
         return next_step(vm, state, replica, view)
 
-    def _may_get_back(self, copies: Copies) -> bool:
+    def _may_move_here(self, copies: Copies) -> bool:
         """Return whether the disk may be about to move here, so that the outdated replica would save a full copy."""
         is_placed = self._server in self._placement.places.servers
         return not is_placed or self._server in self._placement.order(copies.vm)[: self._placement.wanted(copies.vm)]
@@ -497,7 +490,7 @@ class PoolServer:
         if not isinstance(step, Write | Commit | AmendSpec):
             await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
             return
-        seen, incarnation = self._seen(vm, step), disk.incarnation
+        seen, incarnation = self._conditions(vm, step), disk.incarnation
         if not await disk.confirm():
             return
         if isinstance(step, Write):
@@ -507,14 +500,14 @@ class PoolServer:
         else:
             await self._records.put(VMS + vm.name, step.spec, *seen)
 
-    def _overtake(self, name: str) -> None:
+    def _give_up_if_hung(self, name: str) -> None:
         """Give up a replica whose current step waits for a hung disk, or that no worker can load.
 
         This needs no lock and no confirmation, because another server may take over at any time anyway.
         """
         for vm in self._records.vms(name):
             disk = self.disks.get(vm.disk or "")
-            if disk is None or vm.copies is None or name in self._overtaking:
+            if disk is None or vm.copies is None or name in self._giving_up:
                 continue
             if disk.is_ready and not disk.lock.locked():
                 continue
@@ -524,16 +517,15 @@ class PoolServer:
             if isinstance(step, StepDown):
                 disk.post(Disk.disconnect_hosts)
             elif isinstance(step, Commit) and self._server not in step.copies.complete and not vm.copies.deleted:
-                self._start(
-                    self._overtaking, name, self._commit(vm, disk, step, self._seen(vm, step), disk.incarnation)
-                )
+                commit = self._commit(vm, disk, step, self._conditions(vm, step), disk.incarnation)
+                self._start(self._giving_up, name, commit)
 
     async def _write(self, vm: Vm, export: Export, seen: list[Compare], began: float) -> None:
         if await self._records.put(EXPORTS + vm.name, export, *seen) and export.name:
             took_ms = round((time.perf_counter() - began) * 1000, 1)
             log.info("opened the NBD export of a disk", export=export.name, closed=",".join(export.closed), ms=took_ms)
 
-    def _seen(self, vm: Vm, step: Write | Commit | AmendSpec) -> list[Compare]:
+    def _conditions(self, vm: Vm, step: Write | Commit | AmendSpec) -> list[Compare]:
         """Return the conditions of a write to the store. They must be taken together with the decision."""
         if isinstance(step, AmendSpec):
             return [self._records.as_seen(VMS + vm.name)]
@@ -546,17 +538,17 @@ class PoolServer:
         copies, before = step.copies, vm.copies
         if not await self._records.put(COPIES + disk.name, copies if copies.holders else None, *seen):
             return
-        facts = {"disk": disk.name, "epoch": copies.epoch}
+        fields = {"disk": disk.name, "epoch": copies.epoch}
         if copies.server == self._server:
             with contextlib.suppress(ConnectionError):  # The next worker begins a new term.
                 await disk.run(Disk.committed, incarnation, before, copies)
         if self._server in copies.diverged and before is not None and self._server not in before.diverged:
-            log.error("the local replica has writes that the primary lacks; it is kept, see `plasma vm show`", **facts)
+            log.error("the local replica has writes that the primary lacks; it is kept, see `plasma vm show`", **fields)
         elif step.takes_over and copies.server == self._server:
-            log.warning("taking over as the primary of a disk", **facts, before=copies.before)
+            log.warning("taking over as the primary of a disk", **fields, before=copies.before)
         elif step.takes_over:
-            log.info("handing the primary role of a disk to another server", **facts, to=copies.server)
+            log.info("handing the primary role of a disk to another server", **fields, to=copies.server)
         elif before is not None and before.joining in copies.synced:
-            log.info("the secondary replica is in sync", **facts, server=before.joining)
+            log.info("the secondary replica is in sync", **fields, server=before.joining)
         elif before is not None and not copies.deleted and (dropped := set(before.synced) - set(copies.synced)):
-            log.info("secondary replicas are no longer kept in sync", **facts, servers=",".join(sorted(dropped)))
+            log.info("secondary replicas are no longer kept in sync", **fields, servers=",".join(sorted(dropped)))

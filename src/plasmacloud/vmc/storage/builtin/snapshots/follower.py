@@ -4,12 +4,11 @@ import asyncio
 import collections
 import contextlib
 import errno
-import functools
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,6 +23,7 @@ from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, similar_files, volume_path
 from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.replication.resync import RateLimit
+from plasmacloud.vmc.storage.shared.disks.record_view import Record, decoded
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import (
     Commit,
     Fetch,
@@ -47,7 +47,6 @@ _REST_FACTOR: Final = 10
 """A copy that has run out of space rests for this multiple of its duration."""
 
 log = get_logger("pool")
-Record = TypeVar("Record", VmSpec, Copies)
 
 
 class SnapshotFollower:
@@ -119,13 +118,13 @@ class SnapshotFollower:
 
     async def _follow(self, prefixes: list[str], *, while_any: bool) -> None:
         async with self._client.mirror(prefixes) as mirror:
-            decoded: object = None
-            idle_with: object = None  # the files with which the decoded view called for no step
+            previous: object = None
+            idle_with: object = None  # the files with which the previous view called for no step
             while True:
                 self._wake.clear()
                 releases, revision, view = self._releases, mirror.revision, mirror.view
-                if is_new := view is not decoded:
-                    decoded, idle_with = view, None
+                if is_new := view is not previous:
+                    previous, idle_with = view, None
                     snapshots = decode_snapshots(kv for key, kv in view.items() if key.startswith(SNAPSHOTS))
                 if bool(snapshots) != while_any:
                     return
@@ -246,10 +245,10 @@ class SnapshotFollower:
         return any(each.key.endswith(f"/{snapshot_id}".encode()) for each in stored)
 
     async def _fetch(self, snapshot: Snapshot) -> None:
-        async def copy(place: ImageEndpoint) -> None:
-            async with open_volumes(place, ReadSnapshot(id=snapshot.id)) as source:
+        async def copy(endpoint: ImageEndpoint) -> None:
+            async with open_volumes(endpoint, ReadSnapshot(id=snapshot.id)) as source:
                 if source.sizes != snapshot.sizes:
-                    raise ImageRefused(f"the files on {place.server} are incomplete")
+                    raise ImageRefused(f"the files on {endpoint.server} are incomplete")
                 for volume, path in paths.items():
                     similar = similar_files(self._files.path(snapshot.id, volume), self._files.drives.snapshots)
                     await fetch_volume(source, volume, path, similar, rest_s)
@@ -284,13 +283,4 @@ async def fetch_volume(
 
 
 def _records(view: Mapping[str, KeyValue], prefix: str, kind: type[Record]) -> list[Record]:
-    found = (_decode(kv.value, kind) for key, kv in view.items() if key.startswith(prefix))
-    return [record for record in found if isinstance(record, kind)]
-
-
-@functools.lru_cache(maxsize=10_000)
-def _decode(value: bytes, kind: type[msgspec.Struct]) -> msgspec.Struct | None:
-    try:
-        return msgspec.json.decode(value, type=kind)
-    except msgspec.MsgspecError:
-        return None
+    return [record for key, kv in view.items() if key.startswith(prefix) and (record := decoded(kv, kind))]

@@ -116,10 +116,14 @@ class RecordView:
         if self.mirror is None or revision > self.mirror.revision:
             assert written is None or isinstance(written, kind)
             return written
-        found = self.mirror.current.get(key)
-        record = None if found is None else _decode(found.value, kind)
-        assert record is None or isinstance(record, kind)
-        return record
+        return decoded(self.mirror.current.get(key), kind)
+
+
+def decoded(stored: KeyValue | None, kind: type[Record]) -> Record | None:
+    """Return a stored record, or None if it is missing or undecodable."""
+    record = None if stored is None else _decode(stored.value, kind)
+    assert record is None or isinstance(record, kind)
+    return record
 
 
 def vm_of(key: str) -> str:
