@@ -5,14 +5,15 @@ replicas, and every disk would need a full resync.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from plasmacloud.base.tls import TlsFiles
-from plasmacloud.client import Client, Txn, delete, mod_revision, put
+from plasmacloud.client import Client, ClientError, Txn, delete, mod_revision, put
+from plasmacloud.client.mirror import read_prefixes
 from plasmacloud.cluster.records import MACHINES
 from plasmacloud.cluster.supervisor.halt import Stage, read_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
@@ -23,10 +24,28 @@ REPLICA_HOLD: Final = "/plasmacloud/vmc/v1/replica-hold/all"
 """The key that storage servers obey. It repeats `vmc.model.records`, which `cluster` may not import."""
 STORAGE_STOPS: Final = "/plasmacloud/vmc/v1/storage-stops/"
 """This repeats `vmc.model.storage_records` too."""
+_SERVERS: Final = "/plasmacloud/vmc/v1/servers/"
+_COPIES: Final = "/plasmacloud/vmc/v1/copies/"
 _STOP_TTL_S: Final = 30 * 60
 LONGEST_S: Final = 300.0
 """How long the machines that are back wait for the others."""
 _LOOK_S: Final = 1.0
+
+
+class _Server(msgspec.Struct):
+    """The fields of `vmc.model.storage_records.DiskServer` that a stop needs."""
+
+    name: str
+    host: str = ""
+
+
+class _Copies(msgspec.Struct):
+    """The fields of `vmc.model.storage_records.Copies` that a stop needs."""
+
+    server: str
+    replica: str = ""
+    in_sync: bool = False
+    deleted: bool = False
 
 
 async def hold_replicas(client: Client, machines: Mapping[str, str]) -> None:
@@ -40,6 +59,19 @@ async def announce_storage_stop(client: Client, machine: str) -> None:
     await client.txn(
         Txn().when(mod_revision(MACHINES + machine) > 0).then(put(STORAGE_STOPS + machine, "{}", lease=lease.id))
     )
+
+
+async def is_resyncing_last_replica(client: Client, machine: str, stopping: Collection[str]) -> bool:
+    """Return whether a machine is copying a disk's only current replica to a machine that is not ``stopping``."""
+    try:
+        view = await read_prefixes(client, _SERVERS, _COPIES)
+        servers = [msgspec.json.decode(kv.value, type=_Server) for key, kv in view.items() if key.startswith(_SERVERS)]
+        disks = [msgspec.json.decode(kv.value, type=_Copies) for key, kv in view.items() if key.startswith(_COPIES)]
+    except (ClientError, msgspec.MsgspecError):
+        return False  # No resync can finish without the store.
+    local = {server.name for server in servers if server.host == machine}
+    staying = {server.name for server in servers if server.host not in stopping}
+    return any(it.server in local and it.replica in staying and not (it.in_sync or it.deleted) for it in disks)
 
 
 def is_back(state: MachineState | None) -> bool:

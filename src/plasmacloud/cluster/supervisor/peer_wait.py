@@ -1,7 +1,8 @@
 """Keeps the stop order across machines that shut down at the same time, as they do when a UPS runs low.
 
 Each machine stops its roles in reverse order. In addition, its storage waits for the guests of the other machines that
-are shutting down, and its store member waits for their storage. No machine waits for one that keeps running.
+are shutting down, and its store member waits for their storage. No machine waits for one that keeps running, except
+that a storage-only machine finishes the resyncs of the disks whose only current replica it has.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.replica_hold import announce_storage_stop, hold_replicas
+from plasmacloud.cluster.replica_hold import announce_storage_stop, hold_replicas, is_resyncing_last_replica
 from plasmacloud.cluster.supervisor.halt import STORAGE_ROLES
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S, ask_state
@@ -62,7 +63,7 @@ async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
             found = await client.get(records.ALIVE, prefix=True, serializable=True)
             alive = [records.decode(kv.value, records.MachineStatus) for kv in found]
             roles = {each.name: [role.name for role in each.roles] for each in alive}
-            if _is_storage_only(read_state(machine.run_dir)):
+            if awaits_resync := _is_storage_only(read_state(machine.run_dir)):
                 with contextlib.suppress(ClientError):
                     await announce_storage_stop(client, machine.name)
             while asked := [ask_state(each.url, machine.tls) for each in alive if each.name != machine.name]:
@@ -73,5 +74,8 @@ async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
                     with contextlib.suppress(ClientError):
                         await hold_replicas(client, {each.name: each.url for each in alive if each.name in stopping})
                         held |= stopping
-                yield EVERYTHING if early and not all(each.stopping for each in others) else needed_roles(others)
+                if awaits_resync := awaits_resync and await is_resyncing_last_replica(client, machine.name, stopping):
+                    yield FOR_SLOW_GUESTS
+                else:
+                    yield EVERYTHING if early and not all(each.stopping for each in others) else needed_roles(others)
                 await asyncio.sleep(_LOOK_S)
