@@ -16,7 +16,7 @@ class ServerCalls:
 
     pool: Pool
     on_report: Callable[[str, DiskReport], None]
-    on_capture: Callable[[str, str, MomentReference], None]
+    on_capture: Callable[[str, str, MomentReference], object]
     reclaim_in_other_workers: Callable[[Path], Awaitable[None]]
     held: set[Path] = field(default_factory=set)
     """The entries of the trash that this worker holds."""
