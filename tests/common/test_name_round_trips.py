@@ -4,7 +4,7 @@ import asyncio
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import msgspec
 from hypothesis import given, settings
@@ -22,6 +22,7 @@ from plasmacloud.vmc.host.qemu.confinement import guest_user
 from plasmacloud.vmc.host.qemu.device_options import Drive
 from plasmacloud.vmc.host.qemu.nbd_connection import connections_of, placeholder_node
 from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image, snapshot_image
 from plasmacloud.vmc.model.storage_records import volume_export_name
 from plasmacloud.vmc.service.visibility import vm_of_disk
@@ -29,6 +30,7 @@ from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
 from plasmacloud.vmc.storage.shared.disks.record_view import vm_of
+from plasmacloud.vmc.storage.shared.images.catalog import Content
 from plasmacloud.vmc.storage.shared.images.formats import ENDINGS, image_of_file
 
 UUID = "abcdef01-0000-4000-8000-000000000000"
@@ -111,9 +113,9 @@ def test_an_image_can_be_deleted_by_its_name_or_its_file_name(name, ending, by_f
         file.parent.mkdir()
         file.touch()
         catalog = ImageCatalog(None, "default", file.parent, None)
-        catalog._publish = AsyncMock()
-        asyncio.run(catalog.delete(file.name if by_file else image))
-        catalog._publish.assert_awaited_once_with(image, "", "")
+        with patch(f"{ImageCatalog.__module__}.publish_entry") as publish:
+            asyncio.run(catalog.delete(file.name if by_file else image))
+        publish.assert_awaited_once_with(None, f"{IMAGES}default/{image}", Content())
         assert not file.exists()
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from disk_rig import DISK, open_files
@@ -18,7 +18,8 @@ from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.builtin.snapshots.follower import fetch_volume
 from plasmacloud.vmc.storage.builtin.snapshots.importing import _receive_volumes
 from plasmacloud.vmc.storage.shared.images import provisioning, volume_io
-from plasmacloud.vmc.storage.shared.images.importing import _IncomingImage
+from plasmacloud.vmc.storage.shared.images.importing import receive_file
+from plasmacloud.vmc.storage.shared.images.protocol import ImportImage
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, clone_file
 
 DATA = b"data" * 256
@@ -91,10 +92,10 @@ def test_a_new_volume_has_its_content_and_its_full_size(crashes, monkeypatch, so
 def test_an_image_survives_with_its_version_and_stays_deleted(crashes, monkeypatch):
     (directory := crashes.root / "images").mkdir()
     catalog = ImageCatalog(None, "pool", directory, None)
-    monkeypatch.setattr(catalog, "_publish", AsyncMock())
+    monkeypatch.setattr(f"{ImageCatalog.__module__}.publish_entry", AsyncMock())
     with crashes.recording((None, [])), catalog.draft("debian") as draft:
-        (incoming := _IncomingImage(draft)).add(DATA)
-        incoming.finish()
+        session = AsyncMock(**{"receive_part.side_effect": [DATA, b""]})
+        asyncio.run(receive_file(draft, Mock(), None, ImportImage(name="debian", must_boot=False), session))
         asyncio.run(catalog.add("debian", draft, ".raw", "v1", replace=False))
         crashes.acknowledge((DATA, ["debian"]))
         asyncio.run(catalog.delete("debian"))

@@ -7,12 +7,16 @@ Keeping a field is not always enough, because a writer that does not understand 
 that uses a setting of `FEATURE_LEVELS` therefore states that level, and older releases refuse to change the record.
 """
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from plasmacloud.base.release_levels import FEATURE_LEVELS, LEVEL, LevelError, release_of, settings_in
+from plasmacloud.client.ops import Txn, delete, mod_revision, put
 from plasmacloud.client.types import KeyValue
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
 
 NEEDED_LEVEL: Final = "needed_level"
 
@@ -38,6 +42,18 @@ def rewrite(stored: KeyValue | bytes | None, record: msgspec.Struct) -> bytes:
     if level := max((FEATURE_LEVELS[setting] for setting in settings_in(record)), default=0):
         after[NEEDED_LEVEL] = level
     return msgspec.json.encode(after)
+
+
+async def swap_record(
+    client: "Client", key: str, stored: KeyValue | None, record: msgspec.Struct | None, txn: Txn | None = None
+) -> bool:
+    """Rewrite or, with None, delete a record if it is still as ``stored``, and return whether it was.
+
+    ``txn`` has further conditions and writes. Raises `ClientError` and `LevelError`.
+    """
+    write = delete(key) if record is None else put(key, rewrite(stored, record))
+    unchanged = mod_revision(key) == (0 if stored is None else stored.mod_revision)
+    return (await client.txn((Txn() if txn is None else txn).when(unchanged).then(write))).succeeded
 
 
 def _copy_unknown(value: object, before: object, after: Any) -> None:

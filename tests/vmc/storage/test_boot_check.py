@@ -11,9 +11,11 @@ from hypothesis import strategies as st
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.guests import caller, ticker
+from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.builtin.images.unbootable import UnbootableImages
+from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_disk_head
+from plasmacloud.vmc.storage.shared.images.catalog import with_images
 from plasmacloud.vmc.storage.shared.images.formats import ENDING_OF
 from plasmacloud.vmc.storage.shared.images.provisioning import make_disk
 
@@ -107,13 +109,16 @@ def test_the_disk_inside_every_format_is_checked(tmp_path, kind):
     write("uefi", UEFI_ONLY)
     write("hybrid", HYBRID)
     write("data", gpt(b"", LINUX_ROOT))
-    scanner = UnbootableImages(images)
-    assert {name: "has no boot code" in problem for name, problem in scanner.scan().items()} == {"data": True}
-    assert (scanner.uefi_only, scanner.isos) == (("uefi",), ())
+    scanner = ImageScanner(images)
+    pool = with_images(PoolRecord(name="pool", address=""), scanner.scan())
+    assert {name: "has no boot code" in problem for name, problem in pool.unbootable.items()} == {"data": True}
+    assert (pool.uefi_only, pool.isos) == (("uefi",), ())
+    assert pool.image_bytes["hybrid"] >= len(HYBRID)
     with (tmp_path / "source").open() as lock, pytest.raises(UnbootableImageError, match=r"no boot code.*; use an"):
         asyncio.run(make_disk(qemu, images, "data", 0, tmp_path / "disk.raw", progress=print, lock=lock.fileno()))
     assert not list(tmp_path.glob("disk.*"))
 
     (images / f"uefi{ENDING_OF[kind]}").unlink()
     write("uefi", HYBRID + bytes(1 << 20) + b"repaired".ljust(512))
-    assert (list(scanner.scan()), scanner.uefi_only) == (["data"], ())
+    pool = with_images(pool, scanner.scan())
+    assert (list(pool.unbootable), pool.uefi_only) == (["data"], ())

@@ -24,7 +24,7 @@ from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.qemu_programs import find_qemu
 from plasmacloud.vmc.storage.builtin.images.server import receiving_images
-from plasmacloud.vmc.storage.shared.images.provisioning import write_image
+from plasmacloud.vmc.storage.shared.images.qemu_img import write_image
 from support.cli import PLASMA, run_process
 from support.wait import DEADLINE_S, wait_until_async
 

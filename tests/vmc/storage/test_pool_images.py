@@ -11,16 +11,13 @@ import pytest
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.guests import linux, ticker
+from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
+from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images import linux_image
-from plasmacloud.vmc.storage.shared.images.provisioning import (
-    ImageError,
-    default_memory,
-    list_images,
-    make_disk,
-    minimum_memory,
-)
+from plasmacloud.vmc.storage.shared.images.catalog import with_images
+from plasmacloud.vmc.storage.shared.images.provisioning import ImageError, list_images, make_disk
 
 
 @pytest.fixture
@@ -54,6 +51,10 @@ def make(
     return target, said
 
 
+def advertised(directory: Path) -> PoolRecord:
+    return with_images(PoolRecord(name="pool", address=""), ImageScanner(directory).scan(inspect=False))
+
+
 def qemu_img(qemu: Qemu, *arguments: str | Path) -> None:
     assert qemu.img is not None
     subprocess.run([qemu.img, *arguments], env=qemu.full_environment(), check=True, stdout=subprocess.DEVNULL)
@@ -68,10 +69,11 @@ def test_the_built_in_linux_comes_from_the_cache_unless_a_file_has_its_name(qemu
     (cached := tmp_path / "cached").write_bytes(b"built in".ljust(1024, b"\0"))
     monkeypatch.setattr(linux, "cached_image", lambda: cached)
     assert make(qemu, files, "linux", 2048)[0].read_bytes() == b"built in".ljust(2048, b"\0")
-    assert minimum_memory(files.images) == {"linux": linux.MEMORY_MIB}
+    assert advertised(files.images).min_memory_mib == {"linux": linux.MEMORY_MIB}
     (files.images / "linux.raw").write_bytes(ticker.IMAGE)
     assert make(qemu, files, "linux")[0].read_bytes() == ticker.IMAGE
-    assert (minimum_memory(files.images), list_images(files.images)) == ({}, ("ticker", "caller", "linux", "blank"))
+    assert advertised(files.images).min_memory_mib == {}
+    assert list_images(files.images) == advertised(files.images).images == ("ticker", "caller", "linux", "blank")
 
 
 def test_a_linux_image_that_cannot_be_built_is_explained_and_not_retried_at_once(qemu, files, tmp_path, monkeypatch):
@@ -243,4 +245,4 @@ def test_an_image_of_a_whole_system_gets_more_memory_by_default(tmp_path):
     for name, size_bytes in (("debian.qcow2", 300 << 20), ("tiny.raw", 1 << 20)):
         with (tmp_path / name).open("wb") as file:
             file.truncate(size_bytes)
-    assert default_memory(tmp_path) == {"debian": 1024, "linux": linux.MEMORY_MIB}
+    assert advertised(tmp_path).default_memory_mib == {"debian": 1024, "linux": linux.MEMORY_MIB}

@@ -28,8 +28,6 @@ from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.registration import Registration
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 from plasmacloud.vmc.storage.shared.ceph.pool_files import pool_directory, write_config
-from plasmacloud.vmc.storage.shared.tls import PoolTls
-from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete
 
 
 async def run(host: HostConfig, client: Client, key: str, listen: str) -> None:
@@ -72,7 +70,6 @@ def _connect(host: HostConfig, client: Client, config: CephPool, server: str, li
         qemu=qemu,
         listen=Address(listen, config.image_port),
         advertise=Address(parse_address(host.console).host, config.image_port),
-        tls=PoolTls(TlsCredentials(files, directory / "tls") if is_complete(files) else None, required=host.tls),
         server_tls=ServerTls(files, require_client=True, protocols=()) if host.tls else None,
         ceph=Ceph(config),
     )

@@ -13,15 +13,14 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.waiting import wait_for_event
-from plasmacloud.client import ClientError, Txn, mod_revision, put
+from plasmacloud.client import ClientError
 from plasmacloud.client.mirror import Mirror
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
 from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
 from plasmacloud.vmc.storage.rbd.data.calls import call
-from plasmacloud.vmc.storage.rbd.data.catalog import catalog_prefix, list_images, reconcile_catalog, with_images
 from plasmacloud.vmc.storage.rbd.data.disk_cleanup import DiskCleanup
 from plasmacloud.vmc.storage.rbd.data.image_requests import ImageRequests
 from plasmacloud.vmc.storage.rbd.data.library import Library
@@ -36,6 +35,7 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
+from plasmacloud.vmc.storage.shared.images.catalog import listing, with_images
 from plasmacloud.vmc.storage.shared.images.listener import serving_requests
 from plasmacloud.vmc.storage.shared.images.protocol import (
     Answer,
@@ -78,7 +78,7 @@ class PoolContents:
         if record.full and self._deleting:
             pending = f"pending snapshot deletions: {self._deleting}; {FULL_POOL_REMEDY}"
             record = replace(record, warning="; ".join(filter(None, (record.warning, pending))))
-        return with_images(record, self._library.record)
+        return with_images(record, self._library.record.summaries)
 
     def has_work(self, spec: VmSpec, record: DiskRecord) -> bool:
         """Return whether `work` has something to do."""
@@ -102,8 +102,7 @@ class PoolContents:
                     case TrustStore(store_id):
                         await disk.update(functools.partial(replace, store_id=store_id))
                     case AmendSpec(amended):
-                        unchanged = mod_revision(key) == answer.first.mod_revision
-                        await client.txn(Txn().when(unchanged).then(put(key, rewrite(answer.first, amended))))
+                        await swap_record(client, key, answer.first, amended)
                     case step:
                         await volumes.execute(step)
 
@@ -125,7 +124,7 @@ class PoolContents:
             try:
                 while True:
                     with contextlib.suppress(ClientError):  # The server logs that the store is unreachable.
-                        async with pool.client.mirror([SNAPSHOTS, catalog_prefix(pool)]) as mirror:
+                        async with pool.client.mirror([SNAPSHOTS, self._library.catalog_prefix]) as mirror:
                             await self._follow(mirror)
                     await asyncio.sleep(_LOOK_S)
             finally:
@@ -134,7 +133,7 @@ class PoolContents:
     async def _answer(self, request: Request, session: Session) -> Answer:
         match request:
             case ListImages():
-                return Answer(images=list_images(await self._library.read()))
+                return Answer(images=listing((await self._library.read()).summaries))
             case ImportImage():
                 return Answer(images=(await self._images.receive(request, session),))
             case SaveImage():
@@ -182,7 +181,7 @@ class PoolContents:
     async def _refresh(self) -> None:
         self._refresh_at = time.monotonic() + _REFRESH_S
         self._store_id = (await self._pool.client.get(SNAPSHOTS)).header.cluster_id
-        await reconcile_catalog(self._pool, self._library)
+        await self._library.reconcile_catalog()
         if any(draft.image_name for draft in self._library.record.drafts.values()):
             self._refresh_at = 0.0  # No record of the store changes when a draft becomes an image.
 

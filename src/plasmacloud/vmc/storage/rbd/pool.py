@@ -7,7 +7,6 @@ from plasmacloud.base.tls import ServerTls
 from plasmacloud.client import Client
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.rbd.disk import PoolAccess, RbdDisk
-from plasmacloud.vmc.storage.shared.tls import PoolTls
 
 
 @dataclass(kw_only=True)
@@ -17,11 +16,6 @@ class RbdPool(PoolAccess):
     listen: Address
     """Where to accept image requests."""
     advertise: Address
-    tls: PoolTls = field(default_factory=PoolTls)
     server_tls: ServerTls | None = None
     disks: dict[str, RbdDisk] = field(default_factory=dict)
     """The disks that this server has taken over as their primary, by name."""
-
-    def disk_named(self, name: str) -> RbdDisk | None:
-        """Return a disk if this server is its primary."""
-        return self.disks.get(name)

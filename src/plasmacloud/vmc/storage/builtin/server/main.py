@@ -172,7 +172,7 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             tls=server_tls,
             peer_tls=tls,
             name=files.server_name(),
-            snapshots=server.snapshots,
+            snapshots=server.snapshots.handle,
             stored=server.stored,
             sites=SiteSessions(client, server.disks).serve,
         ):

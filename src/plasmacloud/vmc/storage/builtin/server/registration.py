@@ -20,10 +20,10 @@ from plasmacloud.client.leases import Lease
 from plasmacloud.client.ops import mod_revision, put
 from plasmacloud.vmc.model.records import POOLS, SERVERS, DiskServer, PoolRecord, decode_record, encode_record
 from plasmacloud.vmc.model.storage_records import STORAGE_STOPS
-from plasmacloud.vmc.storage.builtin.images.unbootable import UnbootableImages
+from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.builtin.settings import LEASE_S, PoolSettings
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.shared.images.provisioning import default_memory, list_images, minimum_memory
+from plasmacloud.vmc.storage.shared.images.catalog import with_images
 from plasmacloud.vmc.storage.shared.workers import in_thread
 
 _RETRY_S = 0.5
@@ -54,7 +54,7 @@ class Registration:
         self._first_held_at: float | None = None
         self._client = client
         self._name, self._server, self._address = server.pool, server.name, server.address
-        self._images = images
+        self._images = ImageScanner(images)
         self._describe = describe
         self._pool = PoolRecord(
             name=server.pool,
@@ -63,7 +63,7 @@ class Registration:
             replicas=settings.replicas,
             overcommit=settings.overcommit,
         )
-        self._list_images()
+        self._pool = with_images(self._pool, self._images.scan(inspect=False))
         self._errors = ErrorThrottle("register with the pool")
 
     @property
@@ -84,21 +84,9 @@ class Registration:
 
     async def _scan_images(self) -> None:
         """Inspect the images in a separate task, so that a slow disk does not delay the registration."""
-        images = UnbootableImages(self._images)
         while True:
-            unbootable = await in_thread(images.scan)
-            found = {"isos": images.isos, "uefi_only": images.uefi_only, "image_bytes": images.disk_bytes}
-            await in_thread(self._list_images, unbootable=unbootable, **found)
+            self._pool = with_images(self._pool, await in_thread(self._images.scan))
             await asyncio.sleep(_UPDATE_S / 2)
-
-    def _list_images(self, **findings: object) -> None:
-        self._pool = msgspec.structs.replace(
-            self._pool,
-            images=list_images(self._images),
-            min_memory_mib=minimum_memory(self._images),
-            default_memory_mib=default_memory(self._images),
-            **findings,
-        )
 
     async def _register(self) -> None:
         while True:

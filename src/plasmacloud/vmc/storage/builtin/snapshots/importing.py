@@ -4,23 +4,14 @@ import asyncio
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
-from plasmacloud.vmc.storage.shared.images.protocol import (
-    READ_BYTES,
-    Answer,
-    ImageRefused,
-    ImportSnapshot,
-    WriteExtents,
-)
+from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
+from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportSnapshot, WriteExtents
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, check_space, sync_path
-
-_IDLE_S: Final = 600.0
-"""A restore may wait for its backup destination between two writes."""
 
 
 async def receive_snapshot(
@@ -37,36 +28,26 @@ async def receive_snapshot(
             paths = await asyncio.to_thread(files.allocate, request.id, "", request.sizes)
             await _receive_volumes(paths, request.sizes, session)
         await session.respond(Answer())
-        await session.receive(WriteExtents, _IDLE_S)
+        await session.receive(WriteExtents, UPLOAD_IDLE_S)
 
 
 async def _receive_volumes(paths: Mapping[str, Path], sizes: Mapping[str, int], session: Session) -> None:
     for volume, path in paths.items():
         await asyncio.to_thread(path.touch)
         await asyncio.to_thread(os.truncate, path, sizes[volume])
-    await session.respond(Answer())
     unsynced = 0
-    while (write := await session.receive(WriteExtents, _IDLE_S)).extents:
-        total = sum(length for _, length in write.extents)
-        if total > READ_BYTES or not all(
-            0 <= at < at + size <= sizes.get(write.volume, 0) for at, size in write.extents
-        ):
-            raise ImageRefused("a write is too large, or lies outside its volume")
-        data, path = await session.receive_bytes(total), paths[write.volume]
-        check_space(path.parent, total)
-        await asyncio.to_thread(_write, path, write, data)
-        if (unsynced := unsynced + total) >= SYNC_BYTES:
-            await asyncio.to_thread(sync_path, path)
+    async for volume, parts, size_bytes in receive_writes(session, sizes):
+        check_space(paths[volume].parent, size_bytes)
+        await asyncio.to_thread(_write, paths[volume], parts)
+        if (unsynced := unsynced + size_bytes) >= SYNC_BYTES:
+            await asyncio.to_thread(sync_path, paths[volume])
             unsynced = 0
-        await session.respond(Answer())
     for path in paths.values():
         await asyncio.to_thread(sync_path, path)
 
 
-def _write(path: Path, write: WriteExtents, data: bytes) -> None:
-    rest = memoryview(data)
+def _write(path: Path, parts: Parts) -> None:
     with path.open("r+b") as file:
-        for offset, length in write.extents:
+        for offset, data in parts:
             file.seek(offset)
-            file.write(rest[:length])
-            rest = rest[length:]
+            file.write(data)

@@ -20,9 +20,8 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.files.free_space import Fullness, measure
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.units import format_size
-from plasmacloud.client import Client, Txn, missing, mod_revision, put
-from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
+from plasmacloud.client import Client
+from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, rollback_snapshot
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle
@@ -35,7 +34,6 @@ from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
 from plasmacloud.vmc.storage.builtin.snapshots.importing import receive_snapshot
 from plasmacloud.vmc.storage.builtin.snapshots.space import rollback_bytes, whole_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    GAVE_WAY,
     NOT_HERE,
     Answer,
     CheckRollback,
@@ -48,6 +46,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     TakeSnapshot,
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, reflink
 
 _VERIFY_S: Final = 60.0
@@ -121,7 +120,9 @@ class SnapshotManager:
 
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
         """Take a snapshot. If this fails, the follower finds an abandoned record and deletes it."""
-        snapshot, progress = await self._reserve(request), CopyProgress()
+        self._files.path(request.id, ROOT)  # This validates the ID.
+        async with self._naming:
+            snapshot, progress = await reserve_snapshot(self._client, self._server, request), CopyProgress()
         async with contextlib.aclosing(await self._capture(request.disk, label=request.id)) as source:
             await session.respond(Answer())
             async with self.follower.writing(request.id, request.disk):
@@ -136,37 +137,10 @@ class SnapshotManager:
             done = msgspec.structs.replace(
                 found[0], sizes=dict(source.sizes), checkpoint=source.checkpoint, holders=(self._server,)
             )
-            unchanged = mod_revision(done.key) == stored.first.mod_revision
-            if (
-                await self._client.txn(Txn().when(unchanged).then(put(done.key, rewrite(stored.first, done))))
-            ).succeeded:
+            if await swap_record(self._client, done.key, stored.first, done):
                 log.info("took a snapshot", disk=request.disk, snapshot=request.name, copied_bytes=progress.done_bytes)
                 return
         raise ImageRefused(f"the snapshot {request.name} was deleted while it was being taken")
-
-    async def _reserve(self, request: TakeSnapshot) -> Snapshot:
-        """Write the record. Only the primary does that, so its lock keeps the names unique."""
-        self._files.path(request.id, ROOT)  # This validates the ID.
-        async with self._naming:
-            stored = (await self._client.get(COPIES + request.disk)).first
-            copies = None if stored is None else decode_record(stored.value, Copies)
-            if stored is None or copies is None or copies.server != self._server or copies.deleted:
-                raise ImageRefused(NOT_HERE)
-            others = decode_snapshots(await self._client.get(f"{SNAPSHOTS}{copies.uuid}/", prefix=True))
-            if any(other.name == request.name and not other.deleted for other in others):
-                raise ImageRefused(f"there is already a snapshot {request.name!r}", hint="choose another name")
-            snapshot = Snapshot(
-                **msgspec.structs.asdict(request),
-                uuid=copies.uuid,
-                pool=copies.pool,
-                taker=self._server,
-                servers=copies.complete,
-                created_ns=time.time_ns(),
-            )
-            txn = Txn().when(missing(snapshot.key), mod_revision(COPIES + request.disk) == stored.mod_revision)
-            if not (await self._client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
-                raise ImageRefused(GAVE_WAY)
-        return snapshot
 
     async def _keep(self, disk: str, label: str, source: MomentSource) -> None:
         try:

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
-from plasmacloud.vmc.storage.rbd.data.catalog import BUILT_IN_NAMES, catalog_prefix, charge_quota, reconcile_catalog
 from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, Library, LibraryRecord, StoredImage, read_library
 from plasmacloud.vmc.storage.rbd.data.reading import open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot
@@ -22,15 +21,15 @@ from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import SavedVolume
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance, read_allowance
-from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_image_head
-from plasmacloud.vmc.storage.shared.images.formats import ISO_ENDING, VOLUME_ENDING, Image
-from plasmacloud.vmc.storage.shared.images.importing import check_name_has_no_suffix, receive_file
+from plasmacloud.vmc.storage.shared.images.catalog import check_new_name, publish_entry, summarize
+from plasmacloud.vmc.storage.shared.images.formats import HEAD_BYTES, VOLUME_ENDING, Image
+from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage, ReadImage, SaveImage
-from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN, make_disk, volume_size
+from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN_NAMES, volume_size
+from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw
 from plasmacloud.vmc.storage.shared.images.session import Session
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, VolumeSource
 
-_HEAD_BYTES: Final = 64 << 10
 _FILE: Final = "file"
 
 log = get_logger("pool")
@@ -92,7 +91,7 @@ class ImageRequests:
             raise ImageRefused(f"there is no image {name!r}", hint="see `plasma image list`")
 
         await self._library.update(remove)
-        await reconcile_catalog(self._pool, self._library)
+        await self._library.reconcile_catalog()
         log.info("deleted an image", image=name)
 
     @contextlib.contextmanager
@@ -102,26 +101,15 @@ class ImageRequests:
             yield Path(directory)
 
     async def _check_new(self, request: ImportImage | SaveImage) -> ImageAllowance:
-        check_name_has_no_suffix(request.name)
         _check_free(await self._library.read(), request)
-        return await read_allowance(self._pool.client, catalog_prefix(self._pool) + request.name)
+        return await read_allowance(self._pool.client, self._library.catalog_prefix + request.name)
 
     async def _convert(self, image: Image) -> FileSource:
         if image.format == "raw":
             return FileSource({ROOT: image.path})
-        path, raw = image.path, image.path.with_name(".converted.raw")
-        with path.open("rb") as lock:
-            await make_disk(
-                self._pool.qemu,
-                path.parent,
-                path.name,
-                0,
-                raw,
-                progress=lambda _: None,
-                lock=lock.fileno(),
-                must_boot=False,
-            )
-        return FileSource({ROOT: raw, _FILE: path})
+        raw = image.path.with_name(".converted.raw")
+        await convert_to_raw(self._pool.qemu, image, raw, lambda _percent: None)
+        return FileSource({ROOT: raw, _FILE: image.path})
 
     async def _store(
         self,
@@ -137,11 +125,9 @@ class ImageRequests:
         name, draft_id, (disk, file) = request.name, secrets.token_hex(8), parts
         if not source.sizes[disk]:
             raise ImageRefused("this image is empty")
-        needs_uefi, unbootable = _inspect(
-            name, ending, await source.read(disk, 0, min(_HEAD_BYTES, source.sizes[disk]))
-        )
-        problem = "" if ending == ISO_ENDING else unbootable
-        info = ImageInfo(name=name, format=kind, file_bytes=source.sizes[file], problem=problem, needs_uefi=needs_uefi)
+        head = await source.read(disk, 0, min(HEAD_BYTES, source.sizes[disk]))
+        info = ImageInfo(name=name, format=kind, file_bytes=source.sizes[file])
+        info, _, unbootable = summarize(info, source.sizes[disk], head, f"the image {name}")
         async with self._library.drafting(draft_id, parts, name) as planned, connected(self._pool.config) as ceph:
             copies = {
                 part: await create_copy(ceph, entry, volume_size(name, source.sizes[part], 0), source, part, progress)
@@ -169,20 +155,9 @@ class ImageRequests:
             record = record.without_draft(draft_id, discard=False).without_image(request.name)
             return replace(record, images=record.images | {request.name: image})
 
-        await charge_quota(self._pool, image)
+        await publish_entry(self._pool.client, self._library.catalog_prefix + request.name, image.content)
         await self._library.update(add)
 
 
 def _check_free(record: LibraryRecord, request: ImportImage | SaveImage) -> None:
-    if request.name in BUILT_IN:
-        raise ImageRefused(f"the image {request.name} is built in", hint="choose another name")
-    if request.name in record.images and not request.replace:
-        raise ImageRefused(f"the image {request.name!r} already exists", hint="pass --replace, or choose another name")
-
-
-def _inspect(name: str, ending: str, head: bytes) -> tuple[bool, str]:
-    """Return whether an image needs UEFI, and why it cannot be a root disk."""
-    try:
-        return check_image_head(head, f"the image {name}", is_iso=ending == ISO_ENDING), ""
-    except UnbootableImageError as error:
-        return False, f"{error}; {error.hint}"
+    check_new_name(request.name, lambda: request.name in record.images and not request.replace)

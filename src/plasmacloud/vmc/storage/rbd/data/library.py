@@ -13,11 +13,13 @@ from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage, SavedVolume
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
 from plasmacloud.vmc.storage.shared.ceph.owned_images import planned_image
+from plasmacloud.vmc.storage.shared.images.catalog import Content, ImageSummary, swap_entry
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
 
 BASE_SNAPSHOT: Final = "base"
@@ -37,6 +39,10 @@ class StoredImage(msgspec.Struct, frozen=True, kw_only=True):
     quota_bytes: int
     unbootable: str = ""
 
+    @property
+    def content(self) -> Content:
+        return Content(self.version, self.info.name + self.ending, self.quota_bytes)
+
 
 class Draft(msgspec.Struct, frozen=True, kw_only=True):
     """RBD images that a server writes. A complete one is an upload, which stays while a snapshot record names it."""
@@ -54,6 +60,12 @@ class LibraryRecord(msgspec.Struct, frozen=True, kw_only=True):
     images: dict[str, StoredImage] = {}
     drafts: dict[str, Draft] = {}  # by ID, which for an upload is that of its snapshot
     garbage: tuple[RbdImage, ...] = ()
+
+    @property
+    def summaries(self) -> dict[str, ImageSummary]:
+        return {
+            name: ImageSummary(it.info, it.base.size_bytes, it.unbootable) for name, it in sorted(self.images.items())
+        }
 
     def find(self, name: str) -> StoredImage | None:
         """Return an image by its name, with or without the suffix of its format."""
@@ -95,6 +107,7 @@ class Library:
         self.record = LibraryRecord()
         """The record as of this server's last access."""
         self.active_drafts: set[str] = set()
+        self.catalog_prefix = f"{IMAGES}{pool.config.name}/"
         self._pool, self._changed = pool, changed
 
     async def read(self) -> LibraryRecord:
@@ -112,6 +125,18 @@ class Library:
                 self._changed()
                 return self._remember(after)
         raise ImageRefused("other requests keep changing the pool's images", hint="try again")
+
+    async def reconcile_catalog(self) -> None:
+        """Make the entries in the store agree with Ceph.
+
+        The entries are read first, so one that an import has published belongs to a draft or an image in the record.
+        """
+        client, prefix = self._pool.client, self.catalog_prefix
+        entries = {kv.key.decode().removeprefix(prefix): kv for kv in await client.get(prefix, prefix=True)}
+        record = await self.read()
+        for name in {*entries, *record.images} - {draft.image_name for draft in record.drafts.values()}:
+            content = record.images[name].content if name in record.images else Content()
+            await swap_entry(client, prefix + name, entries.get(name), content)
 
     @contextlib.asynccontextmanager
     async def drafting(

@@ -7,8 +7,8 @@ from typing import TypeVar
 
 import msgspec
 
-from plasmacloud.client import Client, Txn, delete, mod_revision, put
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.client import Client
+from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, snapshot_image, was_imported_to
 from plasmacloud.vmc.storage.rbd.data.library import uploaded_volumes
@@ -55,10 +55,7 @@ async def read_uses(pool: RbdPool, snapshots: list[Snapshot]) -> dict[str, Uses]
 async def swap_snapshot(client: Client, before: Snapshot, after: Snapshot | None) -> bool:
     """Replace or delete a record if it is unchanged, and return whether it was."""
     stored = await client.get(before.key)
-    if stored.first is None or decode_snapshots(stored) != [before]:
-        return False
-    write = delete(before.key) if after is None else put(before.key, rewrite(stored.first, after))
-    return (await client.txn(Txn().when(mod_revision(before.key) == stored.first.mod_revision).then(write))).succeeded
+    return decode_snapshots(stored) == [before] and await swap_record(client, before.key, stored.first, after)
 
 
 async def _read_all(pool: RbdPool, prefix: str, kind: type[Record]) -> list[Record]:

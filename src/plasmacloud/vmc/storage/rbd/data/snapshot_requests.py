@@ -5,17 +5,13 @@ import contextlib
 import errno
 import functools
 import secrets
-import time
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
-from plasmacloud.client import Txn, missing, mod_revision, put
-from plasmacloud.vmc.model.records import COPIES, Copies, decode_record
-from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, SNAPSHOTS, Snapshot, decode_snapshots
+from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID
 from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
 from plasmacloud.vmc.storage.rbd.data.library import Library, LibraryRecord
 from plasmacloud.vmc.storage.rbd.data.reading import open_source
@@ -28,10 +24,10 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, RbdImage, Rb
 from plasmacloud.vmc.storage.shared.ceph.librados import CephError
 from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images.importing import UPLOAD_IDLE_S, Parts, receive_writes
 from plasmacloud.vmc.storage.shared.images.protocol import (
     GAVE_WAY,
     NOT_HERE,
-    READ_BYTES,
     Answer,
     CheckRollback,
     ImageRefused,
@@ -43,11 +39,10 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     WriteExtents,
 )
 from plasmacloud.vmc.storage.shared.images.session import Session
+from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
 
 _CAPTURE_S: Final = 50.0
 """A host thaws a guest's file systems after a minute, so a later snapshot would not be quiesced."""
-_UPLOAD_IDLE_S: Final = 600.0
-"""A restore may wait for its backup destination between two writes."""
 _SPACE_CHECK_BYTES: Final = 256 << 20
 """An import may not know in advance how much data it has."""
 
@@ -55,7 +50,7 @@ log = get_logger("pool")
 
 
 class SnapshotRequests:
-    """The `SnapshotHandler` of an RBD pool. Whatever a failed request leaves behind is deleted by the cleanup."""
+    """One server's handlers. Whatever a failed request leaves behind is deleted by the cleanup."""
 
     def __init__(self, pool: RbdPool, library: Library, usage: Usage) -> None:
         self._pool, self._library, self._usage = pool, library, usage
@@ -81,7 +76,7 @@ class SnapshotRequests:
                             await session.serve_volumes(source)
 
     async def _capture(self, name: str, snapshot_id: str, template: RbdSnapshot) -> RbdSnapshot:
-        if (disk := self._pool.disk_named(name)) is None:
+        if (disk := self._pool.disks.get(name)) is None:
             raise ImageRefused(NOT_HERE)
         try:
             async with asyncio.timeout(_CAPTURE_S), disk.lock:
@@ -96,31 +91,15 @@ class SnapshotRequests:
 
     async def _take(self, request: TakeSnapshot, session: Session) -> None:
         async with self._naming:
-            reserved = await self._reserve(request)
+            reserved = await reserve_snapshot(self._pool.client, self._pool.server, request)
         taken = await self._capture(request.disk, request.id, RbdSnapshot(purpose="snapshot", volumes={}))
         session.check_connected()
         await session.respond(Answer())
         sizes = {volume: saved.image.size_bytes for volume, saved in taken.volumes.items()}
-        if not await swap_snapshot(
-            self._pool.client, reserved, replace(reserved, sizes=sizes, holders=reserved.servers)
-        ):
+        complete = replace(reserved, sizes=sizes, holders=reserved.servers)
+        if not await swap_snapshot(self._pool.client, reserved, complete):
             raise ImageRefused(GAVE_WAY)
         log.info("took a snapshot", disk=request.disk, snapshot=request.name)
-
-    async def _reserve(self, request: TakeSnapshot) -> Snapshot:
-        client, server = self._pool.client, self._pool.server
-        stored = (await client.get(COPIES + request.disk)).first
-        if stored is None or (copies := decode_record(stored.value, Copies)).server != server or copies.deleted:
-            raise ImageRefused(NOT_HERE)
-        others = decode_snapshots(await client.get(f"{SNAPSHOTS}{copies.uuid}/", prefix=True))
-        if any(other.name == request.name and not other.deleted for other in others):
-            raise ImageRefused(f"there is already a snapshot {request.name!r}", hint="choose another name")
-        fields = msgspec.structs.asdict(request) | {"uuid": copies.uuid, "pool": copies.pool}
-        snapshot = Snapshot(**fields, taker=server, servers=(server,), created_ns=time.time_ns())
-        txn = Txn().when(missing(snapshot.key), mod_revision(COPIES + request.disk) == stored.mod_revision)
-        if not (await client.txn(txn.then(put(snapshot.key, msgspec.json.encode(snapshot))))).succeeded:
-            raise ImageRefused(GAVE_WAY)
-        return snapshot
 
     async def _read_disk(self, request: ReadDisk, session: Session) -> None:
         checkpoint, since = secrets.token_hex(8), request.since
@@ -152,7 +131,7 @@ class SnapshotRequests:
 
             await self._library.update(complete)
             await session.respond(Answer())
-            await session.receive(WriteExtents, _UPLOAD_IDLE_S)  # The client stores the record before it disconnects.
+            await session.receive(WriteExtents, UPLOAD_IDLE_S)  # The client stores the record before it disconnects.
 
     async def _receive_volumes(
         self, planned: dict[str, RbdImage], sizes: dict[str, int], session: Session
@@ -162,25 +141,18 @@ class SnapshotRequests:
             for volume, entry in planned.items():
                 await call(create_image, ceph, entry.name, sizes[volume])
                 images[volume] = await stack.enter_async_context(entered(open_owned(ceph, entry)))
-            await session.respond(Answer())
             unchecked_bytes = 0
-            while (write := await session.receive(WriteExtents, _UPLOAD_IDLE_S)).extents:
-                total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
-                if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
-                    raise ImageRefused("a write is too large, or lies outside its volume")
-                await call(_write, images[write.volume], write, await session.receive_bytes(total))
-                if (unchecked_bytes := unchecked_bytes + total) >= _SPACE_CHECK_BYTES:
+            async for volume, parts, size_bytes in receive_writes(session, sizes):
+                await call(_write, images[volume], parts)
+                if (unchecked_bytes := unchecked_bytes + size_bytes) >= _SPACE_CHECK_BYTES:
                     await check_space(ceph, _SPACE_CHECK_BYTES)
                     unchecked_bytes = 0
-                await session.respond(Answer())
             for image in images.values():
                 await call(image.flush)
             return {volume: await call(image.describe) for volume, image in images.items()}
 
 
-def _write(image: Image, write: WriteExtents, data: bytes) -> None:
-    position = 0
-    for offset, length in write.extents:
-        if (part := data[position : position + length]) != bytes(length):
-            image.write(offset, part)
-        position += length
+def _write(image: Image, parts: Parts) -> None:
+    for offset, data in parts:
+        if data != bytes(len(data)):
+            image.write(offset, data)

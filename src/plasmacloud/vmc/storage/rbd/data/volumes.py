@@ -29,7 +29,7 @@ from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned, planned
 from plasmacloud.vmc.storage.shared.disks.volume_changes import Grow, MakeVolume, RemoveVolume, Restore
 from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING, ImageError
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
-from plasmacloud.vmc.storage.shared.images.provisioning import BLANK, BUILT_IN, Progress, volume_size
+from plasmacloud.vmc.storage.shared.images.provisioning import BLANK, BUILT_IN, Progress, built_in_disk, volume_size
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, FileSource, VolumeSource
 
 _READAHEAD: Final = {
@@ -90,8 +90,7 @@ class VolumeWriter:
                 adopt_image, ceph, AdoptedImage.parse(name), f"{self._disk.name}.{step.name or ROOT_DISK}"
             )
         if name in BUILT_IN:
-            data, least_bytes = BUILT_IN[name]
-            return await call(_create_small, ceph, planned, volume_size(name, least_bytes, step.size_bytes), data)
+            return await call(_create_small, ceph, planned, *built_in_disk(name, step.size_bytes))
         if (cloned := parse_snapshot_image(name)) is not None:
             # This is no RBD clone, because a guest that may read a parent could also read that VM's later writes.
             async with open_snapshot(ceph, await find_snapshot(self._pool, cloned[0])) as source:
@@ -108,9 +107,7 @@ class VolumeWriter:
             return await self._copy(planned, step, file, ROOT, f"the image {name}")
         if name not in ("", BLANK):
             raise ImageError(f"there is no image {name!r} in the pool {self._pool.config.name}")
-        if not step.size_bytes:
-            raise ImageError("a blank disk needs a size: delete the VM, and launch it with --disk SIZE")
-        return await call(_create_small, ceph, planned, volume_size(name, 0, step.size_bytes), b"")
+        return await call(_create_small, ceph, planned, *built_in_disk(name, step.size_bytes))
 
     async def _copy(
         self, planned: RbdImage, step: MakeVolume, source: VolumeSource, volume: str, origin: str
@@ -152,7 +149,7 @@ class VolumeWriter:
 
     def _percentages(self, activity: str) -> CopyProgress:
         self._progress(f"{activity}: 0 %")
-        return CopyProgress(lambda copy: self._progress(f"{activity}: {copy.done_bytes * 100 // copy.total_bytes} %"))
+        return CopyProgress(lambda copy: self._progress(f"{activity}: {copy.percent} %"))
 
 
 def retire(record: DiskRecord, *volumes: str) -> DiskRecord:
@@ -162,7 +159,7 @@ def retire(record: DiskRecord, *volumes: str) -> DiskRecord:
     return replace(record, volumes=kept, retired=(*record.retired, *retired))
 
 
-def _create_small(ceph: Ceph, planned: RbdImage, size_bytes: int, data: bytes) -> RbdImage:
+def _create_small(ceph: Ceph, planned: RbdImage, data: bytes, size_bytes: int) -> RbdImage:
     create_image(ceph, planned.name, size_bytes, planned.namespace)
     with open_owned(ceph, planned, read_only=not data) as image:
         if data:

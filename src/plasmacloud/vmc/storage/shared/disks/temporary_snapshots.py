@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from plasmacloud.client import LeaseNotFound, Txn, mod_revision, put
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.client import LeaseNotFound
+from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.snapshots import Snapshot, decode_snapshots
 
 if TYPE_CHECKING:
@@ -38,12 +38,6 @@ async def delete_abandoned(client: "Client", snapshots: Iterable[Snapshot]) -> N
             try:
                 await client.lease_time_to_live(lease_id)
             except LeaseNotFound:
-                await _mark_deleted(client, snapshot.key)
-
-
-async def _mark_deleted(client: "Client", key: str) -> None:
-    """Make one attempt, because a conflicting write causes another pass."""
-    stored = await client.get(key)
-    if stored.first is not None and (found := decode_snapshots(stored)):
-        deleted = rewrite(stored.first, msgspec.structs.replace(found[0], deleted=True))
-        await client.txn(Txn().when(mod_revision(key) == stored.first.mod_revision).then(put(key, deleted)))
+                stored = await client.get(snapshot.key)
+                for latest in decode_snapshots(stored):  # A conflicting write causes another pass.
+                    await swap_record(client, snapshot.key, stored.first, msgspec.structs.replace(latest, deleted=True))

@@ -5,17 +5,13 @@ images with both an EFI system partition and a BIOS boot loader do not need UEFI
 """
 
 import struct
-import subprocess
-import tempfile
 import uuid
-from pathlib import Path
 from typing import Final
 
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.shared.images.formats import SECTOR_BYTES, Image, ImageError
+from plasmacloud.vmc.storage.shared.images.qemu_img import disk_head
 
-_HEAD_BYTES: Final = 64 << 10
-_READ_S: Final = 30.0
 _BOOT_CODE_BYTES: Final = 440
 _ACTIVE, _MBR_EFI_SYSTEM = 0x80, 0xEF
 _GPT_EFI_SYSTEM: Final = uuid.UUID("c12a7328-f81f-11d2-ba4b-00a0c93ec93b").bytes_le
@@ -41,7 +37,7 @@ def check_bootable(qemu: Qemu, image: Image) -> bool:
 
     Raises `UnbootableImageError` if it cannot boot at all, and `ImageError` if it cannot be read.
     """
-    return check_image_head(_read_head(qemu, image), f"the image {image.path.name}", is_iso=image.is_iso)
+    return check_image_head(disk_head(qemu, image), f"the image {image.path.name}", is_iso=image.is_iso)
 
 
 def check_image_head(head: bytes, subject: str, *, is_iso: bool) -> bool:
@@ -86,34 +82,3 @@ def _gpt_partition_types(head: bytes) -> list[bytes]:
             end = min(len(head), start + count * entry_bytes)
             return [head[offset : offset + 16] for offset in range(start, end, max(entry_bytes, 128))]
     return []
-
-
-def _read_head(qemu: Qemu, image: Image) -> bytes:
-    try:
-        if image.format == "raw":
-            with image.path.open("rb") as file:
-                return file.read(_HEAD_BYTES)
-        if qemu.img is None:
-            raise ImageError("the pool has no qemu-img to read images with; on Debian: apt-get install qemu-utils")
-        with tempfile.TemporaryDirectory(prefix="plasma-image-") as directory:
-            head = Path(directory, "head")
-            operands = (f"bs={_HEAD_BYTES}", "count=1", f"if={image.path.absolute()}", f"of={head}")
-            argv = [str(qemu.img), "dd", "-f", image.format, "-O", "raw", *operands]
-            head.touch()
-            subprocess.run(
-                qemu.confined(argv, read=[image.path], write=[head]),
-                env=qemu.full_environment(),
-                capture_output=True,
-                text=True,
-                errors="replace",
-                timeout=_READ_S,
-                check=True,
-            )
-            return head.read_bytes()
-    except subprocess.CalledProcessError as error:
-        reason = error.stderr.strip().rpartition("\n")[2] or "qemu-img failed"
-    except subprocess.TimeoutExpired:
-        reason = f"qemu-img did not finish within {_READ_S:.0f} s"
-    except OSError as error:
-        reason = error.strerror or str(error)
-    raise ImageError(f"the image {image.path.name} cannot be read: {reason}")

@@ -25,8 +25,8 @@ VOLUME_ENDING: Final = ".volume"
 """The suffix of a copy of a VM's volume. It is always raw, because a guest can write any header to its own disk."""
 ENDINGS: Final = (*ENDING_OF.values(), ".img", ISO_ENDING, VOLUME_ENDING)
 SECTOR_BYTES: Final = 512
+HEAD_BYTES: Final = 64 << 10
 
-_HEAD_BYTES: Final = 64 << 10
 _EXTERNAL_DATA: Final = 1 << 2
 _VHD_FIXED, _VHD_DYNAMIC = 2, 3
 _OPTICAL_MAGIC: Final = slice(0x8001, 0x8006)
@@ -57,7 +57,7 @@ def recognise(path: Path) -> Image:
     """Detect the format of an image; an unrecognised file is raw. Raises `ImageError`."""
     try:
         with path.open("rb") as file:
-            head = file.read(_HEAD_BYTES)
+            head = file.read(HEAD_BYTES)
             size = file.seek(0, 2)
             file.seek(max(0, size - SECTOR_BYTES))
             last = file.read(SECTOR_BYTES)

@@ -1,4 +1,4 @@
-"""Receives an image from a client.
+"""Receives an image, or the volumes of a snapshot, from a client.
 
 An image gets its final name only when it is complete, matches the announced checksum, and is usable as a disk. A failed
 import leaves no file behind.
@@ -8,100 +8,86 @@ An import is refused unless every online server has space for the image's data.
 
 import asyncio
 import hashlib
+import io
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
+from typing import Final
 
-from plasmacloud.base.files.free_space import Fullness, measure
-from plasmacloud.base.units import format_size
-from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
-from plasmacloud.vmc.storage.shared.images.formats import ENDINGS, Image, ImageError, recognise
-from plasmacloud.vmc.storage.shared.images.protocol import Answer, ImageRefused, ImportImage, check_image_name
-from plasmacloud.vmc.storage.shared.images.provisioning import disk_size
+from plasmacloud.vmc.storage.shared.images.formats import Image, ImageError, recognise
+from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, Answer, ImageRefused, ImportImage, WriteExtents
+from plasmacloud.vmc.storage.shared.images.qemu_img import disk_size
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import SYNC_BYTES, sync_path, write_sparse
+from plasmacloud.vmc.storage.shared.images.volume_io import (
+    SYNC_BYTES,
+    check_space,
+    finish_file,
+    sync_path,
+    write_sparse,
+)
 
+UPLOAD_IDLE_S: Final = 600.0
+"""A restore may wait for its backup destination between two writes."""
 
-def check_name_has_no_suffix(name: str) -> None:
-    """Raise `ImageRefused` if the name is invalid, or could be mistaken for the file of another image."""
-    if short_name(check_image_name(name)).endswith(ENDINGS):
-        raise ImageRefused(f"{name!r} is the name of a file", hint="name the image without a suffix")
+Parts = list[tuple[int, bytes]]
+"""Pieces of data, each with its offset."""
 
 
 async def receive_file(
-    draft: Path, allowance: ImageAllowance, qemu: Qemu, wanted: ImportImage, session: Session
+    draft: Path, allowance: ImageAllowance, qemu: Qemu, request: ImportImage, session: Session
 ) -> tuple[Image, str]:
-    """Receive an image into a new file and validate it. Return the image and its SHA-256."""
-    announced_bytes = 0 if wanted.raw else wanted.size_bytes  # A volume may consist mostly of holes.
-    _check_space(draft.parent, announced_bytes)
-    counts = int(not wanted.temporary)
-    allowance.check(wanted.size_bytes * counts)
-    arriving = _IncomingImage(draft)
+    """Receive an image into a new sparse file, sync it and validate it. Return the image and its SHA-256."""
+    announced_bytes = 0 if request.raw else request.size_bytes  # A volume may consist mostly of holes.
+    check_space(draft.parent, announced_bytes, "the image")
+    counts = int(not request.temporary)
+    allowance.check(request.size_bytes * counts)
+    await asyncio.to_thread(draft.touch, exist_ok=False)
+    digest, size_bytes = hashlib.sha256(), 0
+
+    def append(data: bytes) -> None:
+        write_sparse(draft, size_bytes, data)
+        digest.update(data)
+        if size_bytes % SYNC_BYTES + len(data) >= SYNC_BYTES:
+            sync_path(draft)
+
     await session.respond(Answer(holes=True))
     while data := await session.receive_part():
-        _check_space(draft.parent, max(announced_bytes - arriving.size_bytes, len(data)))
-        allowance.check((arriving.size_bytes + len(data)) * counts)
-        await asyncio.to_thread(arriving.add, data)
+        check_space(draft.parent, max(announced_bytes - size_bytes, len(data)), "the image")
+        allowance.check((size_bytes + len(data)) * counts)
+        await asyncio.to_thread(append, data)
+        size_bytes += len(data)
         await session.respond(Answer())
-    await asyncio.to_thread(arriving.finish)
-    version = arriving.check(wanted)
-    return await _validate(qemu, draft, must_boot=wanted.must_boot), version
+    await asyncio.to_thread(finish_file, draft, size_bytes)
+    if request.size_bytes not in (0, size_bytes):
+        raise ImageRefused(f"the image has {size_bytes} bytes instead of {request.size_bytes}")
+    if request.sha256.lower() not in ("", digest.hexdigest()):
+        raise ImageRefused(f"the image's SHA-256 is {digest.hexdigest()}, not {request.sha256.lower()}")
+    return await asyncio.to_thread(_validate, qemu, draft, must_boot=request.must_boot), digest.hexdigest()
 
 
-async def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
+async def receive_writes(session: Session, sizes: Mapping[str, int]) -> AsyncIterator[tuple[str, Parts, int]]:
+    """Accept an `ImportSnapshot`, and yield the volume, parts and size of each write before acknowledging it."""
+    await session.respond(Answer())
+    while (write := await session.receive(WriteExtents, UPLOAD_IDLE_S)).extents:
+        total, size_bytes = sum(length for _, length in write.extents), sizes.get(write.volume, 0)
+        if total > READ_BYTES or not all(0 <= at < at + length <= size_bytes for at, length in write.extents):
+            raise ImageRefused("a write is too large, or lies outside its volume")
+        data = io.BytesIO(await session.receive_bytes(total))
+        yield write.volume, [(offset, data.read(length)) for offset, length in write.extents], total
+        await session.respond(Answer())
+
+
+def _validate(qemu: Qemu, draft: Path, *, must_boot: bool) -> Image:
     try:
         image = recognise(draft)
-        if image.size_bytes is None:
-            await disk_size(qemu, image)
+        disk_size(qemu, image)
         if must_boot and not image.is_iso:
-            await asyncio.to_thread(check_bootable, qemu, image)
+            check_bootable(qemu, image)
     except ImageError as error:
         hint = error.hint
         if isinstance(error, UnbootableImageError):
             hint = f"{hint}; for a further disk, pass --data-disk"
         raise ImageRefused(str(error).replace(f"the image {draft.name}", "this image"), hint=hint) from error
     return image
-
-
-def _check_space(directory: Path, needed_bytes: int) -> None:
-    space = measure(directory)
-    free, reserve_bytes = space.until(Fullness.BACKFILLFULL), space.margin(Fullness.BACKFILLFULL)
-    if needed_bytes > free:
-        raise ImageRefused(
-            f"the pool has {format_size(free)} free for images, but this one needs {format_size(needed_bytes)}",
-            hint=f"{format_size(reserve_bytes)} is reserved for the writes of guests",
-        )
-
-
-class _IncomingImage:
-    """A sparse file that is being received, with its running checksum."""
-
-    def __init__(self, path: Path) -> None:
-        path.touch(exist_ok=False)
-        self.size_bytes = 0
-        self._path = path
-        self._hash = hashlib.sha256()
-        self._synced_bytes = 0
-
-    def add(self, data: bytes) -> None:
-        write_sparse(self._path, self.size_bytes, data)
-        self._hash.update(data)
-        self.size_bytes += len(data)
-        if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
-            sync_path(self._path)
-            self._synced_bytes = self.size_bytes
-
-    def finish(self) -> None:
-        with self._path.open("r+b") as file:
-            file.truncate(self.size_bytes)
-        sync_path(self._path)
-
-    def check(self, wanted: ImportImage) -> str:
-        """Return the SHA-256. Raises `ImageRefused` if it or the size differs from the announced one."""
-        if wanted.size_bytes and wanted.size_bytes != self.size_bytes:
-            raise ImageRefused(f"the image has {self.size_bytes} bytes instead of {wanted.size_bytes}")
-        found = self._hash.hexdigest()
-        if wanted.sha256 and wanted.sha256.lower() != found:
-            raise ImageRefused(f"the image's SHA-256 is {found}, not {wanted.sha256.lower()}")
-        return found

@@ -7,24 +7,16 @@ could import one before that name had a meaning.
 """
 
 import asyncio
-import contextlib
-import os
-import re
-import subprocess
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from plasmacloud.base.files.sparse_files import copy_sparse
-from plasmacloud.base.process import ManagedProcess
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, usable_from
 from plasmacloud.guests import caller, linux, ticker
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 from plasmacloud.vmc.qemu_programs import Qemu
-from plasmacloud.vmc.storage.shared import reserve
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_bootable
 from plasmacloud.vmc.storage.shared.images.formats import (
     ENDINGS,
@@ -37,18 +29,14 @@ from plasmacloud.vmc.storage.shared.images.formats import (
 )
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
 from plasmacloud.vmc.storage.shared.images.protocol import IMAGE_NAME, PART_BYTES
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, Verifier, clone_file, verify_file, write_draft
+from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, Verifier, clone_file, finish_file, verify_file
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
 """The built-in boot sectors with their disk sizes. These names are reserved."""
 BLANK: Final = "blank"
 """The image of an empty disk, onto which a guest is installed."""
-
-_PROGRESS = re.compile(rb"\((\d+)\.\d+/100%\)")
-_LOOK_S: Final = 0.2
-SYSTEM_IMAGE_BYTES = 64 << 20
-SYSTEM_MEMORY_MIB = 1024
-_INSPECT_S: Final = 30.0
+BUILT_IN_NAMES: Final = (*BUILT_IN, linux.IMAGE, BLANK)
 
 Progress = Callable[[str], None]
 """A callback that receives progress messages."""
@@ -60,40 +48,12 @@ def list_images(directory: Path) -> tuple[str, ...]:
         files = sorted(path for path in directory.iterdir() if path.is_file() and not path.name.startswith("."))
     except OSError:
         files = []
-    return tuple(dict.fromkeys([*BUILT_IN, linux.IMAGE, BLANK, *(image_of_file(path.name) for path in files)]))
+    return tuple(dict.fromkeys([*BUILT_IN_NAMES, *(image_of_file(path.name) for path in files)]))
 
 
 def is_built_in(directory: Path, name: str) -> bool:
     """Return whether the name stands for an image that comes with PlasmaCloud."""
     return name in BUILT_IN or (name in (linux.IMAGE, BLANK) and not files_of(directory, name))
-
-
-def minimum_memory(directory: Path) -> dict[str, int]:
-    """Return the MiB of memory that guests need, for the images of which that is known."""
-    try:
-        return {linux.IMAGE: linux.MEMORY_MIB} if is_built_in(directory, linux.IMAGE) else {}
-    except OSError:
-        return {}
-
-
-def default_memory(directory: Path) -> dict[str, int]:
-    """Return the MiB of memory to give a VM by default, for the images that are large enough to hold a whole system."""
-    found = minimum_memory(directory)
-    for name in list_images(directory):
-        with contextlib.suppress(OSError):  # it has just been deleted
-            if any(file.stat().st_size > SYSTEM_IMAGE_BYTES for file in files_of(directory, name)[:1]):
-                found[name] = SYSTEM_MEMORY_MIB
-    return found
-
-
-def find_image(directory: Path, name: str) -> Image:
-    """Return the image with this name. Raises `ImageError`."""
-    if "/" in name or name.startswith("."):
-        raise ImageError(f"{name!r} is not a valid image name")
-    for path in files_of(directory, name):
-        return recognise(path)
-    known = ", ".join(each for each in list_images(directory) if usable_from(each, project_of(name)))
-    raise ImageError(f"there is no image {name!r}; the pool has {known}")
 
 
 def files_of(directory: Path, name: str) -> list[Path]:
@@ -120,37 +80,37 @@ async def make_disk(
     ``must_boot``, an image that cannot boot is refused. Raises `ImageError`.
     """
     draft = target.with_suffix(".new")
+
+    async def copy(image: Image, origin: str) -> None:
+        def report(percent: int) -> None:
+            progress(f"creating the disk from {origin}: {percent // 10 * 10} %")
+
+        report(0)
+        if image.format == "raw":
+            await clone_file(image.path, draft, CopyProgress(lambda copied: report(copied.percent)), verifier)
+        else:
+            await convert_to_raw(qemu, image, draft, report, lock)
+
     try:
-        if name in BUILT_IN:
-            data, least = BUILT_IN[name]
-            size_bytes = volume_size(name, least, size_bytes)
-            await asyncio.to_thread(write_draft, draft, data, size_bytes=size_bytes)
-        elif not name or (name == BLANK and is_built_in(directory, name)):
-            if not size_bytes:
-                raise ImageError("a blank disk needs a size: delete the VM, and launch it with --disk SIZE")
-            await asyncio.to_thread(write_draft, draft, b"", size_bytes=volume_size(name, 0, size_bytes))
+        if not name or (name != linux.IMAGE and is_built_in(directory, name)):
+            data, size_bytes = built_in_disk(name, size_bytes)
+            await asyncio.to_thread(draft.write_bytes, data)
         elif await_snapshot and (cloned := parse_snapshot_image(name)) is not None:
             source = await await_snapshot(*cloned, progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)
-            await _clone(source, draft, "a snapshot", progress, verifier)
-            await asyncio.to_thread(_finish, draft, size_bytes)
+            await copy(Image(source, "raw", None), "a snapshot")
         elif is_built_in(directory, name):
             source = await obtain_linux_image(progress)
             size_bytes = volume_size(name, source.stat().st_size, size_bytes)
             draft.write_bytes(b"")
             await asyncio.to_thread(copy_sparse, source, draft)
-            await asyncio.to_thread(_finish, draft, size_bytes)
         else:
             image = await _find_verified(directory, name, verifier)
-            least = await disk_size(qemu, image) if image.size_bytes is None else image.size_bytes
-            size_bytes = volume_size(name, least, size_bytes)
+            size_bytes = volume_size(name, await asyncio.to_thread(disk_size, qemu, image), size_bytes)
             if must_boot and image.ending != VOLUME_ENDING:  # A restored disk is wanted even if it cannot boot.
                 await asyncio.to_thread(check_bootable, qemu, image)
-            if image.format == "raw":
-                await _clone(image.path, draft, f"the image {image.path.name}", progress, verifier)
-            else:
-                await _convert(qemu, image, draft, progress, lock)
-            await asyncio.to_thread(_finish, draft, size_bytes)
+            await copy(image, f"the image {image.path.name}")
+        await asyncio.to_thread(finish_file, draft, size_bytes)
         draft.rename(target)
     except UnbootableImageError as error:  # Only the message reaches the VM's status.
         raise UnbootableImageError(f"{error}; {error.hint}") from error
@@ -162,21 +122,25 @@ async def make_disk(
 
 async def _find_verified(directory: Path, name: str, verifier: Verifier | None) -> Image:
     """Find an image, and verify what QEMU will read of it. A raw image is verified while it is copied."""
+    if "/" in name or name.startswith("."):
+        raise ImageError(f"{name!r} is not a valid image name")
+    if not (files := files_of(directory, name)):
+        known = ", ".join(each for each in list_images(directory) if usable_from(each, project_of(name)))
+        raise ImageError(f"there is no image {name!r}; the pool has {known}")
     if verifier is not None and IMAGE_NAME.fullmatch(name):
-        for path in files_of(directory, name)[:1]:
-            await asyncio.to_thread(verifier.read, path, 0, PART_BYTES)  # The header decides the format.
-    image = find_image(directory, name)
+        await asyncio.to_thread(verifier.read, files[0], 0, PART_BYTES)  # The header decides the format.
+    image = recognise(files[0])
     if image.format != "raw":
         await verify_file(image.path, verifier)
     return image
 
 
-async def _clone(source: Path, draft: Path, origin: str, progress: Progress, verifier: Verifier | None) -> None:
-    def report(copy: CopyProgress) -> None:
-        progress(f"creating the disk from {origin}: {copy.done_bytes * 10 // copy.total_bytes * 10} %")
-
-    progress(f"creating the disk from {origin}: 0 %")
-    await clone_file(source, draft, CopyProgress(report), verifier)
+def built_in_disk(name: str, wanted_bytes: int) -> tuple[bytes, int]:
+    """Return the data and the size of a disk that is blank or has a built-in boot sector. Raises `ImageError`."""
+    data, least_bytes = BUILT_IN.get(name, (b"", 0))
+    if not (least_bytes or wanted_bytes):
+        raise ImageError("a blank disk needs a size: delete the VM, and launch it with --disk SIZE")
+    return data, volume_size(name, least_bytes, wanted_bytes)
 
 
 def volume_size(name: str, least: int, wanted: int) -> int:
@@ -188,106 +152,3 @@ def volume_size(name: str, least: int, wanted: int) -> int:
             "delete the VM, and launch it with a larger disk"
         )
     return -(-wanted // SECTOR_BYTES) * SECTOR_BYTES or least
-
-
-class _Inspected(msgspec.Struct):
-    """The output of `qemu-img info`."""
-
-    size: int = msgspec.field(name="virtual-size")
-
-
-async def disk_size(qemu: Qemu, image: Image) -> int:
-    """Return the virtual size of an image according to QEMU. Raises `ImageError`."""
-    argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
-    process = await asyncio.create_subprocess_exec(
-        *qemu.confined(argv, read=[image.path]),
-        env=qemu.full_environment(),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        async with asyncio.timeout(_INSPECT_S):
-            said, problem = await process.communicate()
-        if process.returncode:
-            raise ImageError(f"the image {image.path.name} cannot be read: {_last_line(problem)}")
-        return msgspec.json.decode(said, type=_Inspected).size
-    except (TimeoutError, msgspec.MsgspecError) as error:
-        raise ImageError(f"the image {image.path.name} cannot be read: qemu-img did not report its size") from error
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-
-
-def known_disk_size(qemu: Qemu, image: Image) -> int:
-    """Return the size of a disk that is created from an image, or 0 if the image cannot be read. Blocks."""
-    if image.size_bytes is not None:
-        return volume_size("", image.size_bytes, 0)
-    try:
-        argv = [_qemu_img(qemu), "info", "--output=json", "-f", image.format, str(image.path)]
-        confined, env = qemu.confined(argv, read=[image.path]), qemu.full_environment()
-        said = subprocess.run(confined, env=env, capture_output=True, timeout=_INSPECT_S, check=True).stdout
-        return volume_size("", msgspec.json.decode(said, type=_Inspected).size, 0)
-    except (ImageError, OSError, subprocess.SubprocessError, msgspec.MsgspecError):
-        return 0
-
-
-async def write_image(qemu: Qemu, volume: Path, target: Path, kind: str) -> None:
-    """Convert a raw volume to a new file of the format that QEMU calls ``kind``. Raises `ImageError` and `OSError`."""
-    options = {"vmdk": ("-o", "subformat=streamOptimized"), "vpc": ("-o", "force_size=on")}.get(kind, ())
-    argv = [_qemu_img(qemu), "convert", "-f", "raw", "-O", kind, *options, str(volume), str(target)]
-    await asyncio.to_thread(target.write_bytes, b"")
-    process = await asyncio.create_subprocess_exec(
-        *qemu.confined(argv, read=[volume], write=[target]), env=qemu.full_environment(), stderr=asyncio.subprocess.PIPE
-    )
-    try:
-        _, problem = await process.communicate()
-        if process.returncode:
-            raise ImageError(f"the disk cannot be converted to {kind}: {_last_line(problem)}")
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-
-
-def _qemu_img(qemu: Qemu) -> str:
-    if qemu.img is None:
-        raise ImageError("the pool has no qemu-img to read images with; on Debian: apt-get install qemu-utils")
-    return str(qemu.img)
-
-
-def _last_line(said: bytes) -> str:
-    lines = said.decode(errors="replace").replace("\r", "\n").strip().splitlines()
-    return lines[-1] if lines else "qemu-img failed"
-
-
-async def _convert(qemu: Qemu, image: Image, draft: Path, progress: Progress, lock: int) -> None:
-    argv = [_qemu_img(qemu), "convert", "-p", "-f", image.format, "-O", "raw", str(image.path), str(draft)]
-    argv = qemu.confined(argv, read=[image.path], write=[draft])
-    await asyncio.to_thread(draft.write_bytes, b"")
-    log = draft.with_suffix(".log")
-    log.unlink(missing_ok=True)
-    process = ManagedProcess("qemu-img", argv, log_path=log, env=qemu.full_environment(), pass_fds=(lock,))
-    process.start()
-    try:
-        while process.running:
-            await asyncio.to_thread(reserve.require, draft, 0)
-            done = _PROGRESS.findall(log.read_bytes())
-            percent = int(done[-1]) // 10 * 10 if done else 0
-            progress(f"creating the disk from the image {image.path.name}: {percent} %")
-            await asyncio.sleep(_LOOK_S)
-        if process.returncode:
-            raise ImageError(f"the image {image.path.name} cannot be copied: {_last_line(log.read_bytes())}")
-    finally:
-        process.kill()
-        log.unlink(missing_ok=True)
-
-
-def _finish(draft: Path, size_bytes: int) -> None:
-    """Extend the new disk to its size and sync it, which `qemu-img` does not do."""
-    descriptor = os.open(draft, os.O_RDWR)
-    try:
-        os.ftruncate(descriptor, max(size_bytes, os.fstat(descriptor).st_size))
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -53,10 +53,10 @@ class FileSource:
     """Volumes in local files. Raises `OSError`, also when a file is replaced while it is being read."""
 
     def __init__(self, paths: Mapping[str, Path], verifier: Verifier | None = None) -> None:
-        found = {volume: path.stat() for volume, path in paths.items()}
-        self.sizes = {volume: status.st_size for volume, status in found.items()}
+        statuses = {volume: path.stat() for volume, path in paths.items()}
+        self.sizes = {volume: status.st_size for volume, status in statuses.items()}
         self.incremental = frozenset[str]()
-        self._inodes = {volume: status.st_ino for volume, status in found.items()}
+        self._inodes = {volume: status.st_ino for volume, status in statuses.items()}
         self._paths = paths
         self._verifier = verifier
 
@@ -90,6 +90,10 @@ class CopyProgress:
         self.total_bytes = 0
         self._changed = changed
 
+    @property
+    def percent(self) -> int:
+        return self.done_bytes * 100 // self.total_bytes
+
     def advance(self, size_bytes: int) -> None:
         self.done_bytes += size_bytes
         self._changed(self)
@@ -97,16 +101,16 @@ class CopyProgress:
 
 def data_extents(path: Path, size_bytes: int) -> list[Extent]:
     """Return the extents of a file that are not holes. Blocks."""
-    found, position = [], 0
+    extents, position = [], 0
     with path.open("rb", buffering=0) as file:
         try:
             while (start := file.seek(position, os.SEEK_DATA)) < size_bytes:
                 position = min(file.seek(start, os.SEEK_HOLE), size_bytes)
-                found.append((start, position - start))
+                extents.append((start, position - start))
         except OSError as error:
             if error.errno != errno.ENXIO:  # The rest of the file is a hole.
                 raise
-    return found
+    return extents
 
 
 def split_extents(extents: Iterable[Extent], most_bytes: int = READ_BYTES) -> Iterator[Extent]:
@@ -128,12 +132,12 @@ def reflink(source: Path, target: Path) -> bool:
     return True
 
 
-def check_space(directory: Path, size_bytes: int) -> None:
+def check_space(directory: Path, size_bytes: int, subject: str = "the copy") -> None:
     """Raise `ImageRefused` unless ``size_bytes`` fit below the level at which a drive gets no new copies."""
     space = measure(directory)
     if size_bytes > (free := space.until(Fullness.BACKFILLFULL)):
         hint = f"{format_size(space.margin(Fullness.BACKFILLFULL))} is reserved for the writes of guests"
-        raise ImageRefused(f"the copy needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
+        raise ImageRefused(f"{subject} needs {format_size(size_bytes)}, but {format_size(free)} is free", hint=hint)
 
 
 async def verify_file(path: Path, verifier: Verifier | None) -> None:
@@ -199,14 +203,19 @@ def sync_path(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def write_draft(path: Path, data: bytes, *, size_bytes: int = 0) -> None:
-    """Write and sync a file, padded with zeros to ``size_bytes``. On ``OSError``, no file is left."""
+def finish_file(path: Path, size_bytes: int) -> None:
+    """Extend a file with zeros to at least this size, and make it durable. Blocks."""
+    with path.open("r+b") as file:
+        file.truncate(max(size_bytes, file.seek(0, os.SEEK_END)))
+        os.fsync(file.fileno())
+
+
+def write_draft(path: Path, data: bytes) -> None:
+    """Write and sync a file. On ``OSError``, no file is left."""
     try:
         with path.open("wb") as file:
             file.write(data)
             file.flush()
-            if size_bytes > len(data):
-                file.truncate(size_bytes)
             os.fsync(file.fileno())
     except OSError:
         path.unlink(missing_ok=True)
