@@ -23,7 +23,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.qemu_programs import find_qemu
-from plasmacloud.vmc.storage.builtin.images.server import receiving_images
+from plasmacloud.vmc.storage.shared.images.listener import serving_requests
 from plasmacloud.vmc.storage.shared.images.qemu_img import write_image
 from support.cli import PLASMA, run_process
 from support.wait import DEADLINE_S, wait_until_async
@@ -273,9 +273,9 @@ def test_an_image_is_imported_from_a_url_and_download_errors_are_reported(store,
     with_pool(store, tmp_path, work)
 
 
-def test_a_conflict_on_the_image_port_is_reported(tmp_path):
+def test_a_conflict_on_the_image_port_is_reported():
     async def serve(listen: Address) -> None:
-        async with receiving_images(None, "default", tmp_path, None, listen=listen, advertise=listen):
+        async with serving_requests(None, None, None, listen=listen, advertise=listen, tls=None):
             pass
 
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -1,31 +1,21 @@
 """Answers the requests of `protocol` for a built-in pool's images and snapshots."""
 
 import asyncio
-import contextlib
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from msgspec.structs import replace
 
-from plasmacloud.base.address import Address
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.tasks import cancel_all
-from plasmacloud.base.tls import ServerTls
-from plasmacloud.client import Client
-from plasmacloud.vmc.model.records import ImageServer
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
-from plasmacloud.vmc.storage.builtin.images.peers import Peers
 from plasmacloud.vmc.storage.builtin.images.scanner import ImageScanner
 from plasmacloud.vmc.storage.shared.images.catalog import listing
 from plasmacloud.vmc.storage.shared.images.formats import VOLUME_ENDING
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
-from plasmacloud.vmc.storage.shared.images.listener import serving_requests
 from plasmacloud.vmc.storage.shared.images.protocol import (
-    NOT_HERE,
     Answer,
     DeleteImage,
     ImageInfo,
@@ -44,8 +34,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
 )
 from plasmacloud.vmc.storage.shared.images.provisioning import is_built_in
 from plasmacloud.vmc.storage.shared.images.session import Session
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, Verifier, clone_file
-from plasmacloud.vmc.storage.shared.tls import PoolTls
+from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, clone_file
 
 _CONFLICT: Final = "the servers have different files of this name; import the right one with --replace"
 
@@ -57,42 +46,7 @@ SnapshotHandler = Callable[[SnapshotRequest, Session], Awaitable[None]]
 log = get_logger("pool")
 
 
-async def _refuse(_request: Request, _session: Session) -> None:
-    raise ImageRefused(NOT_HERE)
-
-
-@contextlib.asynccontextmanager
-async def receiving_images(
-    client: Client,
-    pool: str,
-    directory: Path,
-    qemu: Qemu,
-    *,
-    listen: Address,
-    advertise: Address,
-    tls: ServerTls | None = None,
-    peer_tls: PoolTls | None = None,
-    name: str = "",
-    snapshots: SnapshotHandler = _refuse,
-    stored: Verifier | None = None,
-    sites: SiteHandler = _refuse,
-) -> AsyncIterator[None]:
-    """Serve image requests until the block ends. Port 0 means any free port, and ``tls=None`` means plaintext.
-
-    ``name`` is the name of this storage server. Raises `ConfigError`.
-    """
-    catalog = ImageCatalog(client, pool, directory, Peers(client, pool, name, peer_tls or PoolTls()), stored)
-    handler = _RequestHandler(catalog, qemu, snapshots, sites)
-    record = ImageServer(pool=pool, address="", server=name)
-    async with serving_requests(client, record, handler.answer, listen=listen, advertise=advertise, tls=tls):
-        following = asyncio.create_task(catalog.follow())
-        try:
-            yield
-        finally:
-            await cancel_all(following)
-
-
-class _RequestHandler:
+class ImageRequestHandler:
     """Answers requests from the pool's directory."""
 
     def __init__(self, catalog: ImageCatalog, qemu: Qemu, snapshots: SnapshotHandler, sites: SiteHandler) -> None:

@@ -16,23 +16,26 @@ from plasmacloud.base.address import Address, parse_address
 from plasmacloud.base.descriptors import raise_descriptor_limit
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.signals import stop_on_signals
-from plasmacloud.base.tasks import run_until_first_ends
+from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.tls import ServerTls, TlsFiles
 from plasmacloud.client import Client
 from plasmacloud.control.cluster_level import check_release_if_reachable, keep_level
 from plasmacloud.control.directory_identity import claim_in_store
-from plasmacloud.vmc.model.records import DiskServer
+from plasmacloud.vmc.model.records import DiskServer, ImageServer
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 from plasmacloud.vmc.qemu_programs import Qemu, find_qemu
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.shared_directory import take_directory
-from plasmacloud.vmc.storage.builtin.images.server import receiving_images
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.builtin.images.server import ImageRequestHandler
 from plasmacloud.vmc.storage.builtin.processes.spawner import Spawner
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer, log
 from plasmacloud.vmc.storage.builtin.server.site_sessions import SiteSessions
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
+from plasmacloud.vmc.storage.shared.images.listener import serving_requests
 from plasmacloud.vmc.storage.shared.tls import PoolTls
 from plasmacloud.vmc.tls_credentials import TlsCredentials, is_complete, speaks_tls
 
@@ -162,18 +165,14 @@ async def _serve(config: PoolConfig, client: Client, qemu: Qemu, spawner: Spawne
             listener.serve_local_guests(config.settings.host_data_dir, str(config.advertise))
         own = msgspec.structs.replace(own, name=files.server_name(), tls=tls.required)
         server = PoolServer(client, own, files, qemu, listener, tls, config.settings, spawner)
-        async with receiving_images(
-            client,
-            config.name,
-            files.images,
-            qemu,
-            listen=config.images,
-            advertise=config.advertise_images,
-            tls=server_tls,
-            peer_tls=tls,
-            name=files.server_name(),
-            snapshots=server.snapshots.handle,
-            stored=server.stored,
-            sites=SiteSessions(client, server.disks).serve,
+        catalog = ImageCatalog(client, own.pool, files.images, Peers(client, own.pool, own.name, tls), server.stored)
+        handler = ImageRequestHandler(catalog, qemu, server.snapshots.handle, SiteSessions(client, server.disks).serve)
+        record = ImageServer(pool=own.pool, address="", server=own.name)
+        async with serving_requests(
+            client, record, handler.answer, listen=config.images, advertise=config.advertise_images, tls=server_tls
         ):
-            await run_until_first_ends(server.run(), keep_level(client))
+            following = asyncio.create_task(catalog.follow())  # Its failure must not stop the disks.
+            try:
+                await run_until_first_ends(server.run(), keep_level(client))
+            finally:
+                await cancel_all(following)

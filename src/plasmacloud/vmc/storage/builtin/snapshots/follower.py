@@ -15,8 +15,8 @@ import msgspec
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
-from plasmacloud.client import Client, ClientError, KeyValue, Txn, delete, mod_revision, put
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.client import Client, ClientError, KeyValue
+from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, SERVERS, VMS, Copies, VmSpec
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, is_rollback_pending
 from plasmacloud.vmc.storage.builtin.files.sharing_copy import SharingCopy
@@ -175,14 +175,14 @@ class SnapshotFollower:
                 if isinstance(step, Fetch) and snapshot.id not in self._urgent:
                     missing.append(snapshot)
                 else:
-                    self._start(snapshot.id, step, snapshot, view[snapshot.key].mod_revision)
+                    self._start(snapshot.id, step, snapshot, view[snapshot.key])
         if not any(it.joining == self._server and it.server in alive for it in _records(view, COPIES, Copies)):
             self._fetch_in_turn(missing)  # Replicas get the space and the bandwidth first.
         recorded = {key.rpartition("/")[2] for key in view if key.startswith(SNAPSHOTS)}
         for snapshot_id, (disk, _) in stored.items():
             # The store may have been restored to an earlier time, so the files stay for as long as the disk does.
             if snapshot_id not in recorded and not self._has_replica(disk):
-                self._start(snapshot_id, Remove(), None, 0)
+                self._start(snapshot_id, Remove(), None, None)
         return is_idle and recorded.issuperset(stored)
 
     def _fetch_in_turn(self, missing: list[Snapshot]) -> None:
@@ -190,7 +190,7 @@ class SnapshotFollower:
         busy = {each.disk for each in missing if each.id in self._users}
         for snapshot in reversed(missing):
             if snapshot.disk not in busy and len(busy) < _FETCHES_AT_ONCE:
-                self._start(snapshot.id, Fetch(), snapshot, 0)
+                self._start(snapshot.id, Fetch(), snapshot, None)
                 if snapshot.id in self._users:
                     busy.add(snapshot.disk)
 
@@ -200,12 +200,11 @@ class SnapshotFollower:
         for spec in _records(view, VMS, VmSpec):
             is_done = spec.rollback and not is_rollback_pending(spec.rollback, done.get(spec.disk, ""))
             if is_done and (stored := view.get(key := VMS + spec.name)):
-                cleared = rewrite(stored, msgspec.structs.replace(spec, rollback=""))
-                await self._client.txn(Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, cleared)))
+                await swap_record(self._client, key, stored, msgspec.structs.replace(spec, rollback=""))
 
-    def _start(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, revision: int) -> None:
+    def _start(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, stored: KeyValue | None) -> None:
         if snapshot_id not in self._users and time.monotonic() >= self._retry_at.get(snapshot_id, 0.0):
-            self.start_job(snapshot_id, self._execute(snapshot_id, step, snapshot, revision))
+            self.start_job(snapshot_id, self._execute(snapshot_id, step, snapshot, stored))
 
     def start_job(self, snapshot_id: str, job: Coroutine[object, object, None]) -> None:
         """Run a job in the background. Its snapshot is in use from now on."""
@@ -216,14 +215,11 @@ class SnapshotFollower:
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: stack.close())
 
-    async def _execute(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, revision: int) -> None:
+    async def _execute(self, snapshot_id: str, step: Step, snapshot: Snapshot | None, stored: KeyValue | None) -> None:
         began = time.monotonic()
         try:
             if isinstance(step, Commit) and snapshot is not None:
-                key = snapshot.key
-                stored = (await self._client.get(key)).first
-                write = delete(key) if step.snapshot is None else put(key, rewrite(stored, step.snapshot))
-                await self._client.txn(Txn().when(mod_revision(key) == revision).then(write))
+                await swap_record(self._client, snapshot.key, stored, step.snapshot)
             elif isinstance(step, Fetch) and snapshot is not None:
                 await self._fetch(snapshot)
             elif snapshot is not None or not await self._is_recorded(snapshot_id):
