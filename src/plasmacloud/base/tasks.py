@@ -2,7 +2,9 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 async def run_until_first_ends(*work: Coroutine[Any, Any, object]) -> None:
@@ -23,6 +25,13 @@ async def run_all(*work: Coroutine[Any, Any, object]) -> None:
         await asyncio.gather(*tasks)
     finally:
         await cancel_all(*tasks)
+
+
+async def finish_all(*work: Coroutine[Any, Any, T]) -> list[T]:
+    """Run the coroutines concurrently, and return their results. An error is raised only once all have ended."""
+    tasks = [asyncio.create_task(each) for each in work]
+    await asyncio.gather(*tasks, return_exceptions=True)
+    return [task.result() for task in tasks]
 
 
 async def cancel_all(*tasks: asyncio.Future[Any]) -> None:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.storage.rbd.data.checkpoints import MAX_AGE_S, obsolete_snapshots
-from plasmacloud.vmc.storage.rbd.data.extents import merged
+from plasmacloud.vmc.storage.rbd.data.reading import merged
 from plasmacloud.vmc.storage.rbd.data.volume_steps import TrustStore, next_step
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdSnapshot
 from plasmacloud.vmc.storage.shared.ceph.owned_images import planned_image

@@ -43,6 +43,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         return f"{SNAPSHOTS}{self.uuid}/{self.id}"
 
+    @property
+    def is_upload(self) -> bool:
+        """Whether a client has sent its data, for a restore or an import."""
+        return self.id.startswith(_origin(self.taker))
+
 
 def decode_snapshots(found: Iterable[KeyValue]) -> list[Snapshot]:
     """Decode records, oldest first, and skip any that cannot be decoded."""

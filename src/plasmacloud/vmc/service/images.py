@@ -125,10 +125,10 @@ async def import_everywhere(
         servers = [await stack.enter_async_context(Connection(place)) for place in await recipients(places)]
 
         async def say(message: bytes) -> None:
-            await asyncio.gather(*(server.say(message) for server in servers))
+            await asyncio.gather(*(server.send(message) for server in servers))
 
         async def finish(server: Connection) -> Answer:
-            return await server.follow(await server.say((0).to_bytes(4)), lambda _: None)
+            return await server.follow(await server.send((0).to_bytes(4)), lambda _: None)
 
         holes = all(answer.holes for answer in await asyncio.gather(*(server.ask(request) for server in servers)))
         arrived = 0

@@ -217,7 +217,7 @@ async def _take(
                 )
             if counted:
                 await check_snapshot_quota(client, spec, keys[-1])
-            await server.follow(await server.say(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
+            await server.follow(await server.send(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
         return await find_snapshot(client, spec, name)
 
     try:

@@ -53,7 +53,7 @@ async def upload_snapshot(target: ImageEndpoint, spec: VmSpec, content: Snapshot
     async with Connection(target) as connection:
 
         async def send(message: msgspec.Struct, data: bytes = b"") -> None:
-            await connection.say(msgspec.json.encode(message) + b"\n" + data)
+            await connection.send(msgspec.json.encode(message) + b"\n" + data)
 
         await send(request)
         async for write, data in content.writes:

@@ -15,6 +15,7 @@ from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.rbd.steps import current_spec, new_copies, with_contents
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.objects import update_object
 from plasmacloud.vmc.storage.shared.disks.definition_reader import DefinitionReader
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
@@ -23,7 +24,6 @@ _INDEX: Final = "definitions"
 """This object names the disks that have a definition. Listing the namespace would visit every object of the pool."""
 _INTERVAL_S: Final = 1.0
 _REREAD_S: Final = 30.0
-_ATTEMPTS: Final = 100
 
 
 class Definitions:
@@ -75,12 +75,12 @@ class Definitions:
 def delete_definition(ceph: Ceph, disk: str) -> None:
     """Delete the definition of a disk that has been removed. Raises `PlasmaError`."""
     ceph.remove(_object_name(disk))
-    _rewrite(ceph, _INDEX, lambda stored: sorted(_names(stored) - {disk}))
+    update_object(ceph, _INDEX, lambda stored: msgspec.json.encode(sorted(_names(stored) - {disk})))
 
 
 def _write_definition(ceph: Ceph, definition: VmDefinition) -> None:
-    _rewrite(ceph, _INDEX, lambda stored: sorted(_names(stored) | {definition.spec.disk}))
-    _rewrite(ceph, _object_name(definition.spec.disk), lambda _stored: definition)
+    update_object(ceph, _INDEX, lambda stored: msgspec.json.encode(sorted(_names(stored) | {definition.spec.disk})))
+    update_object(ceph, _object_name(definition.spec.disk), lambda _stored: msgspec.json.encode(definition))
 
 
 def _read_orphan(pool: RbdPool, disk: str) -> Orphan | None:
@@ -90,15 +90,6 @@ def _read_orphan(pool: RbdPool, disk: str) -> Orphan | None:
     definition = msgspec.json.decode(stored, type=VmDefinition)
     copies = with_contents(new_copies(definition.spec), record)
     return Orphan(server=pool.server, definition=definition, copies=copies, generation=record.generation)
-
-
-def _rewrite(ceph: Ceph, name: str, change: Callable[[bytes | None], object]) -> None:
-    for _ in range(_ATTEMPTS):
-        stored = ceph.read(name)
-        content = msgspec.json.encode(change(stored))
-        if content == stored or ceph.compare_and_swap(name, stored, content):
-            return
-    raise PlasmaError(f"cannot update the object {name} in Ceph: other clients keep changing it")
 
 
 def _names(index: bytes | None) -> set[str]:

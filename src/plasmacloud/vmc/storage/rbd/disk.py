@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.tasks import finish_all
 from plasmacloud.vmc.model.ceph_pools import CephPool
 from plasmacloud.vmc.storage.rbd import guest_users
 from plasmacloud.vmc.storage.rbd.grants import expiry_of
@@ -137,7 +138,7 @@ class RbdDisk:
 
         await self.update(note)
         await self.fence()
-        await _together(self.delete_users(keep=successor), self.grant(successor))
+        await finish_all(self.delete_users(keep=successor), self.grant(successor))
 
     async def close(self) -> None:
         """Fence the open generation."""
@@ -147,7 +148,7 @@ class RbdDisk:
 
     async def open(self, generation: int) -> None:
         """Let the clients of a generation register."""
-        await _together(self.grant(generation), self.delete_users(keep=generation))
+        await finish_all(self.grant(generation), self.delete_users(keep=generation))
 
         def admit(record: DiskRecord) -> DiskRecord:
             if record.open_generation or record.is_fencing or record.restoring or generation != record.generation:
@@ -186,13 +187,6 @@ class RbdDisk:
 
     def _replaced(self) -> Fenced:
         return Fenced(f"another server has taken over the disk {self.name}", hint="try again")
-
-
-async def _together(*steps: Awaitable[None]) -> None:
-    """Run steps concurrently, and raise the first error only once all of them have ended."""
-    for result in await asyncio.gather(*steps, return_exceptions=True):
-        if result is not None:
-            raise result
 
 
 def _with_user(record: DiskRecord, generation: int) -> DiskRecord:

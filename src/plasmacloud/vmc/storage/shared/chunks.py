@@ -55,11 +55,11 @@ def runs(chunks: Iterable[int], size_bytes: int) -> Iterator[Range]:
 
 
 def joined(ranges: Iterable[Range]) -> list[Range]:
-    """Return sorted ranges with the adjacent ones joined."""
+    """Return sorted ranges with the adjacent and the overlapping ones joined."""
     result: list[Range] = []
     for offset, length in ranges:
-        start = result.pop()[0] if result and sum(result[-1]) == offset else offset
-        result.append((start, offset + length - start))
+        start, covered = result.pop() if result and offset <= sum(result[-1]) else (offset, 0)
+        result.append((start, max(covered, offset + length - start)))
     return result
 
 

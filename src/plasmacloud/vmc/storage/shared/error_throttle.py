@@ -11,21 +11,21 @@ log = get_logger("pool")
 
 
 class ErrorThrottle:
-    """Logs that the server cannot do ``what``: at the first failure, then periodically, and at recovery."""
+    """Logs that the server cannot perform an ``action``: at the first failure, then periodically, and at recovery."""
 
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._since = 0.0
-        self._told = 0.0
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._failing_since = 0.0
+        self._logged_at = 0.0
 
     def failed(self, problem: PlasmaError | str) -> None:
         now = time.monotonic()
-        self._since = self._since or now
-        if not self._told or now - self._told >= _REPEAT_S:
-            self._told = now
-            log.warning(f"cannot {self._what}; retrying", problem=str(problem))
+        self._failing_since = self._failing_since or now
+        if not self._logged_at or now - self._logged_at >= _REPEAT_S:
+            self._logged_at = now
+            log.warning(f"cannot {self._action}; retrying", problem=str(problem))
 
     def succeeded(self) -> None:
-        if self._since:
-            log.info(f"can {self._what} again", after_s=round(time.monotonic() - self._since, 1))
-        self._since = self._told = 0.0
+        if self._failing_since:
+            log.info(f"can {self._action} again", after_s=round(time.monotonic() - self._failing_since, 1))
+        self._failing_since = self._logged_at = 0.0

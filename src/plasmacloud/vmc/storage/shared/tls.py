@@ -40,12 +40,6 @@ class PoolTls:
             raise TlsMissing(f"the peer requires TLS, but this server has no certificate: {FLAGS}")
         return self._client.context
 
-    def as_client(self) -> dict[str, object]:
-        """Return the QEMU credentials for connecting to another server. Raises `TlsMissing`."""
-        self.context()
-        assert self.credentials is not None
-        return self.credentials.as_client()
-
 
 async def log_hosts_without_certificates(client: Client) -> None:
     """Log the hosts that have no certificate, and therefore cannot reach a server that requires TLS."""

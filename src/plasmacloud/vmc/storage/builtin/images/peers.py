@@ -27,19 +27,21 @@ class Peers:
         Raises the last server's `ImageRefused`, and `ClientError`.
         """
         refusal = ImageRefused("no server that has it is online")
-        for place in await self._online():
-            if not among or place.server in among:
+        for endpoint in await self._online():
+            if not among or endpoint.server in among:
                 try:
-                    return await copy(place)
+                    return await copy(endpoint)
                 except ImageRefused as error:
                     refusal = error
         raise refusal
 
     async def _online(self) -> list[ImageEndpoint]:
-        places = []
+        endpoints = []
         for kv in await self._client.get(f"{IMAGE_SERVERS}{self._pool}/", prefix=True):
             with contextlib.suppress(msgspec.MsgspecError, TlsMissing):
                 peer = decode_record(kv.value, ImageServer)
                 if peer.server not in ("", self._server):
-                    places.append(ImageEndpoint(peer.address, self._tls.context() if peer.tls else None, peer.server))
-        return places
+                    endpoints.append(
+                        ImageEndpoint(peer.address, self._tls.context() if peer.tls else None, peer.server)
+                    )
+        return endpoints

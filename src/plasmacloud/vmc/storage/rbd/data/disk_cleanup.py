@@ -10,7 +10,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.vmc.model.snapshots import Snapshot, rollback_snapshot
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.checkpoints import obsolete_snapshots
-from plasmacloud.vmc.storage.rbd.data.snapshot_records import is_upload, read_snapshots, read_uses, swap_snapshot
+from plasmacloud.vmc.storage.rbd.data.snapshot_records import read_snapshots, read_uses, swap_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, delete_snapshot, group_of
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.volumes import retire
@@ -64,7 +64,7 @@ class DiskCleanup:
     async def remove_disk(self) -> None:
         """Delete all of a deleted VM's data, unless a clone is still being copied from it."""
         disk = self._disk
-        snapshots = [it for it in await read_snapshots(self._pool) if it.disk == disk.name and not is_upload(it)]
+        snapshots = [it for it in await read_snapshots(self._pool) if it.disk == disk.name and not it.is_upload]
         if any(use.cloners for use in (await read_uses(self._pool, snapshots)).values()):
             raise PlasmaError("the disk will be deleted when its clones have been copied from it")
         for snapshot in snapshots:
@@ -83,7 +83,7 @@ class DiskCleanup:
         if not snapshot.sizes or snapshot.deleted:
             return replace(snapshot, deleted=True)
         stored, own = self._disk.record.snapshots.get(snapshot.id), (self._pool.server,)
-        exists = is_upload(snapshot) or (stored is not None and stored.is_complete)
+        exists = snapshot.is_upload or (stored is not None and stored.is_complete)
         return replace(snapshot, servers=own, holders=own if exists else ())
 
     def _obsolete_snapshots(self) -> set[str]:

@@ -11,21 +11,18 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import PlasmaError
-from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage, SavedVolume
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
+from plasmacloud.vmc.storage.shared.ceph.objects import Revised, decode_object, revise
 from plasmacloud.vmc.storage.shared.ceph.owned_images import planned_image
 from plasmacloud.vmc.storage.shared.images.catalog import Content, ImageSummary, swap_entry
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
 
 BASE_SNAPSHOT: Final = "base"
 _OBJECT: Final = "library"
-_PADDING_BYTES: Final = 8192
-_ATTEMPTS: Final = 100
 
 
 class StoredImage(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,10 +50,9 @@ class Draft(msgspec.Struct, frozen=True, kw_only=True):
     is_complete: bool = False
 
 
-class LibraryRecord(msgspec.Struct, frozen=True, kw_only=True):
+class LibraryRecord(Revised, msgspec.Struct, frozen=True, kw_only=True):
     """The content of the object."""
 
-    revision: int = 0
     images: dict[str, StoredImage] = {}
     drafts: dict[str, Draft] = {}  # by ID, which for an upload is that of its snapshot
     garbage: tuple[RbdImage, ...] = ()
@@ -92,7 +88,7 @@ class LibraryRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_library(ceph: Ceph) -> LibraryRecord:
     """Return the record. Blocks, and raises `PlasmaError`."""
-    return _decode(ceph.read(_OBJECT))
+    return decode_object(_OBJECT, ceph.read(_OBJECT), LibraryRecord)
 
 
 def uploaded_volumes(ceph: Ceph, snapshot_id: str) -> dict[str, SavedVolume]:
@@ -114,17 +110,10 @@ class Library:
         return self._remember(await in_thread(read_library, self._pool.ceph))
 
     async def update(self, change: Callable[[LibraryRecord], LibraryRecord]) -> LibraryRecord:
-        """Apply a change atomically. ``change`` may be called repeatedly."""
-        for _ in range(_ATTEMPTS):
-            stored = await in_thread(self._pool.ceph.read, _OBJECT)
-            before = _decode(stored)
-            after = replace(change(before), revision=before.revision + 1)
-            content = rewrite(stored, after)
-            content += b" " * (-len(content) % _PADDING_BYTES)  # A full pool refuses to enlarge an object.
-            if await call(self._pool.ceph.compare_and_swap, _OBJECT, stored, content):
-                self._changed()
-                return self._remember(after)
-        raise ImageRefused("other requests keep changing the pool's images", hint="try again")
+        """Apply a change atomically. ``change`` may be called repeatedly, in another thread."""
+        record = await call(revise, self._pool.ceph, _OBJECT, LibraryRecord, change)
+        self._changed()
+        return self._remember(record)
 
     async def reconcile_catalog(self) -> None:
         """Make the entries in the store agree with Ceph.
@@ -166,10 +155,3 @@ class Library:
     def _remember(self, record: LibraryRecord) -> LibraryRecord:
         self.record = max(self.record, record, key=lambda each: each.revision)
         return record
-
-
-def _decode(stored: bytes | None) -> LibraryRecord:
-    try:
-        return LibraryRecord() if stored is None else msgspec.json.decode(stored, type=LibraryRecord)
-    except msgspec.MsgspecError as error:
-        raise PlasmaError(f"the record of the pool's images in Ceph is damaged: {error}") from error

@@ -6,15 +6,27 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
-from plasmacloud.vmc.storage.rbd.data.extents import differences, merged
 from plasmacloud.vmc.storage.shared.ceph.disk_record import SavedVolume
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 from plasmacloud.vmc.storage.shared.ceph.librbd import Image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, joined
 from plasmacloud.vmc.storage.shared.images.protocol import Extent
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 _REQUESTS_AT_ONCE: Final = 4
+
+
+def merged(extents: Iterable[Extent], size_bytes: int) -> list[Extent]:
+    """Return the sorted union of extents, cut off at ``size_bytes``."""
+    clipped = ((start, min(length, size_bytes - start)) for start, length in sorted(extents))
+    return joined((start, length) for start, length in clipped if length > 0)
+
+
+def differences(first: bytes, second: bytes) -> list[Extent]:
+    """Return the runs of chunks in which two buffers of equal length differ."""
+    chunks = (slice(start, start + CHUNK_BYTES) for start in range(0, len(first), CHUNK_BYTES))
+    return merged(((chunk.start, CHUNK_BYTES) for chunk in chunks if first[chunk] != second[chunk]), len(first))
 
 
 def in_batches(extents: Iterable[Extent]) -> Iterator[list[Extent]]:

@@ -10,7 +10,7 @@ import msgspec
 from plasmacloud.client import Client
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.records import COPIES, VMS, Copies, VmSpec
-from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, snapshot_image, was_imported_to
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
 from plasmacloud.vmc.storage.rbd.data.library import uploaded_volumes
 from plasmacloud.vmc.storage.rbd.data.reading import RbdSource, open_source
 from plasmacloud.vmc.storage.rbd.data.snapshots import saved_volumes
@@ -20,10 +20,6 @@ from plasmacloud.vmc.storage.shared.disks.snapshot_steps import Uses, find_uses
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 
 Record = TypeVar("Record", VmSpec, Copies)
-
-
-def is_upload(snapshot: Snapshot) -> bool:
-    return was_imported_to(snapshot_image(snapshot.id, ""), snapshot.taker)
 
 
 async def read_snapshots(pool: RbdPool) -> list[Snapshot]:
@@ -40,7 +36,7 @@ async def find_snapshot(pool: RbdPool, snapshot_id: str) -> Snapshot:
 
 def open_snapshot(ceph: Ceph, snapshot: Snapshot) -> AbstractAsyncContextManager[RbdSource]:
     """Open the volumes of a snapshot, which any server of the pool can do."""
-    if is_upload(snapshot):
+    if snapshot.is_upload:
         return open_source(ceph, functools.partial(uploaded_volumes, ceph, snapshot.id))
     return open_source(ceph, functools.partial(saved_volumes, ceph, snapshot.disk, snapshot.id))
 

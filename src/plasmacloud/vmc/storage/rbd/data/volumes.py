@@ -16,7 +16,7 @@ from plasmacloud.vmc.storage.rbd.data.adoption import adopt_image
 from plasmacloud.vmc.storage.rbd.data.calls import call, entered
 from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, read_library, uploaded_volumes
 from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, open_source
-from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, is_upload, open_snapshot
+from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot
 from plasmacloud.vmc.storage.rbd.data.snapshots import commit, marker_name, saved_volumes
 from plasmacloud.vmc.storage.rbd.data.usage import Usage
 from plasmacloud.vmc.storage.rbd.data.writing import create_copy, roll_back
@@ -128,7 +128,7 @@ class VolumeWriter:
         look_up = functools.partial(saved_volumes, ceph, disk.name, snapshot_id)
         if snapshot_id not in disk.record.snapshots:
             snapshot = await find_snapshot(self._pool, snapshot_id)
-            if snapshot.disk == disk.name and is_upload(snapshot):
+            if snapshot.disk == disk.name and snapshot.is_upload:
                 look_up = functools.partial(uploaded_volumes, ceph, snapshot_id)
         async with open_source(ceph, look_up) as source:
             record = await commit(disk, ceph, lambda it: it if it.open_generation else replace(it, restoring=rollback))

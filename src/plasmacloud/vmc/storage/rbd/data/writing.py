@@ -1,17 +1,15 @@
 """Fills new RBD images, and rolls volumes back. Everything here raises `PlasmaError`."""
 
-import asyncio
-
+from plasmacloud.base.tasks import finish_all
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.storage.rbd.data.calls import call, call_each, entered
-from plasmacloud.vmc.storage.rbd.data.extents import differences
-from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, in_batches
+from plasmacloud.vmc.storage.rbd.data.reading import VolumeReader, differences, in_batches
 from plasmacloud.vmc.storage.rbd.health import read_health
 from plasmacloud.vmc.storage.shared.ceph.disk_record import RbdImage
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
 from plasmacloud.vmc.storage.shared.ceph.librbd import Image, create_image
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
-from plasmacloud.vmc.storage.shared.images.protocol import Extent, ImageRefused
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, VolumeSource
 from plasmacloud.vmc.storage.shared.reserve import MAX_RESERVE_BYTES
 
@@ -38,7 +36,8 @@ async def create_copy(
     progress.total_bytes += data_bytes
     async with entered(open_owned(ceph, planned)) as image:
         for batch in in_batches(extents):
-            parts = await _read_all(source, volume, batch)
+            data = await finish_all(*(source.read(volume, *it) for it in batch))  # No read may outlast the source.
+            parts = zip((offset for offset, _ in batch), data, strict=True)
             await call_each(lambda part: _overwrite(image, *part, bytes(len(part[1]))), parts)
             progress.advance(sum(length for _, length in batch))
         await call(image.flush)
@@ -58,12 +57,6 @@ async def roll_back(live: VolumeReader, saved: VolumeReader, marker: str, progre
         )
         progress.advance(sum(length for _, length in batch))
     await call(live.image.flush)
-
-
-async def _read_all(source: VolumeSource, volume: str, extents: list[Extent]) -> list[tuple[int, bytes]]:
-    reads = {offset: asyncio.create_task(source.read(volume, offset, length)) for offset, length in extents}
-    await asyncio.gather(*reads.values(), return_exceptions=True)  # No read may outlast the source.
-    return [(offset, read.result()) for offset, read in reads.items()]
 
 
 def _overwrite(image: Image, offset: int, data: bytes, present: bytes) -> None:

@@ -6,12 +6,10 @@ from typing import Final, Literal
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.ceph.objects import Revised, decode_object, revise
 
-_PADDING_BYTES: Final = 8192
-"""A full Ceph pool accepts only writes that enlarge no object, and its VMs must still be fenced and deleted."""
-_ATTEMPTS: Final = 100
+_PREFIX: Final = "disk."
 
 
 class Fenced(PlasmaError):
@@ -52,10 +50,9 @@ class RbdSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     created_s: float = 0.0
 
 
-class DiskRecord(msgspec.Struct, frozen=True, kw_only=True):
+class DiskRecord(Revised, msgspec.Struct, frozen=True, kw_only=True):
     """A disk's images, and every client that may write to them. No guest can read or change this record."""
 
-    revision: int = 0
     primary: str = ""  # one term of one server
     since_ns: int = 0  # see `Copies.since_ns`
     generation: int = 0  # the highest that was seen
@@ -91,21 +88,12 @@ Change = Callable[[DiskRecord], DiskRecord]
 
 def read_record(ceph: Ceph, disk: str) -> DiskRecord:
     """Return a disk's record, which is blank for an unknown disk. Raises `PlasmaError`."""
-    return _decode(disk, ceph.read(_object_name(disk)))
+    return decode_object(_PREFIX + disk, ceph.read(_PREFIX + disk), DiskRecord)
 
 
 def update_record(ceph: Ceph, disk: str, change: Change) -> DiskRecord:
     """Apply a change atomically, and return the result. ``change`` may be called repeatedly. Raises `PlasmaError`."""
-    for _ in range(_ATTEMPTS):
-        stored = ceph.read(_object_name(disk))
-        before = _decode(disk, stored)
-        if (after := change(before)) == before:
-            return before
-        after = msgspec.structs.replace(after, revision=before.revision + 1)
-        content = rewrite(stored, after)
-        if ceph.compare_and_swap(_object_name(disk), stored, content + b" " * (-len(content) % _PADDING_BYTES)):
-            return after
-    raise PlasmaError(f"cannot update the record of the disk {disk} in Ceph: other clients keep changing it")
+    return revise(ceph, _PREFIX + disk, DiskRecord, change)
 
 
 def register_guest(ceph: Ceph, disk: str, generation: int, addresses: Iterable[str]) -> None:
@@ -123,14 +111,3 @@ def check_open(record: DiskRecord, disk: str, generation: int) -> None:
     """Raise `Fenced` unless this is the open generation."""
     if not 0 < generation == record.open_generation:
         raise Fenced(f"the disk {disk} is closed to generation {generation}")
-
-
-def _object_name(disk: str) -> str:
-    return f"disk.{disk}"
-
-
-def _decode(disk: str, stored: bytes | None) -> DiskRecord:
-    try:
-        return DiskRecord() if stored is None else msgspec.json.decode(stored, type=DiskRecord)
-    except msgspec.MsgspecError as error:
-        raise PlasmaError(f"the record of the disk {disk} in Ceph is damaged: {error}") from error

@@ -25,7 +25,7 @@ from collections.abc import Collection, Set
 from datetime import datetime
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord, RbdImage
 from plasmacloud.vmc.storage.shared.ceph.librados import (
@@ -48,7 +48,7 @@ def close_generation(record: DiskRecord) -> DiskRecord:
     if not record.open_generation:
         return record
     revoked = (*record.revoked, *record.guests)
-    return msgspec.structs.replace(
+    return replace(
         record,
         open_generation=0,
         guests=(),
@@ -61,7 +61,7 @@ def close_generation(record: DiskRecord) -> DiskRecord:
 
 def replace_primary(record: DiskRecord, primary: str) -> DiskRecord:
     """Return the record with the clients of the previous primary revoked. The guest is not affected."""
-    return msgspec.structs.replace(record, primary=primary, writers=(), revoked=(*record.revoked, *record.writers))
+    return replace(record, primary=primary, writers=(), revoked=(*record.revoked, *record.writers))
 
 
 def reconnect_guests(record: DiskRecord, blocklisted: Set[str]) -> DiskRecord:
@@ -69,9 +69,7 @@ def reconnect_guests(record: DiskRecord, blocklisted: Set[str]) -> DiskRecord:
 
     RBD may blocklist a frozen guest when another client, such as a snapshot, needs its lock.
     """
-    return (
-        record if blocklisted.isdisjoint(record.guests) else msgspec.structs.replace(record, opened_ns=time.time_ns())
-    )
+    return record if blocklisted.isdisjoint(record.guests) else replace(record, opened_ns=time.time_ns())
 
 
 async def fence_revoked(ceph: Ceph, record: DiskRecord) -> None:

@@ -189,18 +189,14 @@ class Ceph:
 
     def read(self, name: str) -> bytes | None:
         """Read a small object at once, or return None if it does not exist."""
-        buffer = create_string_buffer(1 << 16)
-        while True:
-            arguments = self.context(), name.encode(), buffer, c_size_t(len(buffer)), c_uint64(0)
-            try:
-                count = self.call("read from Ceph", self._library.rados_read, *arguments)
-            except CephError as error:
-                if error.errno == errno.ENOENT:
-                    return None
-                raise
-            if count < len(buffer):
-                return buffer.raw[:count]
-            buffer = create_string_buffer(4 * count)
+        context, buffer = self.context(), create_string_buffer(1 << 16)
+        with ignoring(errno.ENOENT):
+            while True:
+                arguments = context, name.encode(), buffer, c_size_t(len(buffer)), c_uint64(0)
+                if (count := self.call("read from Ceph", self._library.rados_read, *arguments)) < len(buffer):
+                    return buffer.raw[:count]
+                buffer = create_string_buffer(4 * count)
+        return None
 
     def compare_and_swap(self, name: str, before: bytes | None, after: bytes) -> bool:
         """Replace an object if it is still as `read` returned it, and return whether it was."""
@@ -253,19 +249,14 @@ class Ceph:
         return text.decode(errors="replace").strip()
 
 
-def ignoring(*numbers: int) -> "_Ignoring":
+class ignoring(contextlib.AbstractContextManager[object]):
     """Suppress a `CephError` that has one of these error numbers."""
-    return _Ignoring(numbers)
 
-
-class _Ignoring(NamedTuple):
-    numbers: tuple[int, ...]
-
-    def __enter__(self) -> None:
-        pass
+    def __init__(self, *numbers: int) -> None:
+        self._numbers = numbers
 
     def __exit__(self, _kind: object, error: object, _traceback: object) -> bool:
-        return isinstance(error, CephError) and error.errno in self.numbers
+        return isinstance(error, CephError) and error.errno in self._numbers
 
 
 def _digest(content: bytes) -> tuple[bytes, c_size_t]:

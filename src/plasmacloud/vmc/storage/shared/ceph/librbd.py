@@ -126,10 +126,13 @@ class Image:
         self._call("inspect", function, text, c_size_t(len(text)))
         return text.value.decode()
 
+    def _number(self, function: str) -> int:
+        number = c_uint64()
+        self._call("inspect", function, byref(number))
+        return number.value
+
     def size(self) -> int:
-        size = c_uint64()
-        self._call("inspect", "rbd_get_size", byref(size))
-        return size.value
+        return self._number("rbd_get_size")
 
     def describe(self) -> RbdImage:
         """Return the image's entry for a `DiskRecord`, without parents."""
@@ -206,15 +209,11 @@ class Image:
             library().rbd_group_info_cleanup(byref(group), size)
 
     def features(self) -> int:
-        features = c_uint64()
-        self._call("inspect", "rbd_get_features", byref(features))
-        return features.value
+        return self._number("rbd_get_features")
 
     def has_fast_diff(self) -> bool:
         """Return whether the image has an object map that tracks changes, and Ceph has not flagged it as invalid."""
-        flags = c_uint64()
-        self._call("inspect", "rbd_get_flags", byref(flags))
-        return bool(self.features() & _FAST_DIFF) and not flags.value
+        return bool(self.features() & _FAST_DIFF) and not self._number("rbd_get_flags")
 
     def written_objects(self, since: str = "") -> list[tuple[int, int]]:
         """Return the extents of the image's own objects, or of those written or discarded after a snapshot."""

@@ -2,7 +2,7 @@
 
 Every server of a pool computes the same answers from the same records. Existing replicas stay where they are, unless
 their host is drained, their server has no suitable drive, their VM wants a local disk, they share a machine or
-needlessly share a zone, or a rebalance moves them. Safety does not depend on this module: `replication.steps` drops a
+needlessly share a zone, or a rebalance moves them. Safety does not depend on this module: `builtin.decisions` drops a
 replica only when its replacement is in sync.
 """
 
@@ -312,11 +312,11 @@ class Placement:
 
     def pending_moves(self, pool: str) -> dict[str, ReplicaMove]:
         """Return the moves of the pool's rebalance that are unfinished and still possible, by disk name."""
-        plan, found = self.places.rebalances.get(pool), {}
+        plan, moves = self.places.rebalances.get(pool), {}
         for disk in plan.moves if plan else ():
             if (copies := self.places.copies.get(disk)) and (move := self._move_of(copies)):
-                found[disk] = move
-        return found
+                moves[disk] = move
+        return moves
 
     def _move_of(self, copies: Copies) -> ReplicaMove | None:
         plan, vm = self.places.rebalances.get(copies.pool), self.inventory.vms.get(copies.vm)
@@ -415,8 +415,8 @@ class Placement:
         if len(held) <= self.wanted(vm.name) and all(name in unsuitable or self.is_drained(name) for name in free):
             unsuitable -= set(held)  # No server can replace them, so a handover would gain nothing.
         ranked.sort(key=lambda name: (self.is_drained(name), name in unsuitable))
-        found = self._across_zones(self._apart(ranked), short_of_space | unsuitable)
-        return (*found, *(name for name in held if name not in found))
+        spread = self._across_zones(self._apart(ranked), short_of_space | unsuitable)
+        return (*spread, *(name for name in held if name not in spread))
 
     def _with_creator_first(
         self, vm: Vm, ranked: list[str], servers: Mapping[str, DiskServer], loads: Loads

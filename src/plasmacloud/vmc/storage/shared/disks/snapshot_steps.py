@@ -11,14 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, VmSpec
-from plasmacloud.vmc.model.snapshots import (
-    Snapshot,
-    is_rollback_pending,
-    parse_snapshot_image,
-    rollback_snapshot,
-    snapshot_image,
-    was_imported_to,
-)
+from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending, parse_snapshot_image, rollback_snapshot
 
 
 class Uses(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,20 +51,20 @@ def find_uses(snapshots: Iterable[Snapshot], specs: Collection[VmSpec], disks: I
         for volume, image in images.items():
             if not clone.deleted and volume not in made and (source := parse_snapshot_image(image)):
                 cloners.setdefault(source[0], set()).add("" if copies is None else copies.server)
-    found = {}
+    uses = {}
     for snapshot in snapshots:
         spec, copies = spec_of.get(snapshot.disk), copies_of.get(snapshot.disk)
         rollbacks = [copies.restoring] if copies is not None and not copies.deleted else []
         if spec and not spec.deleted and is_rollback_pending(spec.rollback, copies.restored if copies else ""):
             rollbacks.append(spec.rollback)
-        found[snapshot.id] = Uses(
+        uses[snapshot.id] = Uses(
             copies=copies,
             # A VM whose record cannot be decoded, or that is being renamed, still has its disk.
             vm_exists=not copies.deleted if copies is not None else spec is not None and not spec.deleted,
             rollback=snapshot.id in map(rollback_snapshot, rollbacks),
             cloners=frozenset(cloners.get(snapshot.id, ())),
         )
-    return found
+    return uses
 
 
 def next_step(
@@ -91,7 +84,7 @@ def next_step(
     if snapshot.deleted and not (snapshot.sizes and (uses.rollback or uses.cloners)):
         return Remove() if volumes is not None else _forget(snapshot, copies, server, alive)
     replicas = () if copies is None or copies.deleted else (*copies.complete, *filter(None, [copies.joining]))
-    if was_imported_to(snapshot_image(snapshot.id, ""), snapshot.taker):
+    if snapshot.is_upload:
         replicas = replicas[:1]  # The secondaries get a backup's data through the primary's writes.
     wanted = server in uses.cloners or (server in replicas and (uses.rollback or not snapshot.deleted))
     if volumes is not None and volumes >= snapshot.sizes.keys():
@@ -107,7 +100,7 @@ def next_step(
 
 def is_uncopied(snapshot: Snapshot, uses: Uses, alive: Collection[str]) -> bool:
     """Return whether a live replica of the disk has yet to get the snapshot."""
-    if uses.copies is None or snapshot.deleted or was_imported_to(snapshot_image(snapshot.id, ""), snapshot.taker):
+    if uses.copies is None or snapshot.deleted or snapshot.is_upload:
         return False
     return any(name in alive and name not in snapshot.holders for name in (*uses.copies.complete, uses.copies.joining))
 

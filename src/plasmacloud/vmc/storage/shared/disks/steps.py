@@ -16,6 +16,7 @@ A generation keeps its export for as long as the owner record names a host, beca
 from collections.abc import Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.vmc.model.records import Copies, Export, Owner, VmSpec, disk_name, export_name
 from plasmacloud.vmc.model.snapshots import is_copy
@@ -151,10 +152,9 @@ def next_step(
         return None
     wanted = frozenset({owner.generation} if owner.host else ())
     if disk.problem and disk.problem_of == owner.generation:
-        certain = owner.generation == disk.generation and not disk.open - wanted
-        return _write(
-            vm, _export(vm, owner, disk, problem=disk.problem) if certain else _status_only(owner, disk.problem)
-        )
+        if owner.generation == disk.generation and not disk.open - wanted:
+            return _write(vm, replace(_fence_proof(vm, disk), problem=disk.problem))
+        return report_problem(vm, disk.problem)
     if not wanted and spec is not None and spec.deleted:
         return _remove(vm, owner, disk)
     if owner.generation > disk.generation:
@@ -164,30 +164,25 @@ def next_step(
     if disk.open - wanted:
         return Close(disk.open - wanted, rest=not wanted)
     if not wanted and (disk.exists or spec is None or not is_copy(spec)):
-        return _write(vm, _export(vm, owner, disk))
+        return _write(vm, _fence_proof(vm, disk))
     if disk.progress:
-        return _write(vm, _status_only(owner, disk.progress))
+        return report_problem(vm, disk.progress)
     if not disk.exists:
         assert spec is not None
         return Make(spec.image, spec.disk_bytes)
     if not disk.open:
         return Open(owner.generation)
-    name = vm.export_name(owner.generation)
-    export = _export(vm, owner, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
-    return _write(vm, msgspec.structs.replace(export, moving=moving, volumes=sizes, volume_problem=volume_problem))
+    export = _open_export(vm, disk, address, sizes, tls=tls)
+    return _write(vm, replace(export, moving=moving, volume_problem=volume_problem))
 
 
 def _overtaken(vm: Vm, owner: Owner, disk: DiskState, address: str, sizes: dict[str, int], *, tls: bool) -> Step | None:
     """Publish the export of the recorded generation, which is ahead of the owner. The view may just be lagging."""
     if disk.open - {disk.generation}:
         return Close(disk.open - {disk.generation})  # Rule 1
-    latest = msgspec.structs.replace(owner, generation=disk.generation)
     if not disk.open:
-        lost = owner.generation == disk.lost_generation
-        return _write(vm, msgspec.structs.replace(_export(vm, latest, disk), writes_lost=lost))
-    name = vm.export_name(disk.generation)
-    export = _export(vm, latest, disk, name=name, address=address, tls=tls, opened_ns=disk.opened_ns)
-    return _write(vm, msgspec.structs.replace(export, volumes=sizes))
+        return _write(vm, replace(_fence_proof(vm, disk), writes_lost=owner.generation == disk.lost_generation))
+    return _write(vm, _open_export(vm, disk, address, sizes, tls=tls))
 
 
 def _remove(vm: Vm, owner: Owner, disk: DiskState) -> Step | None:
@@ -201,38 +196,20 @@ def _remove(vm: Vm, owner: Owner, disk: DiskState) -> Step | None:
 def report_problem(vm: Vm, text: str, *, data_missing: bool = False, rollback_fails: bool = False) -> Write | None:
     """Return the step that tells the VM's user why its disk is not exported, or None if that is already published."""
     assert vm.owner is not None
-    status = _status_only(vm.owner, text)
-    return _write(vm, msgspec.structs.replace(status, data_missing=data_missing, rollback_fails=rollback_fails))
+    status = Export(uuid=vm.uuid, generation=0, name="", problem=text)  # It has generation 0, as it proves no fence.
+    return _write(vm, replace(status, data_missing=data_missing, rollback_fails=rollback_fails))
 
 
-def _status_only(owner: Owner, text: str) -> Export:
-    """Return a record that carries only a status message. It has generation 0, because it proves no fence."""
-    return Export(uuid=owner.uuid, generation=0, name="", problem=text)
-
-
-def _export(
-    vm: Vm,
-    owner: Owner,
-    disk: DiskState,
-    *,
-    name: str = "",
-    address: str = "",
-    tls: bool = False,
-    opened_ns: int = 0,
-    problem: str = "",
-) -> Export:
+def _fence_proof(vm: Vm, disk: DiskState) -> Export:
+    """Return the record of the generation in the disk's metadata, without an open export."""
     closed = (vm.export_name(disk.closed),) if disk.closed else ()
-    return Export(
-        uuid=owner.uuid,
-        generation=owner.generation,
-        name=name,
-        address=address,
-        tls=tls,
-        closed=tuple(other for other in closed if other != name),
-        closed_ns=disk.closed_ns,
-        opened_ns=opened_ns,
-        problem=problem,
-    )
+    return Export(uuid=vm.uuid, generation=disk.generation, name="", closed=closed, closed_ns=disk.closed_ns)
+
+
+def _open_export(vm: Vm, disk: DiskState, address: str, sizes: dict[str, int], *, tls: bool) -> Export:
+    proof, name = _fence_proof(vm, disk), vm.export_name(disk.generation)
+    closed = tuple(other for other in proof.closed if other != name)
+    return replace(proof, name=name, address=address, tls=tls, closed=closed, opened_ns=disk.opened_ns, volumes=sizes)
 
 
 def _write(vm: Vm, export: Export) -> Write | None:

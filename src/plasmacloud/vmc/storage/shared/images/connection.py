@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from types import TracebackType
 from typing import Final, NamedTuple, Self
 
 import msgspec
@@ -35,10 +34,7 @@ _ANSWER_S: Final = 120.0
 
 
 class ImageEndpoint(NamedTuple):
-    """The image endpoint of a storage server. ``context`` is set if it uses TLS.
-
-    ``server`` is the server's name.
-    """
+    """The image endpoint of the storage server named ``server``. ``context`` is set if it uses TLS."""
 
     address: str
     context: ssl.SSLContext | None = None
@@ -53,23 +49,16 @@ class ConnectionLost(ImageRefused):
 class Connection:
     """A connection to one server's image endpoint. Its methods raise `ImageRefused`."""
 
-    def __init__(self, place: ImageEndpoint) -> None:
-        self._address, self._context = place.address, place.context
+    def __init__(self, endpoint: ImageEndpoint) -> None:
+        self._address, self._context = endpoint.address, endpoint.context
 
     async def __aenter__(self) -> Self:
         host, port = parse_address(self._address)
-        try:
-            async with asyncio.timeout(_CONNECT_S):
-                self._reader, self._writer = await asyncio.open_connection(
-                    host, port, limit=LINE_BYTES, ssl=self._context
-                )
-        except OSError as error:
-            raise self._lost(error) from error
+        async with self._within(_CONNECT_S):
+            self._reader, self._writer = await asyncio.open_connection(host, port, limit=LINE_BYTES, ssl=self._context)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_exception: object) -> None:
         self.abort()
 
     def abort(self) -> None:
@@ -78,24 +67,21 @@ class Connection:
 
     async def ask(self, request: msgspec.Struct, each: Callable[[Answer], None] = lambda _: None) -> Answer:
         """Send a request, and return its last response. ``each`` is called with the ones before."""
-        return await self.follow(await self.say(msgspec.json.encode(request) + b"\n"), each)
+        return await self.follow(await self.send(msgspec.json.encode(request) + b"\n"), each)
 
     async def follow(self, answer: Answer, each: Callable[[Answer], None]) -> Answer:
         """Pass responses to ``each`` for as long as they announce another one, and return the last."""
         while answer.more:
             each(answer)
-            answer = await self.say(b"")
+            answer = await self.send(b"")
         return answer
 
-    async def say(self, message: bytes) -> Answer:
+    async def send(self, message: bytes) -> Answer:
         """Send a message and return the next response."""
-        try:
-            async with asyncio.timeout(_ANSWER_S):
-                if message:
-                    self._writer.write(message)
-                answer = await read_line(self._reader, Answer)
-        except (OSError, EOFError, ValueError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
-            raise self._lost(error) from error
+        async with self._within(_ANSWER_S):
+            if message:
+                self._writer.write(message)
+            answer = await read_line(self._reader, Answer)
         assert isinstance(answer, Answer)
         if answer.outcome_unknown:
             raise ImageOutcomeUnknown(answer.problem, hint=answer.hint or None)
@@ -106,30 +92,30 @@ class Connection:
 
     async def read(self, length: int) -> bytes:
         """Read exactly ``length`` bytes."""
-        try:
-            async with asyncio.timeout(_ANSWER_S):
-                return await self._reader.readexactly(length)
-        except (OSError, EOFError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
-            raise self._lost(error) from error
+        async with self._within(_ANSWER_S):
+            return await self._reader.readexactly(length)
 
     async def exchange(self, frame: bytes, within_s: float) -> bytes:
         """Send a frame with its four-byte length, and return the frame that answers it."""
+        async with self._within(within_s):
+            self._writer.write(len(frame).to_bytes(4) + frame)
+            return await self._reader.readexactly(int.from_bytes(await self._reader.readexactly(4)))
+
+    @contextlib.asynccontextmanager
+    async def _within(self, timeout_s: float) -> AsyncIterator[None]:
         try:
-            async with asyncio.timeout(within_s):
-                self._writer.write(len(frame).to_bytes(4) + frame)
-                return await self._reader.readexactly(int.from_bytes(await self._reader.readexactly(4)))
-        except (OSError, EOFError, RuntimeError) as error:
-            raise self._lost(error) from error
-
-    def _lost(self, error: Exception) -> ConnectionLost:
-        why = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
-        return ConnectionLost(f"the pool's server at {self._address}: {why}", hint="check the connection to it")
+            async with asyncio.timeout(timeout_s):
+                yield
+        except (OSError, EOFError, ValueError, RuntimeError) as error:  # uvloop raises the last on a closed transport.
+            reason = "no answer" if isinstance(error, TimeoutError) else getattr(error, "strerror", None) or str(error)
+            hint = "check the connection to it"
+            raise ConnectionLost(f"the pool's server at {self._address}: {reason}", hint=hint) from error
 
 
-async def ask(place: ImageEndpoint, request: Request) -> Answer:
+async def ask(endpoint: ImageEndpoint, request: Request) -> Answer:
     """Send one request to one server, and return its first response. Raises `ImageRefused`."""
-    async with Connection(place) as server:
-        return await server.say(msgspec.json.encode(request) + b"\n")
+    async with Connection(endpoint) as server:
+        return await server.send(msgspec.json.encode(request) + b"\n")
 
 
 async def commit(*requests: Awaitable[Answer]) -> Answer:
@@ -163,21 +149,21 @@ class RemoteVolumes:
         self.bytes_read = 0
         self._narrows = opened.narrows
         self._connection = connection
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
         """Return the sorted extents that have changed, or by default those that may contain anything but zeros."""
-        found: list[Extent] = []
-        async with self._turn:
+        extents: list[Extent] = []
+        async with self._lock:
             request = ListExtents(volume=volume, changed=changed)
-            last = await self._connection.ask(request, lambda answer: found.extend(answer.extents))
-        return [*found, *last.extents]
+            last = await self._connection.ask(request, lambda answer: extents.extend(answer.extents))
+        return [*extents, *last.extents]
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         """Read a range that lies within the volume."""
         parts = []
         for start, size_bytes in split_extents([(offset, length)]):
-            async with self._turn:
+            async with self._lock:
                 await self._connection.ask(ReadRange(volume=volume, offset=start, length=size_bytes))
                 parts.append(await self._connection.read(size_bytes))
         self.bytes_read += length
@@ -188,7 +174,7 @@ class RemoteVolumes:
         chunks = split_chunks(similar)
         known = await asyncio.to_thread(lambda: tuple(map(digest, chunks)))
         request = ReadRange(volume=volume, offset=offset, length=len(similar), known=known)
-        async with self._turn:
+        async with self._lock:
             omitted = (await self._connection.ask(request)).omitted
             for index, chunk in enumerate(chunks):
                 if index not in omitted:
@@ -199,14 +185,14 @@ class RemoteVolumes:
     async def narrow(self, volume: str, start: int = 0, *, changed: bool = False) -> None:
         """Tell the server which data will not be read any more; see `Narrow`."""
         if self._narrows:
-            async with self._turn:
+            async with self._lock:
                 await self._connection.ask(Narrow(volume=volume, start=start, changed=changed))
 
 
 @contextlib.asynccontextmanager
 async def open_volumes(
-    place: ImageEndpoint, request: ReadImage | ReadSnapshot | ReadDisk
+    endpoint: ImageEndpoint, request: ReadImage | ReadSnapshot | ReadDisk
 ) -> AsyncIterator[RemoteVolumes]:
     """Open volumes on a server for reading. Raises `ImageRefused`."""
-    async with Connection(place) as connection:
+    async with Connection(endpoint) as connection:
         yield RemoteVolumes(connection, await connection.ask(request))
