@@ -11,10 +11,10 @@ import pytest
 import zstandard
 from ova_files import DESCRIPTOR, ova
 
+from plasmacloud.vmc.service.importing.ova import Appliance, OvaReader
 from plasmacloud.vmc.service.importing.ovf import describe_appliance
-from plasmacloud.vmc.storage.shared.images.ova import Appliance, OvaReader
+from plasmacloud.vmc.service.importing.unpacking import ByteStream, decompressed
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
-from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
 
 DATA = random.Random(1).randbytes(20_000) + bytes(3 << 20)
 COMPRESSORS = {

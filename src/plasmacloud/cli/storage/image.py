@@ -26,8 +26,8 @@ from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.vmc.service.importing.ova import Appliance
     from plasmacloud.vmc.service.requests.image_requests import UploadedImages
-    from plasmacloud.vmc.storage.shared.images.ova import Appliance
     from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
 
 _READ_BYTES: Final = 1 << 20

@@ -14,13 +14,14 @@ from plasmacloud.base.tasks import cancel_all
 from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, qualify, short_name
 from plasmacloud.vmc.model.records import IMAGE_SERVERS, POOLS, ImageServer, PoolRecord, decode_record
+from plasmacloud.vmc.service.importing.archives import identify_non_disk
 from plasmacloud.vmc.service.importing.description import SourceVm
+from plasmacloud.vmc.service.importing.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.service.importing.ovf import describe_appliance
-from plasmacloud.vmc.storage.shared.images.archives import identify_non_disk
+from plasmacloud.vmc.service.importing.unpacking import ByteStream, decompressed
 from plasmacloud.vmc.storage.shared.images.connection import Connection, commit, failure_of_change, open_volumes
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint as ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.connection import ask as ask
-from plasmacloud.vmc.storage.shared.images.ova import Appliance, OvaReader, is_archive
 from plasmacloud.vmc.storage.shared.images.protocol import (
     HOLE,
     Answer,
@@ -31,7 +32,6 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     ListImages,
     ReadImage,
 )
-from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
 from plasmacloud.vmc.storage.shared.images.volume_io import split_extents
 
 if TYPE_CHECKING:

@@ -1,1 +1,1 @@
-"""Imports whole VMs from other hypervisors. The client reads the source, and the cluster receives only raw data."""
+"""Imports VMs and images from other hypervisors. The client unpacks the source, so no storage server has to."""

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from plasmacloud.vmc.service.importing.archives import identify_non_disk
 from plasmacloud.vmc.service.importing.description import SourceError
-from plasmacloud.vmc.storage.shared.images.archives import identify_non_disk
 
 BY_SUFFIX: Final = "by suffix"
 """The stated format of a file that may be a copy of a raw volume, or a converted image."""

@@ -18,8 +18,8 @@ from plasmacloud.vmc.service.importing.description import (
     parse_number,
     parse_uuid,
 )
+from plasmacloud.vmc.service.importing.ova import Appliance, attributes_of, parse_envelope, plain_name
 from plasmacloud.vmc.service.importing.vmx import guest_uuid, linux_nic_name
-from plasmacloud.vmc.storage.shared.images.ova import Appliance, attributes_of, parse_envelope, plain_name
 
 _Item = Mapping[str, str]
 """The fields of a device by their local names, and its VMware settings by their lower-case keys."""

@@ -16,13 +16,13 @@ from typing import Final
 
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.vmc.model.adopted_images import ADOPTED
+from plasmacloud.vmc.service.importing.archives import identify_non_disk
 from plasmacloud.vmc.service.importing.description import DiskNotFound, SourceDisk, SourceError, SourceNic, SourceVm
 from plasmacloud.vmc.service.importing.disk_files import BY_SUFFIX, DiskFiles, FileRange, file_within, inspect_disk
+from plasmacloud.vmc.service.importing.ova import parse_manifest, plain_name
 from plasmacloud.vmc.service.importing.ovf import parse_ovf
 from plasmacloud.vmc.service.importing.proxmox import is_proxmox, parse_proxmox
 from plasmacloud.vmc.service.importing.vmx import is_vmx, parse_vmx
-from plasmacloud.vmc.storage.shared.images.archives import identify_non_disk
-from plasmacloud.vmc.storage.shared.images.ova import parse_manifest, plain_name
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES
 
 _TEXT_BYTES: Final = 16 << 20

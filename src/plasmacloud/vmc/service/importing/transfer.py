@@ -27,10 +27,10 @@ from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.images import image_servers, recipients
 from plasmacloud.vmc.service.importing.in_place import ALL_OR_NONE, await_adoption, with_adopted_images
+from plasmacloud.vmc.service.importing.unpacking import ByteStream
 from plasmacloud.vmc.service.requests.vm_requests import ImportResult, NewVm, launch_vm
 from plasmacloud.vmc.service.snapshots.upload import SnapshotData, Write, upload_for_new_vm
 from plasmacloud.vmc.storage.shared.images.protocol import READ_BYTES, WriteExtents
-from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles

@@ -12,10 +12,10 @@ from plasmacloud.common.authorization.actor import UNRESTRICTED, Actor
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.records import POOLS, PoolRecord, decode_record
 from plasmacloud.vmc.service.images import delete_everywhere, image_servers, import_file, list_everywhere, until_known
+from plasmacloud.vmc.service.importing.ova import Appliance
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.vms import read_inventory
 from plasmacloud.vmc.storage.shared.images.formats import image_of_file
-from plasmacloud.vmc.storage.shared.images.ova import Appliance
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from xml.etree import ElementTree
 import msgspec
 
 from plasmacloud.base.files.text_file import decode_text
+from plasmacloud.vmc.service.importing.unpacking import ByteStream, decompressed
 from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, ImageRefused
-from plasmacloud.vmc.storage.shared.images.unpacking import ByteStream, decompressed
 
 _TEXT_BYTES: Final = 16 << 20
 _CHECKSUM: Final = re.compile(r"^(SHA1|SHA256|SHA512) ?\((.+)\) ?= ?([0-9A-Fa-f]+)\s*$", re.MULTILINE)
@@ -90,7 +90,7 @@ class OvaReader:
         self.descriptor = b""
         self._stream = stream
         self._expected: dict[str, tuple[str, str]] = {}  # by file: the manifest's algorithm and checksum
-        self._found: dict[str, dict[str, str]] = {}  # by file and algorithm
+        self._computed: dict[str, dict[str, str]] = {}  # by file and algorithm
         self._missing: set[str] = set()
 
     async def open(self) -> tuple[str, ...]:
@@ -133,7 +133,7 @@ class OvaReader:
 
     def _verify(self) -> None:
         for name, (algorithm, checksum) in self._expected.items():
-            if self._found.get(name, {}).get(algorithm, checksum) != checksum:
+            if self._computed.get(name, {}).get(algorithm, checksum) != checksum:
                 raise ImageRefused(f"the file {name!r} does not match the OVA's manifest", hint="download it again")
 
     async def _next_member(self) -> tuple[str, int] | None:
@@ -172,4 +172,4 @@ class OvaReader:
                 digest.update(part)
             yield part
         await self._stream.read(-size_bytes % tarfile.BLOCKSIZE)
-        self._found[name] = {algorithm: digest.hexdigest() for algorithm, digest in digests.items()}
+        self._computed[name] = {algorithm: digest.hexdigest() for algorithm, digest in digests.items()}
