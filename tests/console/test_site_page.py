@@ -77,6 +77,7 @@ def test_the_open_page_of_an_unpaired_cluster_lists_buckets_and_metrics_while_th
     monkeypatch.setattr(site_polling, "_INTERVAL_S", 0.2)
     story = Story(1)
     live = LivePages(mock.Mock(current=story.snapshot, view=story.cluster.store.view))
+    live.wants_services.clear = lambda: None  # The page stays open, however slowly this test polls it.
 
     def shows(*texts):
         return all(text in str(live.page(Audience((), False, "", UNRESTRICTED, None), "/site").parts) for text in texts)
