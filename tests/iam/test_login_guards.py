@@ -1,88 +1,291 @@
-"""Each condition of a sign-in link, a refresh or an enrolment is sufficient to refuse it."""
+"""Which credentials the identity server accepts, and what ends them. Its real routes run on a store in memory."""
 
 import asyncio
-from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+import functools
+import time
+from unittest import mock
 
+import httpx
 import msgspec
+import pyotp
 import pytest
 
-from plasmacloud.client import value
+from plasmacloud.chainfire.services.iam_tokens import IamTokens
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.common.authorization import records
-from plasmacloud.common.authorization.secret_tokens import LINK, REFRESH, make_token
+from plasmacloud.common.authorization.records import Role
+from plasmacloud.common.authorization.secret_tokens import LINK, REFRESH, make_token, parse_token
+from plasmacloud.common.authorization.verifier import RECENT_LOGIN_S, Verifier
+from plasmacloud.common.http_api.access import make_access
+from plasmacloud.iam import plans
+from plasmacloud.iam.api.app import make_app
+from plasmacloud.iam.changes import change, read_now
+from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import IamError, LoginRefused
-from plasmacloud.iam.second_factors import SecondFactors
-from plasmacloud.iam.sessions import Sessions
-from plasmacloud.iam.sign_in_links import redeem
+from plasmacloud.iam.sessions import LOST_ANSWER_S, Sessions
+from plasmacloud.iam.sign_in_links import LIFETIME_S, create_sign_in_link
+from plasmacloud.iam.signing import new_key
+from support.memory_store import MemoryClient, asynchronous
 
-ANN = records.USERS + "ann"
+pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 
-
-def client_with(stored, *, loses_race=False):
-    """Return a client of these records. If it ``loses_race``, they all change between a read and a transaction."""
-    values = {key: msgspec.json.encode(record) for key, record in stored.items()}
-
-    def get(key):
-        found = SimpleNamespace(key=key, value=values[key], mod_revision=1)
-        return SimpleNamespace(first=found, kvs=[found])
-
-    def commit(txn):
-        is_conditional = any((value(key) == old) in txn.compares for key, old in values.items())
-        return SimpleNamespace(succeeded=not (loses_race and is_conditional))
-
-    return AsyncMock(**{"get.side_effect": get, "txn.side_effect": commit})
+PASSWORD, NEW_PASSWORD = "correct horse", "green ladder sings twice"
 
 
-def ann(epoch="first", **fields):
-    return records.User(name="ann", epoch=epoch, **fields)
+class Iam:
+    """An identity server with the administrator ann, the user bob and the service account robot."""
+
+    def __init__(self):
+        self.client, self.passwords, self.ahead_s = MemoryClient(), Passwords(memory_kib=8), 0
+        self.sessions = Sessions(self.client, self.passwords, lambda: time.time() + self.ahead_s)
+        self.verifier = Verifier(asyncio.run(self.client.mirror([records.PUBLIC]).__aenter__()))
+        with mock.patch("plasmacloud.iam.api.app.AuditedRequests", lambda app, _: app):
+            self.app = make_app(self.client, self.verifier, self.passwords, make_access(listen="127.0.0.1:1"), None)
+
+    async def reset(self):
+        self.ahead_s, self.client.rival = 0, None
+        await self.client.delete("/", prefix=True)
+        hashed = await self.passwords.hash(PASSWORD)
+        await self.change(lambda _: {records.REALM: records.Realm(issuer="here"), **new_key(signs_from_s=0)})
+        await self.change(plans.make_administrator, "ann", hashed, 0)
+        for name in ("bob", "robot"):
+            await self.change(plans.add_user, name, hashed=hashed, machine=name == "robot", now_s=0)
+        self.ann, self.bob = [await self.sessions.log_in(name, PASSWORD) for name in ("ann", "bob")]
+
+    async def change(self, plan, *arguments, **options):
+        await change(self.client, "test", "change", lambda directory: plan(directory, *arguments, **options))
+
+    async def send(self, token, line, body=None, **headers):
+        headers["authorization"] = f"Bearer {getattr(token, 'access_token', token)}"
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app), base_url="http://127.0.0.1:1") as http:
+            return await http.request(*line.split(), json=body, headers=headers)
+
+    async def accepts(self, token):
+        return {200: True, 401: False}[(await self.send(token, "GET /v1/whoami")).status_code]
+
+    async def link(self):
+        return (await create_sign_in_link(self.client, "bob", "")).partition("#")[2]
+
+    async def enrol(self, name):
+        """Give a user a second factor, and return the recovery codes."""
+        factor = await self.sessions.second_factors.begin(name)
+        return await self.sessions.second_factors.confirm(name, pyotp.TOTP(factor.secret).now())
 
 
-@pytest.mark.parametrize("fault", [{"secret": "other"}, {"epoch": "second"}, {"now_s": 10}, {"loses_race": True}])
-def test_a_wrong_revoked_expired_or_concurrently_used_link_is_refused(fault):
-    def sign_in(secret="own", epoch="first", now_s=9, loses_race=False):
-        token = make_token(LINK)
-        link = records.SignInLink(user="ann", epoch="first", digest=token.digest, expires_s=10)
-        client = client_with({records.SIGN_IN_LINKS + token.id: link, ANN: ann(epoch)}, loses_race=loses_race)
-        return asyncio.run(redeem(client, str(token if secret == "own" else make_token(LINK, token.id)), now_s))
-
-    assert sign_in() == "ann"
-    with pytest.raises(LoginRefused):
-        sign_in(**fault)
+@pytest.fixture(scope="module")
+def shared_iam():
+    yield (iam := Iam())
+    iam.passwords.close()
 
 
-def sessions_of(user, client):
-    sessions = Sessions(client, Mock())
-    sessions._read = AsyncMock(return_value={ANN: msgspec.json.encode(user)})
-    sessions._sign = AsyncMock()
-    return sessions
+@pytest.fixture
+def iam(shared_iam):
+    asyncio.run(shared_iam.reset())
+    return shared_iam
+
+
+def with_other_secret(text, kind):
+    return str(make_token(kind, parse_token(text, kind).id))
+
+
+@asynchronous
+async def test_the_id_of_a_session_is_not_enough_to_end_it(iam):
+    tokens = iam.bob
+    for _ in range(3):
+        invented = with_other_secret(tokens.refresh_token, REFRESH)
+        await iam.sessions.log_out(invented)
+        with pytest.raises(LoginRefused):
+            await iam.sessions.refresh(invented)
+        assert await iam.accepts(tokens)
+        tokens = await iam.sessions.refresh(tokens.refresh_token)
+
+
+@pytest.mark.parametrize("of_release_0_4", [False, True])
+@pytest.mark.parametrize("refreshes", [1, 4])
+@asynchronous
+async def test_the_reuse_of_any_earlier_refresh_token_ends_the_session(iam, refreshes, of_release_0_4):
+    current = iam.bob.refresh_token
+    if of_release_0_4:  # That release drops the family when it refreshes a session, and replaces the whole secret.
+        token = parse_token(current := with_other_secret(current, REFRESH), REFRESH)
+        session = {"user": "bob", "epoch": iam.verifier.directory.users["bob"].epoch, "digest": token.digest}
+        await iam.client.put(records.SESSIONS + token.id, msgspec.json.encode(session))
+    for _ in range(refreshes):
+        current = (await iam.sessions.refresh(current)).refresh_token
+    iam.ahead_s = LOST_ANSWER_S + 1
+    for token, error in ((iam.bob.refresh_token, "already used"), (current, "has ended")):
+        with pytest.raises(LoginRefused, match=error):
+            await iam.sessions.refresh(token)
+    assert not await iam.accepts(iam.bob)
+
+
+@asynchronous
+async def test_a_logout_with_an_earlier_token_ends_only_that_session_also_for_the_store(iam):
+    store, other = IamTokens(iam.client.machine.store), await iam.sessions.log_in("bob", PASSWORD)
+    tokens = await iam.sessions.refresh(iam.bob.refresh_token)
+    assert store.owner(tokens.access_token, ["bob"], None) == "bob"
+    await iam.send("", "POST /v1/logout", {"refresh_token": iam.bob.refresh_token})
+    assert [await iam.accepts(each) for each in (tokens, other)] == [False, True]
+    assert [store.owner(each.access_token, ["bob"], None) for each in (tokens, other)] == [None, "bob"]
+
+
+@asynchronous
+async def test_a_logout_stops_all_changes_even_if_the_revocation_cannot_be_stored(iam):
+    iam.client.before_write(mock.AsyncMock(side_effect=Unavailable("injected")))
+    with pytest.raises(Unavailable):
+        await iam.sessions.log_out(iam.bob.refresh_token)
+    assert (await iam.send(iam.bob, "POST /v1/api-tokens", {})).status_code == 401
+
+
+@asynchronous
+async def test_a_refresh_neither_prolongs_a_session_nor_counts_as_a_recent_login(iam):
+    iam.ahead_s = -RECENT_LOGIN_S - 60
+    tokens = await iam.sessions.log_in("bob", PASSWORD)
+    iam.ahead_s = 0
+    tokens = await iam.sessions.refresh(tokens.refresh_token)
+    assert iam.verifier.identify(tokens.access_token).temporary
+    assert all(each.lease for each in await iam.client.get(records.SESSIONS, prefix=True))
+
+
+@asynchronous
+async def test_only_one_of_two_concurrent_uses_of_a_refresh_token_or_a_link_succeeds(iam):
+    for use, token in ((iam.sessions.refresh, iam.bob.refresh_token), (iam.sessions.log_in_by_link, await iam.link())):
+        iam.client.before_write(functools.partial(use, token))
+        with pytest.raises(LoginRefused):
+            await use(token)
+        assert iam.client.rival is None
+
+
+@asynchronous
+async def test_a_wrong_or_expired_link_is_refused(iam):
+    link = await iam.link()
+    for text, iam.ahead_s in ((with_other_secret(link, LINK), 0), (link, LIFETIME_S + 1)):
+        with pytest.raises(LoginRefused):
+            await iam.sessions.log_in_by_link(text)
 
 
 @pytest.mark.parametrize(
-    ("fields", "error"), [({"disabled": True}, "has ended"), ({"epoch": "second"}, "has ended"), ({}, "concurrently")]
+    "requests",
+    [
+        [("bob", "POST /v1/logout-everywhere")],
+        [("bob", "PUT /v1/users/bob/password", {"old": PASSWORD, "new": NEW_PASSWORD})],
+        [("ann", "PUT /v1/users/bob/password", {"new": NEW_PASSWORD})],
+        [("ann", "POST /v1/users/bob/disable"), ("ann", "POST /v1/users/bob/enable")],
+        [("ann", "DELETE /v1/users/bob"), ("ann", "POST /v1/users/bob", {"password": NEW_PASSWORD})],
+    ],
 )
-def test_a_refresh_is_refused_if_the_user_or_the_session_has_changed(fields, error):
-    token = make_token(REFRESH)
-    session = records.Session(user="ann", epoch="first", digest=token.digest, rotated_s=0)
-    client = client_with({records.SESSIONS + token.id: session}, loses_race=not fields)
-    with pytest.raises(LoginRefused, match=error):
-        asyncio.run(sessions_of(ann(**fields), client).refresh(str(token)))
+@asynchronous
+async def test_a_revocation_ends_access_tokens_refresh_tokens_and_links(iam, requests):
+    link = await iam.link()
+    for user, *request in requests:
+        assert (await iam.send(getattr(iam, user), *request)).is_success
+    assert not await iam.accepts(iam.bob)
+    for use, token in ((iam.sessions.refresh, iam.bob.refresh_token), (iam.sessions.log_in_by_link, link)):
+        with pytest.raises(LoginRefused):
+            await use(token)
 
 
-@pytest.mark.parametrize(("field", "error"), [("disabled", "is disabled"), ("machine", "service account")])
-def test_no_session_begins_for_a_disabled_user_or_a_service_account(field, error):
-    with pytest.raises(LoginRefused, match=error):
-        asyncio.run(sessions_of(ann(**{field: True}), AsyncMock()).begin("ann", 60))
+@asynchronous
+async def test_replacing_the_keys_ends_all_access_tokens(iam):
+    assert (await iam.send(iam.ann, "POST /v1/keys/replace")).is_success
+    assert not await iam.accepts(iam.bob)
 
 
-def test_a_logout_deletes_the_session_even_if_the_revocation_cannot_be_stored():
-    token, client = make_token(REFRESH), AsyncMock(**{"put.side_effect": Unavailable("injected")})
-    with pytest.raises(Unavailable):
-        asyncio.run(sessions_of(ann(), client).log_out(str(token)))
-    client.delete.assert_awaited_once_with(records.SESSIONS + token.id)
+@asynchronous
+async def test_each_kind_of_account_gets_only_its_own_kind_of_token_and_only_while_it_is_enabled(iam):
+    async def outcomes(name):
+        sessions = iam.sessions
+        attempts = sessions.log_in(name, PASSWORD), sessions.begin(name, 60), sessions.make_bound_token(name, b"DER")
+        return [not isinstance(each, LoginRefused) for each in await asyncio.gather(*attempts, return_exceptions=True)]
+
+    await iam.change(plans.add_user, "no-password", hashed="", machine=False, now_s=0)
+    expected = {"bob": [True, True, False], "robot": [False, False, True], "no-password": [False, True, False]}
+    for name, accepted in expected.items():
+        assert await outcomes(name) == accepted
+        await iam.change(plans.disable_user, name, disabled=True)
+        assert await outcomes(name) == [False] * 3
 
 
-def test_a_new_enrolment_does_not_replace_a_confirmed_second_factor():
-    client = client_with({records.SECOND_FACTORS + "ann": records.SecondFactor(secret="A", confirmed=True)})
-    with pytest.raises(IamError, match="already has a second factor"):
-        asyncio.run(SecondFactors(client, Mock()).begin("ann"))
+@asynchronous
+async def test_a_certificate_bound_token_creates_no_api_token(iam):
+    token = await iam.sessions.make_bound_token("robot", b"DER")
+    assert (await iam.send(token, "POST /v1/api-tokens", {})).status_code == 403
+
+
+@asynchronous
+async def test_the_descendants_of_an_expiring_token_neither_outlive_it_nor_survive_its_revocation(iam):
+    family = [(await iam.send(iam.bob, "POST /v1/api-tokens", {"lifetime_s": 3600})).json()]
+    for _ in range(2):
+        assert (await iam.send(family[-1]["token"], "POST /v1/api-tokens", {"lifetime_s": 7200})).is_client_error
+        family.append((await iam.send(family[-1]["token"], "POST /v1/api-tokens", {})).json())
+    iam.client.before_write(lambda: iam.change(plans.revoke_api_token, family[0]["id"]))
+    assert (await iam.send(family[-1]["token"], "POST /v1/api-tokens", {})).is_client_error
+    assert not iam.verifier.directory.api_tokens
+
+
+@asynchronous
+async def test_a_session_alone_changes_neither_the_password_nor_the_second_factor(iam):
+    code, *_ = await iam.enrol("ann")
+    before = (await iam.client.get(records.PRIVATE, prefix=True)).kvs
+    for request in (
+        (iam.bob, "PUT /v1/users/bob/password", {"old": "wrong", "new": NEW_PASSWORD}),
+        (iam.bob, "POST /v1/second-factor", {"password": "wrong"}),
+        (iam.ann, "POST /v1/second-factor", {"password": PASSWORD}),
+        (iam.ann, "POST /v1/second-factor/confirm", {"code": code}),
+        (iam.ann, "POST /v1/second-factor/disable", {"password": PASSWORD}),
+        (iam.ann, "POST /v1/second-factor/disable", {"password": "wrong", "code": code}),
+        (iam.ann, "DELETE /v1/users/ann/second-factor"),
+        ("", "POST /v1/token", {"grant_type": "password", "username": "ann", "password": PASSWORD}),
+    ):
+        assert (await iam.send(*request)).status_code in (401, 403, 409), request
+    assert (await iam.client.get(records.PRIVATE, prefix=True)).kvs == before
+
+
+@asynchronous
+async def test_an_enrolment_needs_a_right_code_and_does_not_undo_a_concurrent_password_change(iam):
+    await iam.sessions.second_factors.begin("bob")
+    with pytest.raises(LoginRefused, match="wrong code"):
+        await iam.sessions.second_factors.confirm("bob", "wrong")
+    hashed = await iam.passwords.hash(NEW_PASSWORD)
+    iam.client.before_write(lambda: iam.change(plans.set_password, "bob", hashed), after=2)
+    with pytest.raises(IamError, match="changed meanwhile"):
+        await iam.enrol("bob")
+    assert await iam.sessions.log_in("bob", NEW_PASSWORD)
+
+
+@asynchronous
+async def test_two_administrators_cannot_remove_each_other_concurrently(iam):
+    async def disable_bob():
+        """Write only IAM's own records, because the audit log would reveal the conflict too."""
+        (bob,) = plans.disable_user(iam.verifier.directory, "bob", disabled=True).values()
+        await iam.client.put(records.USERS + "bob", msgspec.json.encode(bob))
+        await iam.client.put(records.CHANGES, ignore_value=True)
+
+    await iam.change(plans.bind, "*", "bob", Role.ADMIN)
+    iam.client.before_write(disable_bob)
+    assert (await iam.send(iam.bob, "DELETE /v1/users/ann")).is_client_error
+    assert (await read_now(iam.client)).administrators() == ["ann"]
+
+
+@pytest.mark.parametrize(("kind", "name"), [("user", "bob"), ("group", "staff"), ("project", "shop")])
+@asynchronous
+async def test_a_deleted_user_group_or_project_leaves_nothing_that_its_successor_could_inherit(iam, kind, name):
+    provider = records.Provider(name="corp", issuer="https://corp.example", client_id="1", groups={"all": "staff"})
+    await iam.change(plans.put_project, "shop", "")
+    await iam.change(plans.put_group, "staff", ("bob",))
+    await iam.change(plans.put_provider, provider, None)
+    await iam.change(plans.add_api_token, records.ApiToken(id="1", user="bob", digest=""))
+    for subject in ("bob", "group:staff"):
+        await iam.change(plans.bind, "shop", subject, Role.ADMIN)
+    await iam.enrol("bob")
+    await iam.sessions.log_out(iam.bob.refresh_token)
+    await iam.change(getattr(plans, f"delete_{kind}"), name)
+    for prefix in (records.PUBLIC, records.PRIVATE):
+        for each in await iam.client.get(prefix, prefix=True):
+            assert name not in each.key.decode().replace(":", "/").split("/")
+            assert f'"{name}"' not in each.value.decode()
+
+
+@pytest.mark.parametrize("header", [{"origin": "https://other.example"}, {"host": "other.example"}])
+@asynchronous
+async def test_a_page_of_another_site_cannot_call_the_server(iam, header):
+    assert (await iam.send(iam.ann, "GET /v1/whoami", **header)).status_code == 403

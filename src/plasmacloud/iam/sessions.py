@@ -3,6 +3,8 @@
 A login yields an access token and a refresh token, and each refresh token can be exchanged once for the next pair.
 Reuse of an older refresh token means that it was copied, so the session ends for both holders. The previous token is
 accepted for a short time, because a response may have been lost.
+
+A session's ID is no secret, because every access token names it. Only a token that the session has issued can end it.
 """
 
 import secrets
@@ -12,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from plasmacloud.client import Client, RangeResult, Txn, get, put, value
+from plasmacloud.client import Client, KeyValue, RangeResult, Txn, get, put, value
 from plasmacloud.common.audit.requests import describe
 from plasmacloud.common.authorization import records, secret_tokens
 from plasmacloud.common.authorization.access_tokens import AUDIENCE, LIFETIME_S, Claims, Confirmation, confirm
@@ -149,6 +151,7 @@ class Sessions:
             rotated_s=now_s,
             ends_s=now_s + lasts_s,
             began_s=now_s,
+            family=token.family,
         )
         lease = await self._client.lease_grant(max(int(lasts_s), 1))
         await self._client.put(records.SESSIONS + token.id, msgspec.json.encode(session), lease=lease.id)
@@ -159,21 +162,20 @@ class Sessions:
         token = parse_token(text, secret_tokens.REFRESH)
         if token is None:
             raise LoginRefused("the refresh token is malformed")
-        key = records.SESSIONS + token.id
-        stored = (await self._client.get(key)).kvs
-        if not stored:
+        stored = await self._session_of(token)
+        if stored is None:
             raise LoginRefused("the session has ended", hint="plasma login NAME")
-        session = msgspec.json.decode(stored[0].value, type=Session)
+        key, session = stored.key, msgspec.json.decode(stored.value, type=Session)
         directory = read_directory(await self._read(session.user))
         user = directory.users.get(session.user)
         if user is None or user.disabled or user.epoch != session.epoch:
             raise LoginRefused("the session has ended", hint="plasma login NAME")
-        successor = make_token(secret_tokens.REFRESH, token.id)
+        successor = token.successor()
         after = rotated(session, token, successor, self._now())
         if after is None:
             await self._end(token.id)
             raise LoginRefused("refresh token was already used; the session has ended", hint="plasma login NAME")
-        txn = Txn().when(value(key) == stored[0].value).then(put(key, msgspec.json.encode(after), ignore_lease=True))
+        txn = Txn().when(value(key) == stored.value).then(put(key, msgspec.json.encode(after), ignore_lease=True))
         if not (await self._client.txn(txn)).succeeded:
             raise LoginRefused("this refresh token is being used concurrently", hint="try again")
         return await self._tokens(directory, user, successor, after)
@@ -181,12 +183,19 @@ class Sessions:
     async def log_out(self, text: str) -> None:
         """End the session of a refresh token, if it exists. Raises `ClientError`."""
         token = parse_token(text, secret_tokens.REFRESH)
-        if token is not None and await self.is_active(token.id):
+        if token is not None and await self._session_of(token) is not None:
             await self._end(token.id)
 
     async def is_active(self, session_id: str) -> bool:
         """Return whether a session has neither expired nor been ended. Raises `ClientError`."""
         return (await self._client.get(records.SESSIONS + session_id)).first is not None
+
+    async def _session_of(self, token: SecretToken) -> KeyValue | None:
+        """Read the record of the session that issued a token, whether the token is current or has been used."""
+        stored = (await self._client.get(records.SESSIONS + token.id)).first
+        family = "" if stored is None else msgspec.json.decode(stored.value, type=Session).family
+        # Without a family, a used token looks like an invented one, and it is safer to end the session for both.
+        return stored if not family or secrets.compare_digest(family, token.family) else None
 
     async def _end(self, session_id: str) -> None:
         """Delete a session, and revoke its access tokens for as long as an outage could extend their validity."""

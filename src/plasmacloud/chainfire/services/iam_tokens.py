@@ -62,6 +62,10 @@ class OwnRecords:
             self._changed, self._served = changed, served
         return self._view
 
+    def has_ended(self, session: str) -> bool:
+        """Return whether a login session has been ended. `view` may not show that, because it is no IAM change."""
+        return self._store.index.newest((records.ENDED_SESSIONS + session).encode()) is not None
+
     def _read(self, start: bytes, end: bytes) -> dict[str, KeyValue]:
         answer = self._store.range(rpc_pb2.RangeRequest(key=start, range_end=end))
         found = map(key_value, rpc_pb2.RangeResponse.FromString(answer).kvs)
@@ -89,6 +93,8 @@ class IamTokens:
         try:
             caller = self._verifier.identify(token)
         except TokenRefused:
+            return None
+        if caller.session and self._records.has_ended(caller.session):
             return None
         if caller.certified and client_name not in (None, caller.name):
             return None

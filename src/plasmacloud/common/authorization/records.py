@@ -270,7 +270,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     """A login session.
 
     ``digest`` is the hash of the current refresh token, and ``previous`` that of the one before. ``ends_s`` is when the
-    session's lease expires and ``began_s`` when the user logged in, or 0 if that was not recorded.
+    session's lease expires and ``began_s`` when the user logged in, or 0 if that was not recorded. ``family``
+    identifies all refresh tokens of the session. It is empty if release 0.4.0 or older began or refreshed the session.
     """
 
     user: str
@@ -280,3 +281,4 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     rotated_s: float = 0.0
     ends_s: float = 0.0
     began_s: float = 0.0
+    family: str = ""

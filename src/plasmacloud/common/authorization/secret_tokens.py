@@ -15,7 +15,7 @@ REFRESH: Final = "plasma-refresh"
 LINK: Final = "plasma-link"
 
 _FORM: Final = re.compile(r"(plasma-api|plasma-refresh|plasma-link)_([0-9a-f]{24})_([0-9a-f]{64})")
-
+_FAMILY_DIGITS: Final = 32
 
 _SECRETS: Final = re.compile(r"(plasma-(?:api|refresh|link)_[0-9a-f]{1,24})_\w+|eyJ[\w-]+\.[\w-]+\.[\w-]*")
 """Matches opaque tokens and JSON Web Tokens."""
@@ -47,6 +47,15 @@ class SecretToken(NamedTuple):
     def fits(self, digest: str) -> bool:
         """Compare the secret with a stored digest in constant time."""
         return hmac.compare_digest(self.digest, digest)
+
+    @property
+    def family(self) -> str:
+        """The SHA-256 of the half of the secret that this token shares with all its successors."""
+        return hashlib.sha256(self.secret[:_FAMILY_DIGITS].encode()).hexdigest()
+
+    def successor(self) -> "SecretToken":
+        """Generate the next token of this family. The other half of its secret has 128 new random bits."""
+        return self._replace(secret=self.secret[:_FAMILY_DIGITS] + secrets.token_hex(16))
 
 
 def make_token(kind: str, token_id: str = "") -> SecretToken:
