@@ -19,8 +19,6 @@ from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
 from plasmacloud.vmc.model.records import VMS, ImageServer, PoolRecord, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots
-from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
-from plasmacloud.vmc.storage.rbd.data.calls import call
 from plasmacloud.vmc.storage.rbd.data.disk_cleanup import DiskCleanup
 from plasmacloud.vmc.storage.rbd.data.image_requests import ImageRequests
 from plasmacloud.vmc.storage.rbd.data.library import Library
@@ -35,24 +33,10 @@ from plasmacloud.vmc.storage.shared.ceph.disk_record import DiskRecord
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import delete_abandoned
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
-from plasmacloud.vmc.storage.shared.images.catalog import listing, with_images
+from plasmacloud.vmc.storage.shared.images.catalog import with_images
 from plasmacloud.vmc.storage.shared.images.listener import serving_requests
-from plasmacloud.vmc.storage.shared.images.protocol import (
-    Answer,
-    DeleteImage,
-    ImageRefused,
-    ImportImage,
-    InspectImage,
-    ListImages,
-    ReadImage,
-    ReceiveRounds,
-    Request,
-    SaveImage,
-    SendRounds,
-)
-from plasmacloud.vmc.storage.shared.images.session import Session
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _REFRESH_S: Final = 15.0
 _RETRY_S: Final = 3.0
 
@@ -65,8 +49,7 @@ class PoolContents:
         self._usage = Usage()
         self._library = Library(pool, self._usage.cleanup_due.set)
         self._library_cleanup = LibraryCleanup(pool, self._library)
-        self._images = ImageRequests(pool, self._library)
-        self._snapshots = SnapshotRequests(pool, self._library, self._usage)
+        self._requests = ImageRequests(pool, self._library, SnapshotRequests(pool, self._library, self._usage))
         self._jobs: dict[str, asyncio.Task[None]] = {}  # by description
         self._errors: dict[str, ErrorThrottle] = {}
         self._store_id = 0
@@ -118,37 +101,16 @@ class PoolContents:
         """Answer requests and clean up until cancelled. Raises `ConfigError` if it cannot listen."""
         pool = self._pool
         record = ImageServer(pool=pool.config.name, address="", server=pool.server, shared=True)
-        async with serving_requests(
-            pool.client, record, self._answer, listen=pool.listen, advertise=pool.advertise, tls=pool.server_tls
-        ):
+        answer, tls = self._requests.answer, pool.server_tls
+        async with serving_requests(pool.client, record, answer, listen=pool.listen, advertise=pool.advertise, tls=tls):
             try:
                 while True:
                     with contextlib.suppress(ClientError):  # The server logs that the store is unreachable.
                         async with pool.client.mirror([SNAPSHOTS, self._library.catalog_prefix]) as mirror:
                             await self._follow(mirror)
-                    await asyncio.sleep(_LOOK_S)
+                    await asyncio.sleep(_POLL_S)
             finally:
                 await cancel_all(*self._jobs.values())
-
-    async def _answer(self, request: Request, session: Session) -> Answer:
-        match request:
-            case ListImages():
-                return Answer(images=listing((await self._library.read()).summaries))
-            case ImportImage():
-                return Answer(images=(await self._images.receive(request, session),))
-            case SaveImage():
-                return Answer(images=(await self._images.save(request, session),))
-            case ReadImage():
-                await self._images.send(request, session)
-            case DeleteImage():
-                await self._images.delete(request.name)
-            case SendRounds() | ReceiveRounds():
-                raise ImageRefused(f"{request.vm} cannot be replicated in a Ceph pool; use rbd-mirror")
-            case InspectImage():
-                return await call(inspect_image, self._pool.ceph, request.name)
-            case _:
-                await self._snapshots.handle(request, session)
-        return Answer()
 
     async def _follow(self, mirror: Mirror) -> None:
         mirror.subscribe(self._records_changed)
@@ -171,7 +133,7 @@ class PoolContents:
             if self._library_cleanup.is_due():
                 self._start("delete unused images", self._library_cleanup.run)
             await delete_abandoned(self._pool.client, [each for of_disk in by_disk.values() for each in of_disk])
-            await wait_for_event(self._usage.cleanup_due, _LOOK_S)
+            await wait_for_event(self._usage.cleanup_due, _POLL_S)
 
     def _records_changed(self, keys: Iterable[str]) -> None:
         if not all(key.startswith(SNAPSHOTS) for key in keys):

@@ -12,7 +12,7 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
-from plasmacloud.vmc.storage.rbd.steps import current_spec, new_copies, with_contents
+from plasmacloud.vmc.storage.rbd.steps import new_copies, with_contents
 from plasmacloud.vmc.storage.shared.ceph.disk_record import read_record
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph, in_thread
 from plasmacloud.vmc.storage.shared.ceph.objects import update_object
@@ -43,7 +43,7 @@ class Definitions:
                     reread_at = time.monotonic() + _REREAD_S
                     await self._report_orphans()
                 for disk in tuple(self._pool.disks):
-                    if (spec := current_spec(self._records(disk))) is not None and self._has_data(spec):
+                    if (spec := self._records(disk).current_spec) is not None and self._has_data(spec):
                         await self._save(spec)
                 errors.succeeded()
             except (PlasmaError, msgspec.MsgspecError) as error:

@@ -14,7 +14,7 @@ from plasmacloud.vmc.storage.rbd.contents import PoolContents
 from plasmacloud.vmc.storage.rbd.definitions import delete_definition
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
-from plasmacloud.vmc.storage.rbd.steps import Action, DiskState, current_spec
+from plasmacloud.vmc.storage.rbd.steps import Action, DiskState
 from plasmacloud.vmc.storage.shared.ceph.librados import in_thread
 from plasmacloud.vmc.storage.shared.disks.steps import Vm
 
@@ -49,7 +49,7 @@ class Primary:
             self._work.cancel()
 
     def state(self, vm: Vm) -> DiskState:
-        record, spec = self.disk.record, current_spec(vm)
+        record, spec = self.disk.record, vm.current_spec
         has_work = spec is not None and not spec.deleted and self._contents.has_work(spec, record)
         if not has_work:
             self._problem = ""

@@ -26,7 +26,7 @@ from plasmacloud.vmc.storage.shared.disks.steps import Vm, Write, report_problem
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
 from plasmacloud.vmc.storage.shared.error_throttle import ErrorThrottle
 
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _RETRY_S: Final = 0.5
 _BLOCKLIST_S: Final = 30.0
 
@@ -94,12 +94,12 @@ class RbdServer:
         while True:
             self._wake.clear()
             if time.monotonic() >= all_at:
-                all_at = time.monotonic() + _LOOK_S
+                all_at = time.monotonic() + _POLL_S
                 self._due.update(self._primaries)
             due, self._due = self._due - self._working.keys(), set()  # A running task looks again before it ends.
             for disk in due:
                 self._working[disk] = asyncio.create_task(self._work(disk))
-            await wait_for_event(self._wake, _LOOK_S)
+            await wait_for_event(self._wake, _POLL_S)
 
     async def _work(self, disk: str) -> None:
         """Execute steps until nothing is left to do for this disk."""

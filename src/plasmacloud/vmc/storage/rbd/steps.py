@@ -75,7 +75,7 @@ def claim(vm: Vm, server: ServerView) -> Commit | None:
 
     That is the server on the VM's host, so that a failover waits for no other machine. Any server can stand in for it.
     """
-    copies, spec, owner = vm.copies, current_spec(vm), vm.owner
+    copies, spec, owner = vm.copies, vm.current_spec, vm.owner
     if copies is None:
         if spec is None or owner is None or owner.generation < 1:
             return None
@@ -97,14 +97,9 @@ def new_copies(spec: VmSpec) -> Copies:
     return replace(copies, original_name=spec.original_name, since_ns=spec.created_ns)
 
 
-def current_spec(vm: Vm) -> VmSpec | None:
-    """Return the spec, unless it belongs to a later VM of the same name."""
-    return vm.spec if vm.spec is not None and vm.spec.uuid == vm.uuid else None
-
-
 def next_step(vm: Vm, disk: DiskState, server: ServerView) -> Step | None:
     """Return the primary's next step, or None if there is nothing to do."""
-    copies, spec, owner, record = vm.copies, current_spec(vm), vm.owner, disk.record
+    copies, spec, owner, record = vm.copies, vm.current_spec, vm.owner, disk.record
     assert copies is not None
     if record.is_fencing:
         return Action.FENCE
@@ -176,7 +171,7 @@ def _remove(vm: Vm, copies: Copies, disk: DiskState) -> Step | None:
     is_newer = disk.record.since_ns > copies.since_ns  # A restored store has deleted the predecessor of this disk.
     if not (disk.is_removed or is_newer or _is_another_disk(copies, disk.record)):
         return Action.REMOVE
-    spec = current_spec(vm)
+    spec = vm.current_spec
     if vm.owner is None or spec is None or not spec.deleted:
         return Commit(None)
     return _write(vm, Export(uuid=vm.uuid, generation=vm.owner.generation, name="", disk_removed=True))

@@ -1,4 +1,4 @@
-"""Answers the requests that import, save, read and delete the images of an RBD pool."""
+"""Answers the requests of `protocol` for an RBD pool's images, and passes on those for its snapshots."""
 
 import contextlib
 import secrets
@@ -12,16 +12,19 @@ from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.vmc.model.storage_records import ROOT
+from plasmacloud.vmc.storage.rbd.data.adoption import inspect_image
 from plasmacloud.vmc.storage.rbd.data.calls import call, connected, entered
 from plasmacloud.vmc.storage.rbd.data.library import BASE_SNAPSHOT, Library, LibraryRecord, StoredImage, read_library
 from plasmacloud.vmc.storage.rbd.data.reading import open_source
 from plasmacloud.vmc.storage.rbd.data.snapshot_records import find_snapshot, open_snapshot
+from plasmacloud.vmc.storage.rbd.data.snapshot_requests import SnapshotRequests
 from plasmacloud.vmc.storage.rbd.data.writing import create_copy
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.disk_record import SavedVolume
 from plasmacloud.vmc.storage.shared.ceph.owned_images import open_owned
+from plasmacloud.vmc.storage.shared.images import protocol
 from plasmacloud.vmc.storage.shared.images.allowance import ImageAllowance, read_allowance
-from plasmacloud.vmc.storage.shared.images.catalog import check_new_name, publish_entry, summarize
+from plasmacloud.vmc.storage.shared.images.catalog import check_new_name, listing, publish_entry, summarize
 from plasmacloud.vmc.storage.shared.images.formats import HEAD_BYTES, VOLUME_ENDING, Image
 from plasmacloud.vmc.storage.shared.images.importing import receive_file
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused, ImportImage, ReadImage, SaveImage
@@ -38,12 +41,32 @@ log = get_logger("pool")
 class ImageRequests:
     """One server's handlers. Methods raise `PlasmaError`, `OSError` and the errors of `Session`."""
 
-    def __init__(self, pool: RbdPool, library: Library) -> None:
-        self._pool, self._library = pool, library
+    def __init__(self, pool: RbdPool, library: Library, snapshots: SnapshotRequests) -> None:
+        self._pool, self._library, self._snapshots = pool, library, snapshots
         self._incoming = pool.directory / "incoming"
         shutil.rmtree(self._incoming, ignore_errors=True)
 
-    async def receive(self, request: ImportImage, session: Session) -> ImageInfo:
+    async def answer(self, request: protocol.Request, session: Session) -> protocol.Answer:
+        match request:
+            case protocol.ListImages():
+                return protocol.Answer(images=listing((await self._library.read()).summaries))
+            case protocol.ImportImage():
+                return protocol.Answer(images=(await self._receive(request, session),))
+            case protocol.SaveImage():
+                return protocol.Answer(images=(await self._save(request, session),))
+            case protocol.ReadImage():
+                await self._send(request, session)
+            case protocol.DeleteImage():
+                await self._delete(request.name)
+            case protocol.SendRounds() | protocol.ReceiveRounds():
+                raise ImageRefused(f"{request.vm} cannot be replicated in a Ceph pool; use rbd-mirror")
+            case protocol.InspectImage():
+                return await call(inspect_image, self._pool.ceph, request.name)
+            case _:
+                await self._snapshots.handle(request, session)
+        return protocol.Answer()
+
+    async def _receive(self, request: ImportImage, session: Session) -> ImageInfo:
         """Import a file. It passes through a local directory, where a confined QEMU without a key converts it."""
         allowance, progress = await self._check_new(request), CopyProgress()
         async with entered(self._scratch_directory()) as directory:
@@ -55,7 +78,7 @@ class ImageRequests:
             storing = self._store(request, source, parts, kind, image.ending, version, progress)
             return await session.reporting(storing, progress)
 
-    async def save(self, request: SaveImage, session: Session) -> ImageInfo:
+    async def _save(self, request: SaveImage, session: Session) -> ImageInfo:
         """Make an image of a snapshot's volume."""
         allowance, progress = await self._check_new(request), CopyProgress()
         snapshot = await find_snapshot(self._pool, request.id)
@@ -67,7 +90,7 @@ class ImageRequests:
             storing = self._store(request, source, parts, "raw", VOLUME_ENDING, secrets.token_hex(16), progress)
             return await session.reporting(storing, progress)
 
-    async def send(self, request: ReadImage, session: Session) -> None:
+    async def _send(self, request: ReadImage, session: Session) -> None:
         """Serve the file of an image as it was imported."""
         image = (await self._library.read()).find(request.name)
 
@@ -80,7 +103,7 @@ class ImageRequests:
         async with connected(self._pool.config) as ceph, open_source(ceph, look_up) as source:
             await session.serve_volumes(source)
 
-    async def delete(self, name: str) -> None:
+    async def _delete(self, name: str) -> None:
         """Delete an image. Ceph keeps its data for as long as a volume is a clone of it."""
 
         def remove(record: LibraryRecord) -> LibraryRecord:

@@ -1,11 +1,7 @@
 """Reads and changes the store's records of an RBD pool's snapshots. Everything here raises `PlasmaError`."""
 
-import contextlib
 import functools
 from contextlib import AbstractAsyncContextManager
-from typing import TypeVar
-
-import msgspec
 
 from plasmacloud.client import Client
 from plasmacloud.control.record_rewrite import swap_record
@@ -16,10 +12,9 @@ from plasmacloud.vmc.storage.rbd.data.reading import RbdSource, open_source
 from plasmacloud.vmc.storage.rbd.data.snapshots import saved_volumes
 from plasmacloud.vmc.storage.rbd.pool import RbdPool
 from plasmacloud.vmc.storage.shared.ceph.librados import Ceph
+from plasmacloud.vmc.storage.shared.disks.record_view import decoded
 from plasmacloud.vmc.storage.shared.disks.snapshot_steps import Uses, find_uses
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
-
-Record = TypeVar("Record", VmSpec, Copies)
 
 
 async def read_snapshots(pool: RbdPool) -> list[Snapshot]:
@@ -45,18 +40,15 @@ async def read_uses(pool: RbdPool, snapshots: list[Snapshot]) -> dict[str, Uses]
     """Return what needs each snapshot, by ID."""
     if not snapshots:
         return {}
-    return find_uses(snapshots, await _read_all(pool, VMS, VmSpec), await _read_all(pool, COPIES, Copies))
+    specs = [decoded(stored, VmSpec) for stored in await pool.client.get(VMS, prefix=True)]
+    disks = [decoded(stored, Copies) for stored in await pool.client.get(COPIES, prefix=True)]
+    name = pool.config.name
+    return find_uses(
+        snapshots, [it for it in specs if it and it.pool == name], [it for it in disks if it and it.pool == name]
+    )
 
 
 async def swap_snapshot(client: Client, before: Snapshot, after: Snapshot | None) -> bool:
     """Replace or delete a record if it is unchanged, and return whether it was."""
     stored = await client.get(before.key)
     return decode_snapshots(stored) == [before] and await swap_record(client, before.key, stored.first, after)
-
-
-async def _read_all(pool: RbdPool, prefix: str, kind: type[Record]) -> list[Record]:
-    records = []
-    for stored in await pool.client.get(prefix, prefix=True):
-        with contextlib.suppress(msgspec.MsgspecError):
-            records.append(msgspec.json.decode(stored.value, type=kind))
-    return [record for record in records if record.pool == pool.config.name]

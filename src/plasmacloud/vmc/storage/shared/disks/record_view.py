@@ -32,6 +32,7 @@ _CATCH_UP_S: Final = 1.0
 
 log = get_logger("pool")
 Record = TypeVar("Record", VmSpec, Owner, Export, Copies)
+Written = Export | Copies | VmSpec | None
 BeforeWrite = Callable[[str, object, Iterable[Compare]], Awaitable[None]]
 
 
@@ -42,9 +43,7 @@ class RecordView:
         self._before_write = before_write
         self.mirror: Mirror | None = None
         self._client = client
-        self._written: dict[
-            str, tuple[int, Export | Copies | VmSpec | None]
-        ] = {}  # by key: the revision and the record
+        self._written: dict[str, tuple[int, Written]] = {}  # by key: the revision and the record
         self._deleted: dict[str, list[str]] = {}  # by VM: keys of deleted disks that still have replicas
         self._renamed: dict[str, list[str]] = {}  # by original name: the present names
 
@@ -85,10 +84,10 @@ class RecordView:
         revision, written = self._written.get(key, (0, None))
         if self.mirror is None or revision > self.mirror.revision:
             return mod_revision(key) == (0 if written is None else revision)
-        found = self.mirror.current.get(key)
-        return mod_revision(key) == (0 if found is None else found.mod_revision)
+        stored = self.mirror.current.get(key)
+        return mod_revision(key) == (0 if stored is None else stored.mod_revision)
 
-    async def put(self, key: str, record: Export | Copies | VmSpec | None, *seen: Compare) -> bool:
+    async def put(self, key: str, record: Written, *seen: Compare) -> bool:
         """Write or delete a record conditionally. False means that it failed or has an unknown outcome."""
         # This server's own writes keep the unknown fields, so the mirror has them even if it lacks such a write.
         stored = None if self.mirror is None or isinstance(record, Export) else self.mirror.current.get(key)

@@ -38,6 +38,11 @@ class Vm(msgspec.Struct, frozen=True, kw_only=True):
         return "" if named is None else named.uuid
 
     @property
+    def current_spec(self) -> VmSpec | None:
+        """The spec, unless it belongs to a later VM of the same name."""
+        return self.spec if self.spec is not None and self.spec.uuid == self.uuid else None
+
+    @property
     def original_name(self) -> str:
         """The name that the VM was created with, if it has been renamed since."""
         named = (each for each in (self.spec, self.copies) if each is not None and each.uuid == self.uuid)
@@ -147,7 +152,7 @@ def next_step(
     sizes = dict(volumes or {})
     if owner.generation < disk.generation:
         return _overtaken(vm, owner, disk, address, sizes, tls=tls)
-    spec = vm.spec if vm.spec is not None and vm.spec.uuid == owner.uuid else None
+    spec = vm.current_spec
     if not disk.exists and (spec is None or spec.pool != pool):
         return None
     wanted = frozenset({owner.generation} if owner.host else ())

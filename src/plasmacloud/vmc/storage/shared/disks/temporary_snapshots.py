@@ -28,7 +28,7 @@ def temporary_name(lease_id: int) -> str:
 
 def lease_of(name: str) -> int:
     """Return the lease of a temporary snapshot, or 0 for any other name."""
-    return int(found[1], 16) if (found := _NAME.fullmatch(name)) else 0
+    return int(match[1], 16) if (match := _NAME.fullmatch(name)) else 0
 
 
 async def delete_abandoned(client: "Client", snapshots: Iterable[Snapshot]) -> None:

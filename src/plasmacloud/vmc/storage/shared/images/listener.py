@@ -55,10 +55,10 @@ async def serving_requests(
             serve, listen.host, listen.port, limit=LINE_BYTES, ssl=None if tls is None else tls.context
         )
     except OSError as error:
-        why = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
         where = f"{listen.host}, port {listen.port}" if listen.port else listen.host
         hint = "check that the address belongs to this machine and that --image-port is free"
-        raise ConfigError(f"cannot listen for image imports on {where}: {why}", hint=hint) from error
+        raise ConfigError(f"cannot listen for image imports on {where}: {reason}", hint=hint) from error
     address = str(Address(advertise.host, advertise.port or server.sockets[0].getsockname()[1]))
     record = msgspec.structs.replace(record, address=address, tls=tls is not None)
     registration = asyncio.create_task(_register(client, record))
