@@ -5,16 +5,18 @@ import inspect
 import io
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 import click
 from click.core import ParameterSource
 
+from plasmacloud import __version__
 from plasmacloud.cli.command_table import COMMANDS_BY_TOPIC
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.local_endpoints import default_endpoint_hint, own_cluster
-from plasmacloud.cli.common.settings import make_settings, print_version, root_options
+from plasmacloud.cli.common.settings import make_settings, root_options
 
 _YOUNG_OBJECTS = 50_000
 """The garbage collector's first threshold, set high enough to skip the imports, which create no garbage."""
@@ -54,27 +56,11 @@ class PlasmaGroup(LazyGroup):
         return result
 
     def main(
-        self,
-        args: Sequence[str] | None = None,
-        prog_name: str | None = None,
-        complete_var: str | None = None,
-        standalone_mode: bool = True,
-        windows_expand_args: bool = True,
-        **extra: Any,
+        self, args: Sequence[str] | None = None, prog_name: str | None = None, *more: Any, **extra: Any
     ) -> NoReturn:
         """Parse the arguments, run the command and exit with a documented exit code."""
-
-        def command() -> Any:
-            return super(PlasmaGroup, self).main(
-                args,
-                prog_name or "plasma",
-                complete_var,
-                standalone_mode=False,
-                windows_expand_args=windows_expand_args,
-                **extra,
-            )
-
-        sys.exit(errors.run(command))
+        extra["standalone_mode"] = False
+        sys.exit(errors.run(partial(super().main, args, prog_name or "plasma", *more, **extra)))
 
 
 @click.group(
@@ -88,17 +74,11 @@ class PlasmaGroup(LazyGroup):
     ),
 )
 @root_options
-@click.option(
-    "--version",
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    allow_from_autoenv=False,
-    callback=print_version,
-    help="Print the version and exit.",
+@click.version_option(
+    __version__, message="plasma %(version)s", allow_from_autoenv=False, help="Print the version and exit."
 )
 @click.pass_context
-def cli(ctx: click.Context, /, **options: Any) -> None:
+def cli(ctx: click.Context, /, **flags: Any) -> None:
     """A private cloud that proves its own high availability.
 
     Every flag can also be an environment variable (--limit of `plasma kv get` is PLASMA_KV_GET_LIMIT) or a key of the
@@ -114,7 +94,7 @@ def cli(ctx: click.Context, /, **options: Any) -> None:
       8  a file is corrupt or has the wrong format
       9  partly done; the rest is unchanged
     """
-    settings = make_settings(**options)
+    settings = make_settings(**flags)
     if ctx.get_parameter_source("endpoints") is ParameterSource.DEFAULT:
         settings.unreachable_hint, settings.endpoints_given = default_endpoint_hint(), False
         if settings.tls is None:

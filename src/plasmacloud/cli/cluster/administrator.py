@@ -1,32 +1,28 @@
 """The first administrator, whom `plasma cluster init` and `plasma cluster close` create."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
-import click
+from plasmacloud.cli.common.options import FILE, option, options
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def administrator_options(command: Command) -> Command:
-    """Add the options ``admin`` and ``admin_password_file`` to a command."""
-    command = click.option(
-        "--admin-password-file",
-        type=click.Path(dir_okay=False, path_type=Path),
-        metavar="FILE",
-        help="File with that user's password; - for standard input.  [default: generate one and print it once]",
-    )(command)
-    return click.option(
+administrator_options = options(
+    option(
         "--admin",
         default="admin",
-        show_default=True,
         metavar="NAME",
         help="Name of the first administrator, who is created unless the cluster has one.",
-    )(command)
+    ),
+    option(
+        "--admin-password-file",
+        type=FILE,
+        metavar="FILE",
+        help="File with that user's password; - for standard input.  [default: generate one and print it once]",
+    ),
+)
 
 
 class FirstAdministrator:

@@ -8,6 +8,7 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 
 @click.group(
     cls=LazyGroup,
+    commands=[serve],
     lazy={
         "init": Lazy("plasmacloud.cli.cluster.init:init", "Create a cluster on this machine."),
         "join": Lazy("plasmacloud.cli.cluster.join:join", "Join this machine to a cluster."),
@@ -38,6 +39,3 @@ from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 )
 def cluster() -> None:
     """Create a cluster of several machines and manage its membership."""
-
-
-cluster.add_command(serve)

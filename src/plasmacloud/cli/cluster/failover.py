@@ -7,6 +7,7 @@ import click
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, printable
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.vmc.model.failover_settings import FailoverSettings
@@ -32,7 +33,7 @@ def show(settings: CloudSettings) -> None:
 
 
 @failover.command("set", epilog=examples("plasma cluster failover set --lease 15s"))
-@click.option("--lease", type=Duration(), required=True, help="Longest interruption that moves no VM, from 2s to 1h.")
+@option("--lease", type=Duration(), required=True, help="Longest interruption that moves no VM, from 2s to 1h.")
 @store_first_command
 def set_lease(settings: CloudSettings, lease: float) -> None:
     """Set the lease of all hosts, without restarting guests.
@@ -51,8 +52,8 @@ def reset(settings: CloudSettings) -> None:
 
 
 @failover.command(epilog=examples('plasma cluster failover suspend --for 30m --reason "new switch"'))
-@click.option("--for", "for_s", type=Duration(), default="1h", show_default=True, help="Resume by itself after this.")
-@click.option("--reason", default="", help="A note for other operators.")
+@option("--for", "for_s", type=Duration(), default="1h", help="Resume by itself after this.")
+@option("--reason", default="", help="A note for other operators.")
 @store_first_command
 def suspend(settings: CloudSettings, for_s: float, reason: str) -> None:
     """Suspend failover for planned network work.

@@ -10,6 +10,7 @@ import click
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.local_endpoints import config_option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.operations.task_recording import recording_in_cloud
@@ -26,15 +27,7 @@ if TYPE_CHECKING:
     )
 )
 @click.argument("name", required=False)
-@click.option(
-    "--config",
-    envvar="PLASMA_SERVER_CONFIG",
-    type=click.Path(path_type=Path, dir_okay=False),
-    default=Path("/etc/plasma/server.toml"),
-    show_default=True,
-    metavar="FILE",
-    help="Configuration file of `plasma server`.",
-)
+@config_option(metavar="FILE", help="Configuration file of `plasma server`.")
 @cluster_command
 def leave(settings: Settings, name: str | None, config: Path) -> None:
     """Remove this machine from the cluster, or remove the permanently lost machine NAME.

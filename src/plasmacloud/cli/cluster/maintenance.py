@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -12,28 +11,19 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm_at_terminal
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.local_endpoints import VARIABLE
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.local_endpoints import config_option
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.vm.progress import safe
-from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE, MachineConfig, read_machine
+from plasmacloud.cluster.machine_config import DEFAULT_DATA, MachineConfig, read_machine
 
 if TYPE_CHECKING:
     from plasmacloud.operations.maintenance.machine import Site
 
 T = TypeVar("T")
-CONFIG = click.option(
-    "--config",
-    envvar=VARIABLE,
-    type=click.Path(path_type=Path, dir_okay=False),
-    default=DEFAULT_FILE,
-    show_default=True,
-    help="Configuration file of `plasma server`.",
-)
-
-
-def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..., T]], Callable[..., T]]:
-    return click.option(flag, type=Duration(), default=default, show_default=True, metavar="TIME", help=text)
+CONFIG = config_option(help="Configuration file of `plasma server`.")
 
 
 @click.command(
@@ -44,18 +34,20 @@ def duration_option(flag: str, default: str, text: str) -> Callable[[Callable[..
         "plasma upgrade --back                       # until the release level has risen",
     )
 )
-@click.option(
+@option(
     "--to",
     "source",
     type=click.Path(exists=True, path_type=Path),
     metavar="RELEASE",
     help="The new release: a Debian package, a wheel or a virtual environment.  [default: the installed package]",
 )
-@click.option("--back", is_flag=True, help="Return to the release that this machine ran before its last upgrade.")
-@click.option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
-@duration_option("--within", "10m", "Roll back if the machine is unhealthy, and no resync advances, for this long.")
-@duration_option("--steady", "15s", "How long the machine must stay healthy.")
-@click.option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
+@option("--back", is_flag=True, help="Return to the release that this machine ran before its last upgrade.")
+@option("--dry-run", is_flag=True, help="Install and check the release, and print the plan without switching.")
+@duration_option(
+    "--within", default="10m", help="Roll back if the machine is unhealthy, and no resync advances, for this long."
+)
+@duration_option("--steady", default="15s", help="How long the machine must stay healthy.")
+@option("--again", is_flag=True, help="Retry a release that has failed on a machine.")
 @CONFIG
 def upgrade(
     source: Path | None, back: bool, dry_run: bool, within: float, steady: float, again: bool, config: Path
@@ -149,10 +141,14 @@ async def _report_remaining_steps(site: "Site") -> None:
 
 @click.command(epilog=examples("plasma lab drill host-death", "plasma lab drill host-death --max-vms 10 --yes"))
 @click.argument("scenario", type=click.Choice(["host-death"]), expose_value=False)
-@click.option("--max-vms", type=click.IntRange(min=1), default=3, show_default=True, help="Refuse with more VMs here.")
-@duration_option("--within", "30s", "Time limit for VM failover; the machine restarts afterwards in any case.")
-@duration_option("--rejoin", "10m", "Time limit for the machine to become healthy and all disks to resync.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
+@option("--max-vms", type=click.IntRange(min=1), default=3, help="Refuse with more VMs here.")
+@duration_option(
+    "--within", default="30s", help="Time limit for VM failover; the machine restarts afterwards in any case."
+)
+@duration_option(
+    "--rejoin", default="10m", help="Time limit for the machine to become healthy and all disks to resync."
+)
+@option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
 @CONFIG
 def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -> int:
     """Kill all PlasmaCloud processes on THIS machine, and record how its VMs fail over.
@@ -166,10 +162,7 @@ def drill(max_vms: int, within: float, rejoin: float, yes: bool, config: Path) -
     machine = own_machine(config)
     vms = on_site(machine, lambda site: check_drill(site, max_vms))
     errors.say(safe(f"{machine.name} will be killed, and these VMs with it: {', '.join(vms)}"))
-    if not yes:
-        if not sys.stdin.isatty():
-            raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
-        click.confirm("Continue?", abort=True, err=True)
+    confirm_at_terminal("Continue?", yes=yes)
     done = on_site(machine, lambda site: run_drill(site, vms, within, rejoin))
     if done.problem:
         click.echo(safe(f"FAIL  {done.problem}"))

@@ -8,6 +8,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
+from plasmacloud.cli.common.options import FOLDER
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
@@ -17,7 +18,7 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
         "prometheus --config.file prometheus/prometheus.yml",
     )
 )
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=FOLDER)
 @cluster_command
 def monitoring(settings: Settings, directory: Path) -> None:
     """Write the Prometheus and Grafana configuration for this cluster into DIRECTORY.

@@ -9,6 +9,7 @@ import msgspec
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, FOLDER, option
 from plasmacloud.cli.common.output import emit, format_time, table
 from plasmacloud.cli.common.settings import Settings
 
@@ -26,9 +27,6 @@ class _Row(msgspec.Struct, frozen=True):
     state: str
 
 
-DIRECTORY = click.Path(file_okay=False, path_type=Path)
-
-
 @click.group(
     cls=LazyGroup,
     epilog=examples(
@@ -43,9 +41,9 @@ def pki() -> None:
 
 
 @pki.command(epilog=examples("plasma pki init /etc/plasma/pki", "plasma pki init pki --name staging --days 730"))
-@click.argument("directory", type=DIRECTORY)
-@click.option("--name", default="PlasmaCloud", show_default=True, help="Name in the CA's subject.")
-@click.option("--days", type=int, default=3650, show_default=True, help="Validity of the CA in days.")
+@click.argument("directory", type=FOLDER)
+@option("--name", default="PlasmaCloud", help="Name in the CA's subject.")
+@option("--days", type=int, default=3650, help="Validity of the CA in days.")
 def init(directory: Path, name: str, days: int) -> None:
     """Create a certificate authority in DIRECTORY: ca.crt (public) and ca.key (secret)."""
     from plasmacloud.base.pki import init_authority
@@ -64,11 +62,11 @@ def init(directory: Path, name: str, days: int) -> None:
     )
 )
 @click.argument("name")
-@click.option("--dir", "directory", type=DIRECTORY, required=True, help="CA directory; also receives the new files.")
-@click.option("--host", "hosts", multiple=True, help="DNS name or IP address that clients connect to; repeatable.")
-@click.option("--client", is_flag=True, help="Issue a client certificate, which cannot be used by a server.")
-@click.option("--days", type=int, default=365, show_default=True, help="Validity in days.")
-@click.option("--renew", is_flag=True, help="Replace an existing certificate and its key.")
+@option("--dir", "directory", type=FOLDER, required=True, help="CA directory; also receives the new files.")
+@option("--host", "hosts", multiple=True, help="DNS name or IP address that clients connect to; repeatable.")
+@option("--client", is_flag=True, help="Issue a client certificate, which cannot be used by a server.")
+@option("--days", type=int, default=365, help="Validity in days.")
+@option("--renew", is_flag=True, help="Replace an existing certificate and its key.")
 def issue(name: str, directory: Path, hosts: tuple[str, ...], client: bool, days: int, renew: bool) -> None:
     """Issue a certificate for the member or client NAME, as NAME.crt and NAME.key.
 
@@ -82,8 +80,8 @@ def issue(name: str, directory: Path, hosts: tuple[str, ...], client: bool, days
 
 
 @pki.command(epilog=examples("plasma pki renew n4.crt --dir /etc/plasma/pki"))
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory with ca.crt and ca.key.")
+@click.argument("file", type=FILE)
+@option("--dir", "directory", type=FOLDER, required=True, help="The directory with ca.crt and ca.key.")
 def renew(file: Path, directory: Path) -> None:
     """Renew the machine certificate in FILE for a year, even if it has expired.
 
@@ -96,8 +94,8 @@ def renew(file: Path, directory: Path) -> None:
 
 
 @pki.command(name="extend-ca", epilog=examples("plasma pki extend-ca --dir /etc/plasma/pki"))
-@click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory with ca.crt and ca.key.")
-@click.option("--days", type=int, default=3650, show_default=True, help="Validity of the CA in days, from now.")
+@option("--dir", "directory", type=FOLDER, required=True, help="The directory with ca.crt and ca.key.")
+@option("--days", type=int, default=3650, help="Validity of the CA in days, from now.")
 def extend_ca(directory: Path, days: int) -> None:
     """Extend the validity of the CA, even if it has expired.
 
@@ -111,8 +109,8 @@ def extend_ca(directory: Path, days: int) -> None:
 
 
 @pki.command(name="list", epilog=examples("plasma pki list --dir pki", "plasma pki list --dir pki -o json"))
-@click.option("--dir", "directory", type=DIRECTORY, required=True, help="The directory of `plasma pki init`.")
-@click.option("-o", "--output", type=click.Choice(["table", "json", "yaml"]), help="Output format.")
+@option("--dir", "directory", type=FOLDER, required=True, help="The directory of `plasma pki init`.")
+@option("-o", "--output", type=click.Choice(["table", "json", "yaml"]), help="Output format.")
 @click.pass_context
 def list_(ctx: click.Context, directory: Path, output: str | None) -> None:
     """List the certificates and their remaining validity. Exits with status 1 if one has expired."""

@@ -1,7 +1,6 @@
 """`plasma cluster shutdown` and `start`."""
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -9,9 +8,11 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 from click.core import ParameterSource
 
-from plasmacloud.cli.cluster.maintenance import CONFIG, duration_option, own_machine
+from plasmacloud.cli.cluster.maintenance import CONFIG, own_machine
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm_at_terminal
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.settings import duration_option
 
 if TYPE_CHECKING:
     from plasmacloud.operations.maintenance.shutdown import ClusterPower
@@ -24,8 +25,8 @@ T = TypeVar("T")
 )
 @duration_option(
     "--guest-timeout",
-    "3m",
-    "How long to wait for each group of guests to shut down. A longer stop timeout of a VM extends the default.",
+    default="3m",
+    help="How long to wait for each group of guests to shut down. A longer stop timeout of a VM extends the default.",
 )
 @click.option("--force", is_flag=True, help="Power off guests that take longer, and ignore machines that are down.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
@@ -38,17 +39,14 @@ def shutdown(guest_timeout: float, force: bool, yes: bool, config: Path) -> None
 
     Exit codes: 3, nothing was done; 9, partly done, so repeat the command or run `plasma cluster start`.
     """
-    if not yes:
-        if not sys.stdin.isatty():
-            raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
-        click.confirm("Stop all VMs and services on all machines?", abort=True, err=True)
+    confirm_at_terminal("Stop all VMs and services on all machines?", yes=yes)
     is_default = click.get_current_context().get_parameter_source("guest_timeout") is ParameterSource.DEFAULT
     _run(config, lambda power: power.shut_down(guest_timeout_s=guest_timeout, force=force, vm_timeouts=is_default))
     click.echo("The cluster is shut down, and its machines may be powered off. Start it with: plasma cluster start")
 
 
 @click.command(epilog=examples("plasma cluster start"))
-@duration_option("--within", "5m", "How long to wait for the machines, and for each group of VMs.")
+@duration_option("--within", default="5m", help="How long to wait for the machines, and for each group of VMs.")
 @CONFIG
 def start(within: float, config: Path) -> None:
     """Start the cluster after `plasma cluster shutdown`: the store, storage and services, then the VMs in order.

@@ -5,20 +5,19 @@ from pathlib import Path
 import click
 
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FOLDER, address_option, option
 from plasmacloud.cli.common.settings import Settings, cluster_command
-
-_DIRECTORY = click.Path(path_type=Path, file_okay=False)
 
 
 @click.command(hidden=True)
-@click.option("--name", required=True, help="Name of this machine.")
-@click.option("--run-dir", type=_DIRECTORY, required=True, help="Directory with the state of `plasma server`.")
-@click.option("--listen", required=True, metavar="HOST:PORT", help="HTTP address, reachable by the other machines.")
-@click.option("--advertise", metavar="HOST:PORT", help="Address for other machines, if it differs from --listen.")
-@click.option("--second-address", default="", metavar="IP", help="Address on the second cluster link.")
-@click.option("--storage-address", default="", metavar="IP", help="Address on the storage network.")
-@click.option("--pki", type=_DIRECTORY, help="Certificate directory. If it has the CA key, this machine accepts joins.")
-@click.option("--insecure", is_flag=True, help="Treat the network between the machines as trusted.")
+@option("--name", required=True, help="Name of this machine.")
+@option("--run-dir", type=FOLDER, required=True, help="Directory with the state of `plasma server`.")
+@address_option("--listen", required=True, help="HTTP address, reachable by the other machines.")
+@address_option("--advertise", help="Address for other machines, if it differs from --listen.")
+@option("--second-address", default="", metavar="IP", help="Address on the second cluster link.")
+@option("--storage-address", default="", metavar="IP", help="Address on the storage network.")
+@option("--pki", type=FOLDER, help="Certificate directory. If it has the CA key, this machine accepts joins.")
+@option("--insecure", is_flag=True, help="Treat the network between the machines as trusted.")
 @log_options
 @cluster_command
 def serve(

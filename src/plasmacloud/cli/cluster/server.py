@@ -10,6 +10,7 @@ import click
 
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FILE, option
 
 if TYPE_CHECKING:
     from plasmacloud.cluster.machine_config import MachineConfig
@@ -81,15 +82,10 @@ webhook = ["https://chat.example.org/hooks/SECRET"]
         "plasma server --config n1/server.toml",
     )
 )
-@click.option(
-    "--config",
-    type=click.Path(path_type=Path, dir_okay=False),
-    metavar="FILE",
-    help="Configuration file (TOML).  [default: /etc/plasma/server.toml]",
-)
-@click.option("--check", is_flag=True, help="Validate the file and list its roles without starting them.")
-@click.option("--reload", is_flag=True, help="Make the running `plasma server` reload its configuration.")
-@click.option("--example", is_flag=True, help="Print a commented example configuration.")
+@option("--config", type=FILE, metavar="FILE", help="Configuration file (TOML).  [default: /etc/plasma/server.toml]")
+@option("--check", is_flag=True, help="Validate the file and list its roles without starting them.")
+@option("--reload", is_flag=True, help="Make the running `plasma server` reload its configuration.")
+@option("--example", is_flag=True, help="Print a commented example configuration.")
 @log_options
 def server(config: Path | None, check: bool, reload: bool, example: bool, log_level: str, log_format: str) -> None:
     """Run all roles of this machine (store, pool, host, APIs) from one configuration file.

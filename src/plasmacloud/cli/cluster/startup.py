@@ -5,20 +5,21 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.base.zones import check_zone_name
 from plasmacloud.cli.cluster.server import make_supervisor, prepare
+from plasmacloud.cli.common.local_endpoints import config_option
+from plasmacloud.cli.common.options import FOLDER, option, options
+from plasmacloud.cluster.machine_config import DEFAULT_DATA, MachineConfig
 from plasmacloud.cluster.systemd import check_systemd, install_unit, machine_unit_text
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-    from plasmacloud.cluster.machine_config import MachineConfig
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 _READY_S = 180.0
 _LOOK_S = 0.3
@@ -30,60 +31,75 @@ def _checked_zone(_context: click.Context, _option: click.Parameter, zone: str |
     return zone or ""
 
 
-zone_option = click.option(
-    "--zone", metavar="ZONE", callback=_checked_zone, help="Rack or room of this machine. Replicas spread across zones."
+machine_options = options(
+    option("--name", help="Unique name of this machine.  [default: the host name]"),
+    option("--address", help="Address that other machines connect to, without a port.  [default: detected]"),
+    option("--roles", metavar="ROLE,…", help="Roles to run, such as store,pool,host,api."),
+    config_option(
+        metavar="FILE", help="Configuration file to write for `plasma server`. Certificates go into pki/ next to it."
+    ),
+    option("--data-dir", type=FOLDER, default=DEFAULT_DATA, help="Directory for all persistent data of this machine."),
+    option("--systemd", is_flag=True, help="Install, enable and start a systemd unit, then return."),
+    option(
+        "--second-address",
+        default="",
+        metavar="IP",
+        help="This machine's address on a second link, which takes over if another link fails.",
+    ),
+    option(
+        "--storage-address",
+        default="",
+        metavar="IP",
+        help="This machine's address on a separate network for VM disks and migrations.",
+    ),
+    option(
+        "--zone",
+        metavar="ZONE",
+        callback=_checked_zone,
+        help="Rack or room of this machine. Replicas spread across zones.",
+    ),
 )
 
 
-def network_options(command: Command) -> Command:
-    """Add the options ``second_address`` and ``storage_address`` to a command."""
-    second = "This machine's address on a second link, which takes over if another link fails."
-    storage = "This machine's address on a separate network for VM disks and migrations."
-    command = click.option("--storage-address", default="", metavar="IP", help=storage)(command)
-    return click.option("--second-address", default="", metavar="IP", help=second)(command)
+class MachineOptions(NamedTuple):
+    """The values of `machine_options`, and of the options for a backup that the machine is restored from."""
 
+    name: str | None
+    address: str | None
+    roles: str | None
+    config: Path
+    data_dir: Path
+    systemd: bool
+    second_address: str
+    storage_address: str
+    zone: str
+    from_backup: str | None
+    key_file: Path | None
+    s3_credentials: Path | None
 
-def check_same_networks(machine: "MachineConfig", second: str, storage: str) -> None:
-    """Raise `ConfigError` if a repeated `init` or `join` names addresses that the machine is not configured with."""
-    if second not in ("", machine.second_address) or storage not in ("", machine.storage_address):
-        raise ConfigError(
-            "this machine is already configured with other networks", hint="see: plasma cluster set-address --help"
+    @property
+    def pki(self) -> Path:
+        return self.config.absolute().parent / "pki"
+
+    def check_same_networks(self, machine: MachineConfig) -> None:
+        """Raise `ConfigError` if a repeated command names addresses that the machine is not configured with."""
+        second, storage = self.second_address, self.storage_address
+        if second not in ("", machine.second_address) or storage not in ("", machine.storage_address):
+            raise ConfigError(
+                "this machine is already configured with other networks", hint="see: plasma cluster set-address --help"
+            )
+
+    def new_machine(self, name: str, address: str, endpoints: tuple[str, ...], **settings: Any) -> MachineConfig:
+        return MachineConfig(
+            name=name,
+            address=address,
+            second_address=self.second_address,
+            storage_address=self.storage_address,
+            data_dir=str(self.data_dir.absolute()),
+            pki=str(self.pki),
+            endpoints=endpoints,
+            **settings,
         )
-
-
-def machine_options(command: Command) -> Command:
-    """Add the options ``config``, ``data_dir``, ``name``, ``address``, ``roles`` and ``systemd`` to a command."""
-    from plasmacloud.cluster.machine_config import DEFAULT_DATA, DEFAULT_FILE
-
-    options = (
-        click.option("--name", help="Unique name of this machine.  [default: the host name]"),
-        click.option("--address", help="Address that other machines connect to, without a port.  [default: detected]"),
-        click.option(
-            "--roles",
-            metavar="ROLE,…",
-            help="Roles to run, such as store,pool,host,api.",
-        ),
-        click.option(
-            "--config",
-            envvar="PLASMA_SERVER_CONFIG",
-            type=click.Path(path_type=Path, dir_okay=False),
-            default=DEFAULT_FILE,
-            show_default=True,
-            metavar="FILE",
-            help="Configuration file to write for `plasma server`. Certificates go into pki/ next to it.",
-        ),
-        click.option(
-            "--data-dir",
-            type=click.Path(path_type=Path, file_okay=False),
-            default=DEFAULT_DATA,
-            show_default=True,
-            help="Directory for all persistent data of this machine.",
-        ),
-        click.option("--systemd", is_flag=True, help="Install, enable and start a systemd unit, then return."),
-    )
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 def start(config: Path, when_ready: "Callable[[MachineConfig], Awaitable[None]]", *, systemd: bool) -> None:
@@ -103,7 +119,7 @@ def start(config: Path, when_ready: "Callable[[MachineConfig], Awaitable[None]]"
     asyncio.run(make_supervisor(machine, config).run(lambda: when_ready(machine)))
 
 
-async def _ready_by_systemd(machine: "MachineConfig", when_ready: "Callable[[MachineConfig], Awaitable[None]]") -> None:
+async def _ready_by_systemd(machine: MachineConfig, when_ready: "Callable[[MachineConfig], Awaitable[None]]") -> None:
     from plasmacloud.cluster.supervisor.machine_state import read_state, running_supervisor
 
     state = None
@@ -120,7 +136,7 @@ async def _ready_by_systemd(machine: "MachineConfig", when_ready: "Callable[[Mac
     await when_ready(machine)
 
 
-def connect(machine: "MachineConfig") -> "Client":
+def connect(machine: MachineConfig) -> "Client":
     """Return a store client for the machine's cluster."""
     from plasmacloud.base.tls import ClientTls
     from plasmacloud.client import Client

@@ -6,6 +6,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @click.command(epilog=examples("plasma cluster token", "plasma cluster token --lifetime 10m"))
-@click.option("--lifetime", type=Duration(), default="24h", show_default=True, help="How long the token is valid.")
+@option("--lifetime", type=Duration(), default="24h", help="How long the token is valid.")
 @cluster_command
 def token(settings: Settings, lifetime: float) -> None:
     """Create a token that lets one machine join the cluster.

@@ -1,27 +1,19 @@
 """The options that tell an API server or a console where backups of VMs are kept."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-import click
+from plasmacloud.cli.common.options import FILE, option, options
 
 if TYPE_CHECKING:
     from plasmacloud.operations.api.backup_routes import BackupTarget
 
-_FILE = click.Path(dir_okay=False, path_type=Path)
 
-
-def backup_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that `backup_target` takes."""
-    options = (
-        click.option("--backup-to", metavar="PLACE", help="Let users back up and restore VMs in this destination."),
-        click.option("--backup-key-file", type=_FILE, help="The encryption key of the backups in --backup-to."),
-        click.option("--backup-s3-credentials", type=_FILE, help="S3 endpoint and keys for --backup-to."),
-    )
-    for option in reversed(options):
-        command = option(command)
-    return command
+backup_options = options(
+    option("--backup-to", metavar="PLACE", help="Let users back up and restore VMs in this destination."),
+    option("--backup-key-file", type=FILE, help="The encryption key of the backups in --backup-to."),
+    option("--backup-s3-credentials", type=FILE, help="S3 endpoint and keys for --backup-to."),
+)
 
 
 def backup_target(

@@ -1,9 +1,16 @@
-"""Validation of configuration keys against a command's flags, and their conversion to arguments or variables."""
+"""Validates configuration keys against a command's flags, and converts them to defaults, arguments or variables."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import click
+
+from plasmacloud.base.command_names import ALIASES, SYNONYMS
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.files.text_file import decode_text
+
+_NO_SETTINGS = frozenset({"config", "help", "version"})  # flags that make no sense in a configuration file
 
 
 def flags_of(command: click.Command) -> dict[str, click.Option]:
@@ -75,3 +82,48 @@ def to_environment(words: Sequence[str], command: click.Command, values: Mapping
 def _texts(option: click.Option, value: Any) -> str | list[str]:
     many = [str(each) for each in value] if isinstance(value, list | tuple) else [str(value)]
     return many if option.multiple else ",".join(many)
+
+
+def read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
+    """Load the configuration file into click's defaults. Raises `ConfigError` if it is unreadable or invalid."""
+    if path is None or ctx.resilient_parsing:
+        return
+    import tomllib
+
+    try:
+        values = tomllib.loads(decode_text(path.read_bytes()))
+    except OSError as error:
+        raise ConfigError(f"configuration file {path}: {error.strerror}") from error
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"configuration file {path}: {error}") from error
+    assert isinstance(ctx.command, click.Group)
+    ctx.default_map = _defaults(ctx.command, values, ctx, f"configuration file {path}", ())
+
+
+def _defaults(
+    command: click.Command, values: dict[str, Any], ctx: click.Context, file: str, section: tuple[str, ...]
+) -> dict[str, Any]:
+    """Map configuration keys to parameter names, rejecting unknown ones. Imports only the commands in the file."""
+    flags = flags_of(command)
+    place = f"{file}, [{'.'.join(section)}]" if section else file
+    defaults: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, dict):
+            child = command.get_command(ctx, key) if isinstance(command, click.Group) else None
+            if child is None:
+                raise ConfigError(f"{place}: unknown command {key!r}")
+            defaults[key] = _defaults(child, value, ctx, file, (*section, key))
+        elif key not in flags or key in _NO_SETTINGS:
+            known = ", ".join(sorted(set(flags) - _NO_SETTINGS))
+            raise ConfigError(f"{place}: unknown flag --{key}", hint=f"known flags: {known}" if known else None)
+        else:
+            flag = flags[key]
+            assert flag.name is not None
+            many = isinstance(value, list) and not flag.multiple
+            if many and len(value) != 1 and isinstance(flag.type, click.Path):
+                raise ConfigError(f"{place}: {key} takes a single path, not a list")
+            defaults[flag.name] = ",".join(map(str, value)) if many else value
+    for former, current in ALIASES.get(" ".join(section), {}).items():
+        if former in defaults and former not in SYNONYMS:
+            defaults[current] = defaults[former] | defaults.get(current, {})
+    return defaults

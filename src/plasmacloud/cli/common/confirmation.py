@@ -30,6 +30,14 @@ def confirm(question: str, *, err: bool = True) -> None:
         raise click.Abort
 
 
+def confirm_at_terminal(question: str, *, yes: bool) -> None:
+    """Work like `confirm` unless ``yes`` is set, but take no answer from a pipe."""
+    if not yes:
+        if not sys.stdin.isatty():
+            raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
+        confirm(question)
+
+
 def confirm_loss(settings: "CloudSettings", loss: "str | Callable[[Cloud], Awaitable[str]]", *, yes: bool) -> None:
     """Say what will be deleted and ask, if a person seems to have typed the command and the cluster has prompts."""
 

@@ -65,9 +65,7 @@ def run(command: Callable[[], Any]) -> int:
         with contextlib.suppress(OSError):
             error.show()
         return error.exit_code
-    except click.Abort:
-        return ExitCode.INTERRUPTED
-    except KeyboardInterrupt:
+    except (click.Abort, KeyboardInterrupt):
         return ExitCode.INTERRUPTED
     except PlasmaError as error:
         report(error)

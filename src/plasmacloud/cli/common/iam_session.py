@@ -2,41 +2,23 @@
 
 import asyncio
 import functools
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.settings import FORMATS, Settings
+from plasmacloud.cli.common.options import FILE, Command, option
+from plasmacloud.cli.common.settings import FORMATS, Settings, root_settings
 from plasmacloud.iam.client.session import ask, ask_as_user, credentials_path
 
-__all__ = [
-    "CA_OPTION",
-    "FILE",
-    "SERVER_OPTION",
-    "IamClient",
-    "iam_command",
-    "split_servers",
-]
-
 DEFAULT_SERVER: Final = "http://127.0.0.1:7370"
-FILE: Final = click.Path(dir_okay=False, path_type=Path)
-SERVER_OPTION: Final = click.option(
-    "--server",
-    default=DEFAULT_SERVER,
-    show_default=True,
-    show_envvar=True,
-    metavar="URL,…",
-    help="Identity servers; any one is enough.",
+SERVER_OPTION: Final = option(
+    "--server", default=DEFAULT_SERVER, show_envvar=True, metavar="URL,…", help="Identity servers; any one is enough."
 )
-CA_OPTION: Final = click.option(
+CA_OPTION: Final = option(
     "--ca", type=FILE, show_envvar=True, help="CA certificate used to verify the identity servers."
 )
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def split_servers(text: str) -> tuple[str, ...]:
@@ -74,12 +56,11 @@ def iam_command(command: Command) -> Command:
 
     @functools.wraps(command)
     def with_client(*args: Any, output: str | None, **kwargs: Any) -> Any:
-        root = click.get_current_context().find_object(Settings)
-        assert root is not None, "the root command creates the settings"
+        root = root_settings()
         errors.use_json((output or root.output) == "json")
         return command(IamClient(output or root.output, root.timeout_s, root), *args, **kwargs)
 
-    option = click.option(
+    add_output = option(
         "-o", "--output", type=click.Choice(FORMATS), help="Output format.", allow_from_autoenv=False, default=None
     )
-    return option(with_client)  # type: ignore[return-value]
+    return add_output(with_client)  # type: ignore[return-value]

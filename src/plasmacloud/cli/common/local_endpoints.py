@@ -1,18 +1,22 @@
 """Default endpoints and certificates for commands that run on a machine of an installed cluster."""
 
 import os
+from functools import partial
 from pathlib import Path
 
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.settings import Settings
 
 VARIABLE = "PLASMA_SERVER_CONFIG"
 """The environment variable for `plasma server --config`."""
-_DEFAULT = "/etc/plasma/server.toml"
+_DEFAULT = Path("/etc/plasma/server.toml")
+
+config_option = partial(option, "--config", envvar=VARIABLE, type=FILE, default=_DEFAULT)
 
 
 def own_cluster(settings: Settings) -> Settings:
     """Return the settings with this machine's endpoints and certificate, if it has a `plasma server` configuration."""
-    file = _config_file()
+    file = config_file()
     if not os.access(file, os.R_OK):
         return settings
     from plasmacloud.base.errors import ConfigError
@@ -31,11 +35,11 @@ def own_cluster(settings: Settings) -> Settings:
 
 def default_endpoint_hint() -> str:
     """Return the hint for an unreachable default endpoint. It suggests `plasma up` only without an installation."""
-    file = _config_file()
+    file = config_file()
     if os.path.exists(file):
         return f"pass --endpoints, or omit the TLS flags and make sure that {file} is valid and readable"
     return "start a cluster with `plasma up`, or name one with --endpoints or `plasma login`"
 
 
-def _config_file() -> Path:
+def config_file() -> Path:
     return Path(os.environ.get(VARIABLE) or _DEFAULT)

@@ -7,7 +7,7 @@ either `plasma` or the subcommand.
 
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -15,14 +15,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from plasmacloud.base.command_names import ALIASES, SYNONYMS
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
-from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.auditing import auditing
-from plasmacloud.cli.common.command_flags import flags_of
-from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.command_flags import read_config
+from plasmacloud.cli.common.options import FILE, Command, option, options
 from plasmacloud.cli.common.param_type import ParamType
 
 if TYPE_CHECKING:
@@ -33,12 +31,11 @@ if TYPE_CHECKING:
 
 DEFAULT_ENDPOINTS = "127.0.0.1:2379"
 _CHECK_ENDPOINTS = "check that the store is running, and that --endpoints (or PLASMA_ENDPOINTS) is correct"
-_FILE = click.Path(dir_okay=False, path_type=Path)
-_NO_SETTINGS = frozenset({"config", "help", "version"})  # flags that make no sense in a configuration file
+_TLS_FLAGS = ("cacert", "cert", "key")
+_SHARED = ("endpoints", "timeout", "output", "no_color", "tls_cacert", "tls_cert", "tls_key", "as_user", "as_user_file")
 FORMATS = ("table", "json", "yaml")
 
 T = TypeVar("T")
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class Settings:
@@ -53,15 +50,11 @@ class Settings:
         tls: "TlsFiles | None" = None,
         user: str | None = None,
         password_file: Path | None = None,
-        own_cluster: bool = False,
-        unreachable_hint: str = _CHECK_ENDPOINTS,
     ) -> None:
-        """``own_cluster`` is true if no endpoints were given and those of this machine's cluster are used.
-
-        ``unreachable_hint`` is shown when no endpoint can be reached, and depends on where the endpoints came from.
-        """
-        self.unreachable_hint = unreachable_hint
-        self.own_cluster = own_cluster
+        self.unreachable_hint = _CHECK_ENDPOINTS
+        """The hint if no endpoint can be reached. It depends on where the endpoints came from."""
+        self.own_cluster = False
+        """Whether no endpoints were given, and those of this machine's cluster are used."""
         self.endpoints = endpoints
         self.tls = tls
         self.user = user
@@ -76,30 +69,19 @@ class Settings:
         self.project = ""
         self._logins: dict[tuple[str | None, Path | None], tuple[str, str] | None] = {}
 
-    def with_changes(
-        self,
-        *,
-        endpoints: str | None,
-        timeout: float | None,
-        output: str | None,
-        no_color: bool,
-        cacert: Path | None = None,
-        cert: Path | None = None,
-        key: Path | None = None,
-        user: str | None = None,
-        password_file: Path | None = None,
-    ) -> "Settings":
+    def with_changes(self, flags: Mapping[str, Any]) -> "Settings":
         """Return these settings overridden by the flags that follow the subcommand."""
-        if no_color:
+        endpoints, user, password_file = flags["endpoints"], flags["as_user"], flags["as_user_file"]
+        if flags["no_color"]:
             errors.use_color(False)
-        errors.use_json((output or self.output) == "json")
         elsewhere = self.own_cluster and endpoints is not None
         if password_file is not None:
             user = (user or self.user or "").partition(":")[0]
         changed = self.with_endpoints(endpoints)
-        changed.timeout_s = self.timeout_s if timeout is None else timeout
-        changed.output = output or self.output
-        changed.tls = _tls_files(cacert, cert, key, None if elsewhere else self.tls)
+        changed.timeout_s = self.timeout_s if flags["timeout"] is None else flags["timeout"]
+        changed.output = flags["output"] or self.output
+        errors.use_json(changed.output == "json")
+        changed.tls = _tls_files(flags, "tls_", None if elsewhere else self.tls)
         changed.own_cluster = self.own_cluster and not elsewhere
         changed.user, changed.password_file = user or self.user, password_file or self.password_file
         if password_file is None and _are_different_users(user, self.user):
@@ -206,110 +188,48 @@ class Size(ParamType[int]):
             self.fail(f"{error}: {error.hint}", param, ctx)
 
 
-def root_options(command: Command) -> Command:
-    options = (
-        click.option(
-            "--endpoints",
-            metavar="HOST:PORT,…",
-            default=DEFAULT_ENDPOINTS,
-            show_default=True,
-            show_envvar=True,
-            help="Store members to connect to.",
-        ),
-        click.option(
-            "--api",
-            metavar="URL,…",
-            show_envvar=True,
-            help="API servers for the VM, image, network, host, task and status commands.  [default: those that "
-            "`plasma login` has found, unless --endpoints is given]",
-        ),
-        click.option(
-            "--api-token-file",
-            type=_FILE,
-            metavar="FILE",
-            show_envvar=True,
-            help="An API token to use instead of a login.",
-        ),
-        click.option("--project", metavar="NAME", show_envvar=True, help="The project of VMs, images and networks."),
-        click.option(
-            "--timeout",
-            type=Duration(),
-            metavar="TIME",
-            default="5s",
-            show_default=True,
-            show_envvar=True,
-            help="Timeout for each request, including retries.",
-        ),
-        click.option(
-            "-o",
-            "--output",
-            type=click.Choice(FORMATS),
-            default="table",
-            show_default=True,
-            show_envvar=True,
-            help="Output format.",
-        ),
-        *(
-            click.option(f"--{name}", type=_FILE, metavar="FILE", show_envvar=True, help=text)
-            for name, text in (
-                ("cacert", "TLS: CA certificate (ca.crt) used to verify servers."),
-                ("cert", "TLS: this client's certificate."),
-                ("key", "TLS: the key of --cert."),
-            )
-        ),
-        click.option(
-            "--user",
-            metavar="NAME[:PASSWORD]",
-            show_envvar=True,
-            help="User name, if the cluster has authentication. Other local users can see a password given here: "
-            "prefer --password-file, PLASMA_PASSWORD or the prompt.",
-        ),
-        click.option(
-            "--password-file", type=_FILE, metavar="FILE", show_envvar=True, help="File with the password of --user."
-        ),
-        click.option("--no-color", is_flag=True, show_envvar=True, help="Plain text; also when NO_COLOR is set."),
-        click.option(
-            "--config",
-            type=click.Path(dir_okay=False, path_type=Path),
-            is_eager=True,
-            expose_value=False,
-            show_envvar=True,
-            callback=_read_config,
-            help="TOML file with settings; keys have the same names as flags.",
-        ),
-    )
-    for each in reversed(options):
-        command = each(command)
-    return command
+_root_option = functools.partial(option, show_envvar=True)
+root_options = options(
+    _root_option("--endpoints", metavar="HOST:PORT,…", default=DEFAULT_ENDPOINTS, help="Store members to connect to."),
+    _root_option(
+        "--api",
+        metavar="URL,…",
+        help="API servers for the VM, image, network, host, task and status commands.  [default: those that "
+        "`plasma login` has found, unless --endpoints is given]",
+    ),
+    _root_option("--api-token-file", type=FILE, metavar="FILE", help="An API token to use instead of a login."),
+    _root_option("--project", metavar="NAME", help="The project of VMs, images and networks."),
+    _root_option(
+        "--timeout", type=Duration(), metavar="TIME", default="5s", help="Timeout for each request, including retries."
+    ),
+    _root_option("-o", "--output", type=click.Choice(FORMATS), default="table", help="Output format."),
+    _root_option("--cacert", type=FILE, metavar="FILE", help="TLS: CA certificate (ca.crt) used to verify servers."),
+    _root_option("--cert", type=FILE, metavar="FILE", help="TLS: this client's certificate."),
+    _root_option("--key", type=FILE, metavar="FILE", help="TLS: the key of --cert."),
+    _root_option(
+        "--user",
+        metavar="NAME[:PASSWORD]",
+        help="User name, if the cluster has authentication. Other local users can see a password given here: "
+        "prefer --password-file, PLASMA_PASSWORD or the prompt.",
+    ),
+    _root_option("--password-file", type=FILE, metavar="FILE", help="File with the password of --user."),
+    _root_option("--no-color", is_flag=True, help="Plain text; also when NO_COLOR is set."),
+    _root_option(
+        "--config",
+        type=FILE,
+        is_eager=True,
+        expose_value=False,
+        callback=read_config,
+        help="TOML file with settings; keys have the same names as flags.",
+    ),
+)
 
 
-def print_version(ctx: click.Context, _param: click.Parameter, asked: bool) -> None:
-    if asked and not ctx.resilient_parsing:
-        from plasmacloud import __version__
-
-        click.echo(f"plasma {__version__}")
-        ctx.exit()
-
-
-def make_settings(
-    *,
-    endpoints: str,
-    timeout: float,
-    output: str,
-    no_color: bool,
-    cacert: Path | None = None,
-    cert: Path | None = None,
-    key: Path | None = None,
-    user: str | None = None,
-    password_file: Path | None = None,
-    api: str | None = None,
-    api_token_file: Path | None = None,
-    project: str | None = None,
-) -> Settings:
+def make_settings(*, endpoints: str, timeout: float, output: str, no_color: bool, **flags: Any) -> Settings:
     """Build the settings from the root command's options."""
     errors.use_color(not (no_color or os.environ.get("NO_COLOR")))
     errors.use_json(output == "json")
-    tls = _tls_files(cacert, cert, key, None)
+    tls, user, password_file = _tls_files(flags, "", None), flags.get("user"), flags.get("password_file")
     ctx = click.get_current_context(silent=True)
     if user and ctx is not None and ctx.get_parameter_source("password_file") is ParameterSource.COMMANDLINE:
         user = user.partition(":")[0]  # only the flag overrides a password in --user, not the variable
@@ -318,7 +238,8 @@ def make_settings(
     settings = Settings(
         endpoints=endpoints, timeout_s=timeout, output=output, tls=tls, user=user, password_file=password_file
     )
-    settings.api, settings.api_token_file, settings.project = api or "", api_token_file, project or ""
+    settings.api, settings.project = flags.get("api") or "", flags.get("project") or ""
+    settings.api_token_file = flags.get("api_token_file")
     return settings
 
 
@@ -334,16 +255,22 @@ def _are_different_users(first: str | None, second: str | None) -> bool:
     return bool(first and second and first.partition(":")[0] != second.partition(":")[0])
 
 
-def _tls_files(
-    cacert: Path | None, cert: Path | None, key: Path | None, before: "TlsFiles | None"
-) -> "TlsFiles | None":
+def _tls_files(flags: Mapping[str, Any], prefix: str, before: "TlsFiles | None") -> "TlsFiles | None":
     """Override the TLS files in ``before`` with those that are given."""
+    cacert, cert, key = (flags.get(prefix + name) for name in _TLS_FLAGS)
     if not (cacert or cert or key):
         return before
     from plasmacloud.base.tls import TlsFiles
 
     old = before or TlsFiles()
     return TlsFiles(cert or old.certificate, key or old.key, cacert or old.authority)
+
+
+def root_settings() -> Settings:
+    """Return the settings of the current invocation, without the flags that follow the subcommand."""
+    root = click.get_current_context().find_object(Settings)
+    assert root is not None, "the root command creates the settings"
+    return root
 
 
 def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
@@ -353,32 +280,8 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
     """
 
     @functools.wraps(command)
-    def with_settings(
-        *args: Any,
-        endpoints: str | None,
-        output: str | None,
-        no_color: bool,
-        timeout: float | None = None,
-        tls_cacert: Path | None,
-        tls_cert: Path | None,
-        tls_key: Path | None,
-        as_user: str | None,
-        as_user_file: Path | None,
-        **kwargs: Any,
-    ) -> Any:
-        root = click.get_current_context().find_object(Settings)
-        assert root is not None, "the root command creates the settings"
-        settings = root.with_changes(
-            endpoints=endpoints,
-            timeout=timeout,
-            output=output,
-            no_color=no_color,
-            cacert=tls_cacert,
-            cert=tls_cert,
-            key=tls_key,
-            user=as_user,
-            password_file=as_user_file,
-        )
+    def with_settings(*args: Any, **kwargs: Any) -> Any:
+        settings = root_settings().with_changes({name: kwargs.pop(name, None) for name in _SHARED})
         try:
             with auditing(settings, click.get_current_context()):
                 return command(settings, *args, **kwargs)
@@ -390,23 +293,17 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
             raise
 
     shared: dict[str, Any] = {"allow_from_autoenv": False, "default": None}
-    timeout_option = click.option("--timeout", type=Duration(), metavar="TIME", help="Request timeout.", **shared)
-    options = (
-        click.option("--endpoints", metavar="HOST:PORT,…", help="Store members to connect to.", **shared),
+    timeout_option = duration_option("--timeout", help="Request timeout.", **shared)
+    add_options = options(
+        option("--endpoints", metavar="HOST:PORT,…", help="Store members to connect to.", **shared),
         *(() if own_timeout else (timeout_option,)),
-        click.option("-o", "--output", type=click.Choice(FORMATS), help="Output format.", **shared),
-        click.option("--no-color", is_flag=True, allow_from_autoenv=False, hidden=True),
-        *(
-            click.option(f"--{name}", f"tls_{name}", type=_FILE, hidden=True, **shared)
-            for name in ("cacert", "cert", "key")
-        ),
-        click.option("--user", "as_user", metavar="NAME[:PASSWORD]", help="User to authenticate as.", **shared),
-        click.option("--password-file", "as_user_file", type=_FILE, hidden=True, **shared),
+        option("-o", "--output", type=click.Choice(FORMATS), help="Output format.", **shared),
+        option("--no-color", is_flag=True, allow_from_autoenv=False, hidden=True),
+        *(option(f"--{name}", f"tls_{name}", type=FILE, hidden=True, **shared) for name in _TLS_FLAGS),
+        option("--user", "as_user", metavar="NAME[:PASSWORD]", help="User to authenticate as.", **shared),
+        option("--password-file", "as_user_file", type=FILE, hidden=True, **shared),
     )
-    wrapped: Any = with_settings
-    for each in reversed(options):
-        wrapped = each(wrapped)
-    return wrapped  # type: ignore[no-any-return]
+    return add_options(with_settings)  # type: ignore[return-value]
 
 
 def _is_unreachable(error: PlasmaError) -> bool:
@@ -416,48 +313,3 @@ def _is_unreachable(error: PlasmaError) -> bool:
     from plasmacloud.client.errors import Unavailable
 
     return isinstance(error, Unavailable) and bool(error.attempts and error.hint)
-
-
-def _read_config(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
-    """Load the configuration file into click's defaults. Raises `ConfigError` if it is unreadable or invalid."""
-    if path is None or ctx.resilient_parsing:
-        return
-    import tomllib
-
-    try:
-        values = tomllib.loads(decode_text(path.read_bytes()))
-    except OSError as error:
-        raise ConfigError(f"configuration file {path}: {error.strerror}") from error
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"configuration file {path}: {error}") from error
-    assert isinstance(ctx.command, click.Group)
-    ctx.default_map = _defaults(ctx.command, values, ctx, f"configuration file {path}", ())
-
-
-def _defaults(
-    command: click.Command, values: dict[str, Any], ctx: click.Context, file: str, section: tuple[str, ...]
-) -> dict[str, Any]:
-    """Map configuration keys to parameter names, rejecting unknown ones. Imports only the commands in the file."""
-    flags = flags_of(command)
-    place = f"{file}, [{'.'.join(section)}]" if section else file
-    defaults: dict[str, Any] = {}
-    for key, value in values.items():
-        if isinstance(value, dict):
-            child = command.get_command(ctx, key) if isinstance(command, click.Group) else None
-            if child is None:
-                raise ConfigError(f"{place}: unknown command {key!r}")
-            defaults[key] = _defaults(child, value, ctx, file, (*section, key))
-        elif key not in flags or key in _NO_SETTINGS:
-            known = ", ".join(sorted(set(flags) - _NO_SETTINGS))
-            raise ConfigError(f"{place}: unknown flag --{key}", hint=f"known flags: {known}" if known else None)
-        else:
-            option = flags[key]
-            assert option.name is not None
-            many = isinstance(value, list) and not option.multiple
-            if many and len(value) != 1 and isinstance(option.type, click.Path):
-                raise ConfigError(f"{place}: {key} takes a single path, not a list")
-            defaults[option.name] = ",".join(map(str, value)) if many else value
-    for former, current in ALIASES.get(" ".join(section), {}).items():
-        if former in defaults and former not in SYNONYMS:
-            defaults[current] = defaults[former] | defaults.get(current, {})
-    return defaults

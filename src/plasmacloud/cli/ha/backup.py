@@ -15,6 +15,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import is_standard_output, private_file
+from plasmacloud.cli.common.options import EXISTING_FILE, FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.ha.client import HaSettings, ha_command
 
@@ -22,7 +23,7 @@ T = TypeVar("T")
 _WORK_S = 60.0
 _CONNECT_S = 5.0
 
-BACKEND = click.option(
+BACKEND = option(
     "--backend",
     required=True,
     metavar="URL",
@@ -48,7 +49,7 @@ def backup() -> None:
         "PLASMA_HA_BACKEND=postgres://ha@db/ha plasma ha backup create ha-$(date +%F).backup -o json",
     )
 )
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=FILE)
 @BACKEND
 @ha_command
 def create(settings: HaSettings, file: Path, backend: str) -> None:
@@ -84,21 +85,18 @@ def create(settings: HaSettings, file: Path, backend: str) -> None:
         "  --operator ann --reason 'the database was lost'",
     )
 )
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=EXISTING_FILE)
 @BACKEND
-@click.option(
-    "--operator", default="", metavar="NAME", help="Operator name for the audit log; required without --dry-run."
-)
-@click.option("--reason", default="", help="Reason for the audit log; required without --dry-run.")
-@click.option(
+@option("--operator", default="", metavar="NAME", help="Operator name for the audit log; required without --dry-run.")
+@option("--reason", default="", help="Reason for the audit log; required without --dry-run.")
+@option(
     "--epoch-margin",
     type=click.IntRange(min=0),
     default=1000,
-    show_default=True,
     help="Skip this many epochs, so that epochs issued after the backup are not reused.",
 )
-@click.option("--force", is_flag=True, help="Restore even if newer history would be lost or a leader is active.")
-@click.option("--dry-run", is_flag=True, help="Verify FILE and show the plan without changing anything.")
+@option("--force", is_flag=True, help="Restore even if newer history would be lost or a leader is active.")
+@option("--dry-run", is_flag=True, help="Verify FILE and show the plan without changing anything.")
 @ha_command
 def restore(
     settings: HaSettings,

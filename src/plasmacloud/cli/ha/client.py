@@ -5,69 +5,43 @@ import functools
 import ssl
 from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.settings import FORMATS, Duration, Settings
+from plasmacloud.cli.common.options import FILE, Command, option, options
+from plasmacloud.cli.common.settings import FORMATS, duration_option
 from plasmacloud.iam.client.errors import NotLoggedIn, Refused, Unanswered
 
 if TYPE_CHECKING:
     from plasmacloud.common.http_api.http_client import Url
 
-__all__ = ["HaClient", "HaSettings", "Refused", "ha_command", "ha_options", "make_ha_settings"]
 
 DEFAULT_SERVER = "http://127.0.0.1:8997"
-FILE = click.Path(dir_okay=False, path_type=Path)
 
 T = TypeVar("T")
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 
-class HaSettings:
-    """The shared settings of `plasma ha`. ``timeout_s`` applies to each request."""
+class HaSettings(NamedTuple):
+    """The values of `ha_options`. ``timeout`` is in seconds, and applies to each request."""
 
-    def __init__(
-        self,
-        *,
-        servers: tuple[str, ...],
-        token_file: Path | None,
-        ca: Path | None,
-        cert: Path | None,
-        key: Path | None,
-        output: str,
-        timeout_s: float,
-    ) -> None:
-        self.servers = servers
-        self.token_file = token_file
-        self.ca = ca
-        self.cert = cert
-        self.key = key
-        self.output = output
-        self.timeout_s = timeout_s
+    output: str
+    timeout: float
+    server: tuple[str, ...] = ()
+    token_file: Path | None = None
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
 
-    def overridden(self, said: Mapping[str, Any]) -> "HaSettings":
-        """Return these settings overridden by the flags that follow the subcommand."""
-        return HaSettings(
-            servers=said["server"] or self.servers,
-            token_file=said["token_file"] or self.token_file,
-            ca=said["ca"] or self.ca,
-            cert=said["cert"] or self.cert,
-            key=said["key"] or self.key,
-            output=said["output"] or self.output,
-            timeout_s=self.timeout_s if said["timeout"] is None else said["timeout"],
-        )
-
-    def client(self) -> "HaClient":
-        """Create a client for the election servers. Raises `ConfigError`."""
-        return HaClient(self)
+    def overridden(self, flags: Mapping[str, Any]) -> "HaSettings":
+        """Return these settings overridden by the flags that were given."""
+        return self._replace(**{name: value for name, value in flags.items() if value})
 
     def run(self, work: Callable[["HaClient"], Coroutine[Any, Any, T]]) -> T:
-        """Run ``work`` with a client on a new event loop, and return its result."""
-        client = self.client()
-        return asyncio.run(work(client))
+        """Run ``work`` with a client on a new event loop, and return its result. Raises `ConfigError`."""
+        return asyncio.run(work(HaClient(self)))
 
 
 class HaClient:
@@ -75,11 +49,12 @@ class HaClient:
 
     def __init__(self, settings: HaSettings) -> None:
         from plasmacloud.common.http_api.http_client import client_tls, parse_url
+        from plasmacloud.common.http_api.token_file import read_token
 
-        texts = [part.strip() for text in settings.servers for part in text.split(",") if part.strip()]
+        texts = [part.strip() for text in settings.server for part in text.split(",") if part.strip()]
         self.urls = [parse_url(text.rstrip("/"), what="--server") for text in texts or [DEFAULT_SERVER]]
-        self._timeout_s = settings.timeout_s
-        self._headers = {"authorization": f"Bearer {_token(settings.token_file)}"} if settings.token_file else {}
+        self._timeout_s = settings.timeout
+        self._headers = {"authorization": f"Bearer {read_token(settings.token_file)}"} if settings.token_file else {}
         self._logs_in = not (settings.token_file or settings.cert)
         self._logging_in = asyncio.Lock()
         self._tls: ssl.SSLContext | None = None
@@ -97,13 +72,17 @@ class HaClient:
         timeout_s: float | None = None,
     ) -> Any:
         """Send a request and return the JSON response. Raises `Refused` or `Unanswered`."""
+        import json
+
+        data = None if body is None else json.dumps(body).encode()
+        send = functools.partial(self._send, url, method, path, data, headers or {}, timeout_s or self._timeout_s)
         sent = self._headers
         try:
-            return await self._call(url, method, path, body, headers, timeout_s)
+            return await send()
         except Refused as refused:
             if refused.kind != "unauthenticated" or not await self._log_in(sent):
                 raise
-        return await self._call(url, method, path, body, headers, timeout_s)
+        return await send()
 
     async def _log_in(self, refused: Mapping[str, str]) -> bool:
         """Get a token from the stored login, and return whether it differs from the rejected one."""
@@ -121,30 +100,14 @@ class HaClient:
                 self._headers = {"authorization": f"Bearer {own.access_token}"}
             return self._headers != refused
 
-    async def _call(
-        self,
-        url: "Url",
-        method: str,
-        path: str,
-        body: Mapping[str, Any] | None,
-        headers: Mapping[str, str] | None,
-        timeout_s: float | None,
+    async def _send(
+        self, url: "Url", method: str, path: str, data: bytes | None, headers: Mapping[str, str], timeout_s: float
     ) -> Any:
-        import json
-
         from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 
-        target = parse_url(url.text + path)
-        data = None if body is None else json.dumps(body).encode()
+        target, headers = parse_url(url.text + path), {**self._headers, **headers}
         try:
-            answer = await fetch(
-                method,
-                target,
-                body=data,
-                headers={**self._headers, **(headers or {})},
-                timeout_s=timeout_s or self._timeout_s,
-                tls=self._tls,
-            )
+            answer = await fetch(method, target, body=data, headers=headers, timeout_s=timeout_s, tls=self._tls)
             said = answer.json()
         except HttpFailed as error:
             unknown = method != "GET" and error.sent
@@ -178,37 +141,24 @@ class HaClient:
         raise problem
 
 
-def _token(path: Path) -> str:
-    from plasmacloud.common.http_api.token_file import read_token
-
-    return read_token(path)
-
-
 def ha_options(*, root: bool) -> Callable[[Command], Command]:
     """Add the shared options. With ``root``, they also read environment variables, as on `plasma ha` itself."""
     kind: dict[str, Any] = {"show_envvar": True} if root else {"allow_from_autoenv": False}
-    options = (
-        click.option(
+    return options(
+        option(
             "--server",
             multiple=True,
             metavar="URL",
             help=f"Election server to ask; may be repeated. [default: {DEFAULT_SERVER}]",
             **kind,
         ),
-        click.option("--token-file", type=FILE, help="File with the bearer token.", **kind),
-        click.option("--ca", type=FILE, help="CA certificate used to verify the servers.", **kind),
-        click.option("--cert", type=FILE, help="Client certificate (PEM).", **kind),
-        click.option("--key", type=FILE, help="Key of --cert.", **kind),
-        click.option("--timeout", type=Duration(), metavar="TIME", help="Request timeout.", **kind),
-        click.option("-o", "--output", type=click.Choice(FORMATS), help="Output format.", **kind),
+        option("--token-file", type=FILE, help="File with the bearer token.", **kind),
+        option("--ca", type=FILE, help="CA certificate used to verify the servers.", **kind),
+        option("--cert", type=FILE, help="Client certificate (PEM).", **kind),
+        option("--key", type=FILE, help="Key of --cert.", **kind),
+        duration_option("--timeout", help="Request timeout.", **kind),
+        option("-o", "--output", type=click.Choice(FORMATS), help="Output format.", **kind),
     )
-
-    def decorate(command: Command) -> Command:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
 
 
 def ha_command(command: Command) -> Command:
@@ -220,23 +170,9 @@ def ha_command(command: Command) -> Command:
             errors.use_color(False)
         shared = click.get_current_context().find_object(HaSettings)
         assert shared is not None, "the group creates the settings"
-        names = ("server", "token_file", "ca", "cert", "key", "timeout", "output")
-        settings = shared.overridden({name: kwargs.pop(name) for name in names})
+        settings = shared.overridden({name: kwargs.pop(name) for name in HaSettings._fields})
         errors.use_json(settings.output == "json")
         return command(settings, *args, **kwargs)
 
     wrapped: Any = ha_options(root=False)(with_settings)
-    return click.option("--no-color", is_flag=True, allow_from_autoenv=False, hidden=True)(wrapped)  # type: ignore[no-any-return]
-
-
-def make_ha_settings(root: Settings, said: Mapping[str, Any]) -> HaSettings:
-    """Build the settings from the options of `plasma` and `plasma ha`."""
-    return HaSettings(
-        servers=said["server"],
-        token_file=said["token_file"],
-        ca=said["ca"],
-        cert=said["cert"],
-        key=said["key"],
-        output=said["output"] or root.output,
-        timeout_s=root.timeout_s if said["timeout"] is None else said["timeout"],
-    )
+    return option("--no-color", is_flag=True, allow_from_autoenv=False, hidden=True)(wrapped)  # type: ignore[no-any-return]

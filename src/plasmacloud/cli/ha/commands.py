@@ -10,9 +10,10 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Duration, Settings
-from plasmacloud.cli.ha.client import HaSettings, ha_command, ha_options, make_ha_settings
+from plasmacloud.cli.common.settings import Duration, root_settings
+from plasmacloud.cli.ha.client import HaSettings, ha_command, ha_options
 
 if TYPE_CHECKING:
     from plasmacloud.common.http_api.http_client import Url
@@ -45,9 +46,8 @@ def ha(ctx: click.Context, /, **said: Any) -> None:
       2  invalid flags or arguments    6  configuration refused
       3  refused, nothing changed      7  a backup is damaged
     """
-    root = ctx.find_object(Settings)
-    assert root is not None, "the root command must have created the settings"
-    ctx.obj = make_ha_settings(root, said)
+    root = root_settings()
+    ctx.obj = HaSettings(root.output, root.timeout_s).overridden(said)
 
 
 _CLEAR = "\x1b[2J\x1b[H"
@@ -61,8 +61,8 @@ _STATUS_HEADER = ["NODE", "ROLE", "LEADER", "EPOCH", "SINCE", "QUORUM", "WRITES"
         "plasma ha status -o json | jq -r '.[] | select(.role == \"leader\") | .node_id'",
     )
 )
-@click.option("--watch", is_flag=True, help="Refresh until interrupted with Ctrl-C.")
-@click.option("--interval", type=Duration(), default="1s", show_default=True, help="Refresh interval for --watch.")
+@option("--watch", is_flag=True, help="Refresh until interrupted with Ctrl-C.")
+@option("--interval", type=Duration(), default="1s", help="Refresh interval for --watch.")
 @ha_command
 def status(settings: HaSettings, watch: bool, interval: float) -> None:
     """Show the status that each election server reports.
@@ -130,17 +130,14 @@ def _repeat(show: Callable[[], int], watch: bool, interval_s: float, settings: H
     click.get_current_context().exit(code)
 
 
-@click.group(epilog=examples("plasma ha quorum status"))
+@ha.group(epilog=examples("plasma ha quorum status"))
 def quorum() -> None:
     """Check whether the election database can safely accept writes."""
 
 
-ha.add_command(quorum)
-
-
 @quorum.command("status", epilog=examples("plasma ha quorum status", "plasma ha quorum status -o json | jq .reasons"))
-@click.option("--watch", is_flag=True, help="Refresh until interrupted with Ctrl-C.")
-@click.option("--interval", type=Duration(), default="1s", show_default=True, help="Refresh interval for --watch.")
+@option("--watch", is_flag=True, help="Refresh until interrupted with Ctrl-C.")
+@option("--interval", type=Duration(), default="1s", help="Refresh interval for --watch.")
 @ha_command
 def quorum_status(settings: HaSettings, watch: bool, interval: float) -> None:
     """Show quorum health, replicas and recent transitions, as reported by the first server that answers.

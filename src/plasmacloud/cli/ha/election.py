@@ -1,16 +1,16 @@
 """`plasma election`: run an election server (`serve`) or print the SQL that creates its tables (`schema`)."""
 
-from pathlib import Path
 from typing import Any
 
 import click
 
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FILE, address_option, option
 from plasmacloud.cli.common.server_options import max_stale_option
-from plasmacloud.cli.common.settings import Duration, Settings, Size
+from plasmacloud.cli.common.settings import Duration, Size, duration_option, root_settings
 
-FILE = click.Path(dir_okay=False, path_type=Path)
+_TIMERS = ("campaign", "keepalive", "demote_after", "session_timeout", "lock_timeout")
 
 
 @click.group(
@@ -31,107 +31,86 @@ def election() -> None:
         "plasma election serve --id n1 --backend postgres://ha@127.0.0.1/ha --iam --endpoints 10.0.0.1:2379",
     )
 )
-@click.option("--id", "node_id", required=True, metavar="NAME", help="Node name, unique within the election.")
-@click.option("--listen", default="127.0.0.1:8997", show_default=True, metavar="HOST:PORT", help="HTTP listen address.")
-@click.option(
+@option("--id", "node_id", required=True, metavar="NAME", help="Node name, unique within the election.")
+@address_option("--listen", default="127.0.0.1:8997", help="HTTP listen address.")
+@option(
     "--backend",
     required=True,
     metavar="URL",
     help="Backend URL: postgres://user@host/database or etcd://host:2379. Pass a password in "
     "PLASMA_ELECTION_SERVE_BACKEND, PGPASSWORD or ~/.pgpass rather than on the command line.",
 )
-@click.option("--election", "name", default="default", show_default=True, help="Name of the election.")
-@click.option(
+@option("--election", "name", default="default", help="Name of the election.")
+@duration_option(
     "--campaign",
-    type=Duration(),
-    metavar="TIME",
     help="Poll for the lock at this interval. By default the node waits in the lock queue, which is faster.",
 )
-@click.option("--keepalive", type=Duration(), default="500ms", show_default=True, help="Leader keepalive interval.")
-@click.option(
+@option("--keepalive", type=Duration(), default="500ms", help="Leader keepalive interval.")
+@option(
     "--demote-after",
     type=Duration(),
     default="1s",
-    show_default=True,
     help="A leader steps down when its last acknowledged keepalive was sent this long ago.",
 )
-@click.option(
+@option(
     "--session-timeout",
     type=Duration(),
     default="1500ms",
-    show_default=True,
     help="The database releases the lock of an unresponsive leader after this long.",
 )
-@click.option(
+@option(
     "--lock-timeout",
     type=Duration(),
     default="500ms",
-    show_default=True,
     help="Rejoin the lock queue after this long, so that a frozen node cannot block the others.",
 )
-@click.option(
-    "--quorum-monitor-interval", type=Duration(), default="500ms", show_default=True, help="Quorum probe interval."
-)
-@click.option(
+@option("--quorum-monitor-interval", type=Duration(), default="500ms", help="Quorum probe interval.")
+@option(
     "--quorum-lost-after",
     type=Duration(),
     default="2s",
-    show_default=True,
     help="Report the quorum as lost after this long without a successful probe.",
 )
-@click.option(
+@option(
     "--min-sync-replicas",
     type=click.IntRange(min=0),
     default=0,
     show_default=True,
     help="Report the quorum as lost if the database has fewer synchronous replicas.",
 )
-@click.option(
+@option(
     "--max-lag",
     type=Size(),
     default="16MiB",
-    show_default=True,
     help="Replica lag above which the quorum is degraded and manual failover is refused. 0 disables the limit.",
 )
-@click.option(
+@option(
     "--advertise", default="", metavar="URL", help="URL at which others reach this node, if it differs from --listen."
 )
-@click.option("--peer", multiple=True, metavar="URL", help="Another server to query for split brain. May be repeated.")
-@click.option("--token-file", type=FILE, help="Require the bearer token in this file for requests that change state.")
-@click.option("--tls-cert", type=FILE, help="Serve TLS with this certificate (PEM).")
-@click.option("--tls-key", type=FILE, help="Private key for --tls-cert.")
-@click.option(
+@option("--peer", multiple=True, metavar="URL", help="Another server to query for split brain. May be repeated.")
+@option("--token-file", type=FILE, help="Require the bearer token in this file for requests that change state.")
+@option("--tls-cert", type=FILE, help="Serve TLS with this certificate (PEM).")
+@option("--tls-key", type=FILE, help="Private key for --tls-cert.")
+@option(
     "--client-ca",
     type=FILE,
     help="Accept client certificates from this CA instead of a token. With --iam, verify certificate-bound tokens.",
 )
-@click.option("--iam", is_flag=True, help="Authenticate callers with IAM and authorize them by role (see plasma iam).")
+@option("--iam", is_flag=True, help="Authenticate callers with IAM and authorize them by role (see plasma iam).")
 @max_stale_option
-@click.option(
+@option(
     "--endpoints",
     metavar="HOST:PORT,…",
     help="With --iam: endpoints of the ChainFire cluster that holds IAM data. [default: the global --endpoints]",
 )
-@click.option(
-    "--on-elected", default="", metavar="CMD|URL", help="Command to run, or URL to POST to, on becoming leader."
-)
-@click.option(
-    "--on-deposed", default="", metavar="CMD|URL", help="Command to run, or URL to POST to, on losing leadership."
-)
-@click.option("--hook-timeout", type=Duration(), default="5s", show_default=True, help="Time limit for each hook.")
-@click.option("--insecure", is_flag=True, help="Allow remote clients without TLS or without authentication.")
+@option("--on-elected", default="", metavar="CMD|URL", help="Command to run, or URL to POST to, on becoming leader.")
+@option("--on-deposed", default="", metavar="CMD|URL", help="Command to run, or URL to POST to, on losing leadership.")
+@option("--hook-timeout", type=Duration(), default="5s", help="Time limit for each hook.")
+@option("--insecure", is_flag=True, help="Allow remote clients without TLS or without authentication.")
 @log_options
 def serve(
     *,
-    node_id: str,
-    listen: str,
-    backend: str,
     name: str,
-    campaign: float | None,
-    keepalive: float,
-    demote_after: float,
-    session_timeout: float,
-    lock_timeout: float,
     quorum_monitor_interval: float,
     quorum_lost_after: float,
     min_sync_replicas: int,
@@ -158,22 +137,13 @@ def serve(
 
     configure_logging(log_level, log_format)
     raise_descriptor_limit()
-    timers = Timers(
-        campaign=campaign,
-        keepalive=keepalive,
-        demote_after=demote_after,
-        session_timeout=session_timeout,
-        lock_timeout=lock_timeout,
-    )
+    timers = Timers(**{timer: rest.pop(timer) for timer in _TIMERS})
     limits = Limits(
         min_sync_replicas=min_sync_replicas,
         max_lag_bytes=max_lag,
         lost_after_s=max(quorum_lost_after, 2 * quorum_monitor_interval),
     )
     config = make_config(
-        node_id=node_id,
-        listen=listen,
-        backend=backend,
         election=name,
         timers=timers,
         limits=limits,
@@ -183,13 +153,12 @@ def serve(
         identified=iam,
         **rest,
     )
-    root = click.get_current_context().find_object(Settings)
-    assert root is not None, "the root command must have created the settings"
+    root = root_settings()
     run(config, root.with_endpoints(endpoints).client_maker(service=True) if iam else None, max_stale_s=max_stale_s)
 
 
 @election.command(epilog=examples("plasma election schema --role ha | psql postgres://postgres@db1/ha"))
-@click.option("--role", required=True, metavar="NAME", help="Database role that the election servers use.")
+@option("--role", required=True, metavar="NAME", help="Database role that the election servers use.")
 def schema(role: str) -> None:
     """Print the SQL that creates the election tables and grants a role the minimum privileges.
 

@@ -1,21 +1,21 @@
 """`plasma ha failover` and `plasma ha split-brain`: operator actions, audited with a name and a reason."""
 
 import secrets
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option, options
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.ha.client import HaClient, HaSettings, Refused, ha_command
+from plasmacloud.cli.ha.client import HaClient, HaSettings, ha_command
+from plasmacloud.iam.client.errors import Refused
 
 if TYPE_CHECKING:
     from plasmacloud.common.http_api.http_client import Url
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 ACTION_TIMEOUT_S = 15.0
 """Timeout of an operator action. A failover request includes the wait for the new leader."""
@@ -32,18 +32,14 @@ def _named(operator: str | None) -> str:
         raise click.MissingParameter(param_type="option", param_hint="--operator") from None
 
 
-def operator_options(command: Command) -> Command:
-    """Add the --operator and --reason options that every operator action needs."""
-    for option in (
-        click.option("--reason", required=True, help="Reason to record in the audit log."),
-        click.option(
-            "--operator",
-            metavar="NAME",
-            help="Operator name to record in the audit log. [default: the user of plasma login]",
-        ),
-    ):
-        command = option(command)
-    return command
+operator_options = options(
+    option(
+        "--operator",
+        metavar="NAME",
+        help="Operator name to record in the audit log. [default: the user of plasma login]",
+    ),
+    option("--reason", required=True, help="Reason to record in the audit log."),
+)
 
 
 @click.group(epilog=examples("plasma ha failover trigger --operator ann --reason 'kernel update'"))
@@ -58,7 +54,7 @@ def failover() -> None:
     )
 )
 @operator_options
-@click.option("--force", is_flag=True, help="Fail over even if a replica lags or no other node is known to be alive.")
+@option("--force", is_flag=True, help="Fail over even if a replica lags or no other node is known to be alive.")
 @ha_command
 def trigger(settings: HaSettings, operator: str | None, reason: str, force: bool) -> None:
     """Make the leader resign and wait for a new leader.
@@ -146,14 +142,14 @@ def _print_findings(findings: list[dict[str, Any]]) -> None:
         "plasma ha split-brain recover --strategy manual-reconcile --operator ann --reason 'two primaries'",
     )
 )
-@click.option(
+@option(
     "--strategy",
     required=True,
     type=click.Choice(["promote-leader", "manual-reconcile"]),
     help="promote-leader keeps the legitimate leader; manual-reconcile fences all nodes until released.",
 )
 @operator_options
-@click.option("--force", is_flag=True, help="Recover even if no split brain was detected.")
+@option("--force", is_flag=True, help="Recover even if no split brain was detected.")
 @ha_command
 def recover(settings: HaSettings, strategy: str, operator: str | None, reason: str, force: bool) -> None:
     """Recover from a split brain.

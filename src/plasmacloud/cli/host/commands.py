@@ -8,6 +8,7 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FOLDER, address_option, option
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 
 _EPILOG = """\b
@@ -54,40 +55,33 @@ def host() -> None:
 
 
 @host.command(epilog=_EPILOG, short_help="Run this machine as a host.")
-@click.option("--name", required=True, help="Unique name of this host.")
-@click.option(
+@option("--name", required=True, help="Unique name of this host.")
+@option(
     "--data-dir",
     required=True,
-    type=click.Path(path_type=Path, file_okay=False),
+    type=FOLDER,
     help="Directory for consoles, logs and sockets. Created if missing; must not be shared between hosts.",
 )
-@click.option(
-    "--listen",
-    default="127.0.0.1:7390",
-    show_default=True,
-    metavar="HOST:PORT",
-    help="Address for consoles (WebSocket).",
-)
-@click.option("--advertise", metavar="HOST:PORT", help="Console address for clients, if it differs from --listen.")
-@click.option("--migration-address", metavar="IP", help="Address for incoming migrations.  [default: that of --listen]")
-@click.option("--cpus", type=click.IntRange(min=1), help="CPUs available to guests.  [default: all]")
-@click.option("--memory", type=Size(), help="Memory for guests, e.g. 2GiB.  [default: all but the reserve]")
-@click.option(
+@address_option("--listen", default="127.0.0.1:7390", help="Address for consoles (WebSocket).")
+@address_option("--advertise", help="Console address for clients, if it differs from --listen.")
+@option("--migration-address", metavar="IP", help="Address for incoming migrations.  [default: that of --listen]")
+@option("--cpus", type=click.IntRange(min=1), help="CPUs available to guests.  [default: all]")
+@option("--memory", type=Size(), help="Memory for guests, e.g. 2GiB.  [default: all but the reserve]")
+@option(
     "--memory-reserve",
     type=click.Choice(["scaled", "fixed"]),
     help="Memory kept from guests unless --memory is given: scaled is 1 GiB, 3% of RAM and 128 MiB per VM; "
     "fixed is 1 GiB.  [default: scaled; fixed for a host created before 0.4.0]",
 )
-@click.option(
+@option(
     "--lease",
     type=Duration(),
     default="3s",
-    show_default=True,
     help="Lease TTL: other hosts may take over this host's VMs after it has been silent for this long. "
     "`plasma cluster failover set` overrides it.",
 )
-@click.option("--stop-timeout", type=Duration(), default="30s", show_default=True, help="Timeout for guest shutdown.")
-@click.option(
+@option("--stop-timeout", type=Duration(), default="30s", help="Timeout for guest shutdown.")
+@option(
     "--insecure",
     is_flag=True,
     help="Allow console and migration traffic without TLS on non-loopback addresses. For trusted networks only.",
@@ -192,8 +186,8 @@ def gateway(config: str) -> None:
 
 @host.command("take-over", hidden=True)
 @click.argument("file", type=int)
-@click.option("--trial", is_flag=True)
-@click.option("--log-pipes", is_flag=True, expose_value=False)
+@option("--trial", is_flag=True)
+@option("--log-pipes", is_flag=True, expose_value=False)
 def take_over(file: int, trial: bool) -> None:
     """Adopt the guests of a keeper of another version, inside that keeper's process."""
     from plasmacloud.vmc.host.run import take_over

@@ -10,6 +10,7 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.host.what_if import choice_cells, choices_plain
@@ -48,15 +49,14 @@ class _Wait(Duration):
     )
 )
 @click.argument("name", shell_complete=completion.hosts)
-@click.option("--reason", default="", metavar="TEXT", help="Reason for the drain; shown with the host.")
-@click.option("--keep-disks", is_flag=True, help="Do not move disks off the host; for short outages.")
-@click.option("--dry-run", is_flag=True, help="Only show where each VM would go.")
-@click.option(
+@option("--reason", default="", metavar="TEXT", help="Reason for the drain; shown with the host.")
+@option("--keep-disks", is_flag=True, help="Do not move disks off the host; for short outages.")
+@option("--dry-run", is_flag=True, help="Only show where each VM would go.")
+@option(
     "--wait",
     "wait_s",
     type=_Wait(),
     default="1h",
-    show_default=True,
     metavar="SECONDS",
     help="How long to wait for the host to become empty.",
 )

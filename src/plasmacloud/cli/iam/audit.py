@@ -11,9 +11,10 @@ from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.files.durable_file import write_durably
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import EXISTING_FILE, option
 from plasmacloud.cli.common.output import emit, format_time, table
-from plasmacloud.cli.common.param_type import ParamType
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.param_type import Parsed
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.common.audit.chain import Broken, Verification, read
 from plasmacloud.common.audit.entries import Entry, Link
 from plasmacloud.iam.client.session import credentials_path
@@ -27,15 +28,12 @@ class _Ends(msgspec.Struct):
     head: Link
 
 
-class _LinkType(ParamType[Link]):
-    name = "number:digest"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> Link:
-        """Parse ``NUMBER:DIGEST``, as printed by `verify`."""
-        number, _, digest = str(value).partition(":")
-        if not number.isdecimal() or len(digest) != 64:
-            self.fail(f"{value!r} is not a log head from `plasma audit verify`, such as 17:3fa9…", param, ctx)
-        return Link(int(number), digest)
+def _parse_link(text: str) -> Link:
+    """Parse ``NUMBER:DIGEST``, as printed by `verify`."""
+    number, _, digest = text.partition(":")
+    if not number.isdecimal() or len(digest) != 64:
+        raise ConfigError(f"{text!r} is not a log head from `plasma audit verify`, such as 17:3fa9…")
+    return Link(int(number), digest)
 
 
 @click.group(
@@ -47,10 +45,8 @@ class _LinkType(ParamType[Link]):
         "plasma audit export > audit.jsonl",
     ),
 )
-@click.option("--since", "since_s", type=Duration(), metavar="TIME", help="Show all entries newer than this.")
-@click.option(
-    "--limit", type=click.IntRange(1, 100_000), default=20, show_default=True, help="Entries to show without --since."
-)
+@duration_option("--since", "since_s", help="Show all entries newer than this.")
+@option("--limit", type=click.IntRange(1, 100_000), default=20, help="Entries to show without --since.")
 @iam_command
 def audit(client: IamClient, since_s: float | None, limit: int) -> None:
     """Show the audit log, newest first.
@@ -108,9 +104,13 @@ def _lines(client: IamClient, query: str) -> list[bytes]:
         "plasma audit verify audit.jsonl         # an export",
     )
 )
-@click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--known", type=_LinkType(), help="A previously printed head that the log must still contain.")
-@click.option("--anew", is_flag=True, help="Discard the remembered head, after restoring the store from a backup.")
+@click.argument("file", required=False, type=EXISTING_FILE)
+@option(
+    "--known",
+    type=Parsed("number:digest", _parse_link),
+    help="A previously printed head that the log must still contain.",
+)
+@option("--anew", is_flag=True, help="Discard the remembered head, after restoring the store from a backup.")
 @iam_command
 def verify(client: IamClient, file: Path | None, known: Link | None, anew: bool) -> None:
     """Verify that the audit log, or the export FILE, has not been altered.
@@ -204,8 +204,8 @@ class _Memory:
 
 
 @audit.command(epilog=examples("plasma audit export > audit.jsonl", "plasma audit export --after 4711 >> audit.jsonl"))
-@click.option("--since", "since_s", type=Duration(), metavar="TIME", help="Export only entries newer than this.")
-@click.option("--after", type=click.IntRange(min=0), help="Export only entries after this number.")
+@duration_option("--since", "since_s", help="Export only entries newer than this.")
+@option("--after", type=click.IntRange(min=0), help="Export only entries after this number.")
 @iam_command
 def export(client: IamClient, since_s: float | None, after: int | None) -> int:
     """Write the audit log to standard output as JSON lines, oldest first.

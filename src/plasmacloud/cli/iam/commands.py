@@ -7,6 +7,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, format_time, print_result, table
 from plasmacloud.iam.client.session import at
 
@@ -114,7 +115,7 @@ def can(client: IamClient, user: str, action: str, resource: str) -> int:
 
 
 @iam.command(epilog=examples("plasma iam log", "plasma iam log --limit 1000 -o json"))
-@click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="Entries to show.")
+@option("--limit", type=click.IntRange(1, 1000), default=20, help="Entries to show.")
 @iam_command
 def log(client: IamClient, limit: int) -> None:
     """Show the IAM change log, newest first."""

@@ -13,11 +13,12 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.common.iam_session import CA_OPTION, FILE, SERVER_OPTION, IamClient, iam_command, split_servers
+from plasmacloud.cli.common.iam_session import CA_OPTION, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import FILE, PORT, option
 from plasmacloud.cli.common.output import emit, format_time
 from plasmacloud.cli.common.password_input import read_password
-from plasmacloud.cli.common.settings import Duration, Settings
+from plasmacloud.cli.common.settings import Settings, duration_option
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN, check_project
 from plasmacloud.common.http_api.http_client import parse_url
 from plasmacloud.iam.client.discovery import refresh_servers
@@ -57,20 +58,16 @@ class NotRevoked(PlasmaError):
 @click.argument("name", required=False)
 @SERVER_OPTION
 @CA_OPTION
-@click.option("--cert", type=FILE, help="Log in as the holder of this certificate (PEM).")
-@click.option("--key", type=FILE, help="The key of --cert.")
-@click.option("--api", metavar="URL,…", help="API servers, if not those that the cluster announces, as behind NAT.")
-@click.option("--project", metavar="NAME", help="The default project.  [default: your only project, if you have one]")
-@click.option("--password-file", type=FILE, metavar="FILE", help="File with the password; - for standard input.")
-@click.option("--code", metavar="CODE", help="The code of your second factor; asked for in a terminal if needed.")
-@click.option("--provider", metavar="NAME", help="Log in through an OpenID provider (plasma iam provider).")
-@click.option("--device", is_flag=True, help="With --provider: use a browser on another machine.")
-@click.option(
-    "--callback-port", type=click.IntRange(1, 65535), help="With --provider: local port for the browser redirect."
-)
-@click.option(
-    "--wait", type=Duration(), default="5m", show_default=True, metavar="TIME", help="With --provider: login timeout."
-)
+@option("--cert", type=FILE, help="Log in as the holder of this certificate (PEM).")
+@option("--key", type=FILE, help="The key of --cert.")
+@option("--api", metavar="URL,…", help="API servers, if not those that the cluster announces, as behind NAT.")
+@option("--project", metavar="NAME", help="The default project.  [default: your only project, if you have one]")
+@option("--password-file", type=FILE, metavar="FILE", help="File with the password; - for standard input.")
+@option("--code", metavar="CODE", help="The code of your second factor; asked for in a terminal if needed.")
+@option("--provider", metavar="NAME", help="Log in through an OpenID provider (plasma iam provider).")
+@option("--device", is_flag=True, help="With --provider: use a browser on another machine.")
+@option("--callback-port", type=PORT, help="With --provider: local port for the browser redirect.")
+@duration_option("--wait", default="5m", help="With --provider: login timeout.")
 @click.pass_obj
 def login(
     settings: Settings,
@@ -168,7 +165,7 @@ def _own_password(name: str, file: Path | None) -> str:
 
 
 @click.command(epilog=examples("plasma logout", "plasma logout --everywhere"))
-@click.option("--everywhere", is_flag=True, help="End all your sessions, including those on other machines.")
+@option("--everywhere", is_flag=True, help="End all your sessions, including those on other machines.")
 @click.pass_obj
 def logout(settings: Settings, everywhere: bool) -> None:
     """Log out on this machine.

@@ -7,6 +7,7 @@ import click
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at
@@ -32,7 +33,7 @@ def policy() -> None:
     ),
 )
 @click.argument("name")
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("file", type=FILE)
 @iam_command
 def put(client: IamClient, name: str, file: Path) -> None:
     """Create or update a policy from FILE; - for standard input."""

@@ -8,13 +8,13 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.password_input import read_password
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at
 
-_FILE = click.Path(dir_okay=False, path_type=Path)
 _PUT = "plasma iam provider set corp --issuer https://login.example --client-id plasma --client-secret-file secret"
 
 
@@ -29,65 +29,43 @@ def provider() -> None:
 
 @provider.command("set", epilog=examples(_PUT, f"{_PUT} --make-users --group 'Cloud Team=ops'"))
 @click.argument("name")
-@click.option("--issuer", required=True, metavar="URL", help="Base URL of /.well-known/openid-configuration.")
-@click.option("--client-id", required=True, metavar="ID", help="Client ID registered at the provider.")
-@click.option(
+@option("--issuer", required=True, metavar="URL", help="Base URL of /.well-known/openid-configuration.")
+@option("--client-id", required=True, metavar="ID", help="Client ID registered at the provider.")
+@option(
     "--client-secret-file",
-    type=_FILE,
+    type=FILE,
     metavar="FILE",
     help="File with the client secret; - for standard input. If omitted, the secret is unchanged.",
 )
-@click.option(
-    "--user-claim",
-    default="preferred_username",
-    show_default=True,
-    metavar="CLAIM",
-    help="Claim that holds the user name.",
-)
-@click.option("--make-users", is_flag=True, help="Create users on their first login, without any roles.")
-@click.option(
-    "--groups-claim", default="groups", show_default=True, metavar="CLAIM", help="Claim that lists the groups."
-)
-@click.option(
+@option("--user-claim", default="preferred_username", metavar="CLAIM", help="Claim that holds the user name.")
+@option("--make-users", is_flag=True, help="Create users on their first login, without any roles.")
+@option("--groups-claim", default="groups", metavar="CLAIM", help="Claim that lists the groups.")
+@option(
     "--group",
     "groups",
     multiple=True,
     metavar="THEIRS=OURS",
     help="Sync membership of the local group OURS with the provider's group THEIRS at each login. Repeatable.",
 )
-@click.option(
-    "--scope", default="openid profile email", show_default=True, metavar="TEXT", help="OpenID scopes to request."
-)
-@click.option(
-    "--lifetime", type=Duration(), default="24h", show_default=True, metavar="TIME", help="How long logins last."
-)
-@click.option("--ca", type=_FILE, help="CA certificate used to verify the provider; by default the system CAs.")
+@option("--scope", default="openid profile email", metavar="TEXT", help="OpenID scopes to request.")
+@duration_option("--lifetime", default="24h", help="How long logins last.")
+@option("--ca", type=FILE, help="CA certificate used to verify the provider; by default the system CAs.")
 @iam_command
 def put(
     client: IamClient,
     name: str,
     *,
-    issuer: str,
-    client_id: str,
     client_secret_file: Path | None,
-    user_claim: str,
-    make_users: bool,
-    groups_claim: str,
     groups: tuple[str, ...],
-    scope: str,
     lifetime: float,
     ca: Path | None,
+    **fields: object,
 ) -> None:
     """Create or update a provider. The provider must be reachable."""
     body = {
-        "issuer": issuer,
-        "client_id": client_id,
+        **fields,
         "client_secret": None if client_secret_file is None else read_password(client_secret_file),
-        "scope": scope,
-        "user_claim": user_claim,
-        "groups_claim": groups_claim,
         "groups": dict(map(_pair, groups)),
-        "make_users": make_users,
         "login_s": lifetime,
         "ca": "" if ca is None else read_text_file(ca),
     }

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import click
 
-from plasmacloud.cli.common.iam_session import CA_OPTION, FILE, SERVER_OPTION, IamClient, iam_command, split_servers
+from plasmacloud.cli.common.iam_session import CA_OPTION, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, format_time, table
-from plasmacloud.cli.common.settings import Duration, Settings
+from plasmacloud.cli.common.settings import Settings, duration_option
 from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import ask, at, good_credentials
 
@@ -21,9 +22,9 @@ def token() -> None:
 
 
 @token.command(epilog=examples("plasma token create --user backup --description nightly > token"))
-@click.option("--user", "whose", default="", metavar="NAME", help="Owner of the token; by default you.")
-@click.option("--description", default="", metavar="TEXT", help="What the token is for.")
-@click.option("--lifetime", type=Duration(), metavar="TIME", help="Time until the token expires, such as 720h.")
+@option("--user", "whose", default="", metavar="NAME", help="Owner of the token; by default you.")
+@option("--description", default="", metavar="TEXT", help="What the token is for.")
+@duration_option("--lifetime", help="Time until the token expires, such as 720h.")
 @iam_command
 def create(client: IamClient, whose: str, description: str, lifetime: float | None) -> None:
     """Create an API token and print it. The token cannot be shown again.
@@ -81,8 +82,8 @@ def show(settings: Settings) -> None:
 )
 @SERVER_OPTION
 @CA_OPTION
-@click.option("--cert", type=FILE, required=True, help="The machine's certificate (PEM).")
-@click.option("--key", type=FILE, required=True, help="The key of --cert.")
+@option("--cert", type=FILE, required=True, help="The machine's certificate (PEM).")
+@option("--key", type=FILE, required=True, help="The key of --cert.")
 @click.pass_obj
 def workload(settings: Settings, server: str, ca: Path | None, cert: Path, key: Path) -> None:
     """Exchange a machine's certificate for an access token, valid for ten minutes.

@@ -8,8 +8,9 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.common.iam_session import FILE, IamClient, iam_command
+from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.errors import Refused
@@ -17,7 +18,7 @@ from plasmacloud.iam.client.session import at
 
 _PATH: Final = "/v1/second-factor"
 _TRIES: Final = 3
-_PASSWORD: Final = click.option(
+_PASSWORD: Final = option(
     "--password-file", type=FILE, metavar="FILE", help="File with your password; - for standard input."
 )
 
@@ -66,7 +67,7 @@ def confirm(client: IamClient, code: str) -> None:
 
 @totp.command(epilog=examples("plasma iam totp disable"))
 @_PASSWORD
-@click.option("--code", metavar="CODE", help="A code from the app, or a recovery code.")
+@option("--code", metavar="CODE", help="A code from the app, or a recovery code.")
 @iam_command
 def disable(client: IamClient, password_file: Path | None, code: str | None) -> None:
     """Remove your second factor. This needs your password and a code."""

@@ -8,15 +8,15 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at, read_credentials
 
-_FILE = click.Path(dir_okay=False, path_type=Path)
-_NEW_PASSWORD = click.option(
-    "--new-password-file", type=_FILE, metavar="FILE", help="File with the new password; - for standard input."
+_NEW_PASSWORD = option(
+    "--new-password-file", type=FILE, metavar="FILE", help="File with the new password; - for standard input."
 )
 
 
@@ -31,8 +31,8 @@ def user() -> None:
 
 @user.command("create", epilog=examples("plasma iam user create bob", "plasma iam user create backup --machine"))
 @click.argument("name")
-@click.option("--machine", is_flag=True, help="Create a service account, which has API tokens but no password.")
-@click.option("--provider", metavar="NAME", help="Log in through this OpenID provider, without a password.")
+@option("--machine", is_flag=True, help="Create a service account, which has API tokens but no password.")
+@option("--provider", metavar="NAME", help="Log in through this OpenID provider, without a password.")
 @_NEW_PASSWORD
 @iam_command
 def add(client: IamClient, name: str, machine: bool, provider: str | None, new_password_file: Path | None) -> None:
@@ -84,7 +84,7 @@ def link(client: IamClient, name: str, provider: str) -> None:
 
 @user.command(epilog=examples("plasma iam user passwd", "plasma iam user passwd bob"))
 @click.argument("name", required=False)
-@click.option("--old-password-file", type=_FILE, metavar="FILE", help="File with your current password.")
+@option("--old-password-file", type=FILE, metavar="FILE", help="File with your current password.")
 @_NEW_PASSWORD
 @iam_command
 def passwd(client: IamClient, name: str | None, old_password_file: Path | None, new_password_file: Path | None) -> None:

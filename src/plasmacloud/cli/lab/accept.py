@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.cluster.maintenance import CONFIG, duration_option, on_site, own_machine
+from plasmacloud.cli.cluster.maintenance import CONFIG, on_site, own_machine
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import confirm_at_terminal
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import FOLDER, option
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.lab.commands import evidence_directory, run_and_exit
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.cluster.acceptance.messages import MAX_FAULT_S
@@ -33,40 +36,40 @@ _MIN_HOLD_S: Final = 10.0
         "plasma lab accept --machine n4 --only speed --only kill",
     )
 )
-@click.option("--machine", "machines", multiple=True, metavar="NAME", help="Test only this member. Repeatable.")
-@click.option(
+@option("--machine", "machines", multiple=True, metavar="NAME", help="Test only this member. Repeatable.")
+@option(
     "--only",
     multiple=True,
     type=click.Choice([step.value for step in Step]),
     metavar="STEP",
     help=f"Take only this step: {', '.join(Step)}. Repeatable.",
 )
-@click.option("--pool", default="default", show_default=True, help="Pool for the guests' disks.")
-@click.option("--pull-plug", is_flag=True, help="Test power cuts, and ask you to pull each plug.")
-@click.option(
-    "--power-off", default="", metavar="COMMAND", help="Test power cuts with this shell command for {machine}."
-)
-@click.option("--power-on", default="", metavar="COMMAND", help="The shell command that switches {machine} on again.")
-@click.option(
+@option("--pool", default="default", help="Pool for the guests' disks.")
+@option("--pull-plug", is_flag=True, help="Test power cuts, and ask you to pull each plug.")
+@option("--power-off", default="", metavar="COMMAND", help="Test power cuts with this shell command for {machine}.")
+@option("--power-on", default="", metavar="COMMAND", help="The shell command that switches {machine} on again.")
+@option(
     "--backup-to",
     type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
     help="Where to keep the temporary backup.  [default: in --out]",
 )
-@duration_option("--hold", "30s", "How long each fault lasts. It must exceed the time to detect a failure.")
-@duration_option("--within", "60s", "The longest outage of the guest that passes.")
-@duration_option("--rejoin", "10m", "Time limit for a machine to return, and for the cluster to become healthy.")
-@click.option(
+@duration_option(
+    "--hold", default="30s", help="How long each fault lasts. It must exceed the time to detect a failure."
+)
+@duration_option("--within", default="60s", help="The longest outage of the guest that passes.")
+@duration_option(
+    "--rejoin", default="10m", help="Time limit for a machine to return, and for the cluster to become healthy."
+)
+@option(
     "--allow-other-vms",
     is_flag=True,
     allow_from_autoenv=False,
     help="Also test machines with other VMs, which will crash.",
 )
-@click.option(
-    "--out", type=click.Path(file_okay=False, path_type=Path), help="Evidence directory.  [default: plasma-lab/TIME]"
-)
-@click.option("--dry-run", is_flag=True, help="Only show the plan.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
-@click.option("--clean-up", is_flag=True, help="Only remove what a test has left that was killed.")
+@option("--out", type=FOLDER, help="Evidence directory.  [default: plasma-lab/TIME]")
+@option("--dry-run", is_flag=True, help="Only show the plan.")
+@option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
+@option("--clean-up", is_flag=True, help="Only remove what a test has left that was killed.")
 @CONFIG
 def accept(
     *,
@@ -111,10 +114,7 @@ def accept(
         click.echo(safe(line))
     if dry_run:
         return
-    if not yes:
-        if not sys.stdin.isatty():
-            raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes")
-        click.confirm("Continue?", abort=True, err=True)
+    confirm_at_terminal("Continue?", yes=yes)
     _build_guest()
     _run(plan, machine, config, evidence_directory(out))
 

@@ -9,6 +9,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
+from plasmacloud.cli.common.options import EXISTING_FILE, FILE, option
 
 if TYPE_CHECKING:
     from plasmacloud.verify.models import Model
@@ -25,16 +26,16 @@ MODEL_NAMES = ("register", "versioned", "counter", "list", "set", "text")
         "plasma lab check-history plasma-lab/20260101-120000/chainfire/pause/registers.jsonl",
     ),
 )
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option(
+@click.argument("file", type=EXISTING_FILE)
+@option(
     "--model",
     "model_name",
     type=click.Choice(MODEL_NAMES),
     help="Data model to check against. [default: versioned for lab evidence, otherwise auto-detected]",
 )
-@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Also write an HTML report to this file.")
-@click.option("--max-steps", type=click.IntRange(1), help="Maximum search steps per key. [default: 5000000]")
-@click.option("--time-limit", type=click.FloatRange(0, min_open=True), help="Time limit for the search, in seconds.")
+@option("--html", type=FILE, help="Also write an HTML report to this file.")
+@option("--max-steps", type=click.IntRange(1), help="Maximum search steps per key. [default: 5000000]")
+@option("--time-limit", type=click.FloatRange(0, min_open=True), help="Time limit for the search, in seconds.")
 @click.pass_context
 def check_history(
     ctx: click.Context,

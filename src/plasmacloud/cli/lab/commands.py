@@ -13,6 +13,7 @@ from plasmacloud.base.units import parse_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.named_file import write_page
+from plasmacloud.cli.common.options import EXISTING_FOLDER, FILE, option, options
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -30,6 +31,14 @@ if TYPE_CHECKING:
     from plasmacloud.lab.scenarios.base import Scenario
 
 PRESET_NAMES = ("full", "quick", "demo", "resilience", "faults", "complete")
+
+out_option = option(
+    "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
+)
+_baseline_options = options(
+    option("--baseline", type=EXISTING_FOLDER, metavar="DIRECTORY", help="Evidence of an earlier run to compare with."),
+    option("--fail-if-slower", is_flag=True, help="Exit 1 if outages are significantly longer than in --baseline."),
+)
 
 
 @click.group(
@@ -76,7 +85,7 @@ def lab() -> None:
     )
 )
 @click.argument("scenarios", nargs=-1, metavar="[SCENARIO]...", shell_complete=completion.scenarios)
-@click.option(
+@option(
     "--target",
     "targets",
     multiple=True,
@@ -84,68 +93,63 @@ def lab() -> None:
     shell_complete=completion.targets,
     help="System under test, or the path of a target file; repeatable. [default: chainfire]",
 )
-@click.option("--preset", type=click.Choice(PRESET_NAMES), default="full", show_default=True, help="Test preset.")
-@click.option("--quick", is_flag=True, help="Short for --preset quick.")
-@click.option(
-    "--trials", type=click.IntRange(1, 10_000), help="Repetitions of each fault. [default: 20, or the scenario's]"
-)
-@click.option("--budget", metavar="DURATION", help="Run only the scenarios and trials that fit, such as 5m.")
-@click.option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="Duration of storms, soak and vm-store-lost.")
-@click.option("--seed", type=int, help="Seed for all random choices. [default: random]")
-@click.option(
-    "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
-)
-@click.option("--nodes", type=int, default=3, show_default=True, help="Number of cluster nodes.")
-@click.option(
+@option("--preset", type=click.Choice(PRESET_NAMES), default="full", help="Test preset.")
+@option("--quick", is_flag=True, help="Short for --preset quick.")
+@option("--trials", type=click.IntRange(1, 10_000), help="Repetitions of each fault. [default: 20, or the scenario's]")
+@option("--budget", metavar="DURATION", help="Run only the scenarios and trials that fit, such as 5m.")
+@option("--minutes", type=click.FloatRange(0.1, 24 * 60), help="Duration of storms, soak and vm-store-lost.")
+@option("--seed", type=int, help="Seed for all random choices. [default: random]")
+@out_option
+@option("--nodes", type=int, default=3, help="Number of cluster nodes.")
+@option(
     "--rate",
     type=click.IntRange(10, 20_000),
     default=800,
     show_default="800, or the value in the target file",
     help="Total writes per second across all clients.",
 )
-@click.option("--clients", type=click.IntRange(1, 5_000), help="Concurrent clients. [default: rate x op-timeout]")
-@click.option(
+@option("--clients", type=click.IntRange(1, 5_000), help="Concurrent clients. [default: rate x op-timeout]")
+@option(
     "--op-timeout",
     default="250ms",
     show_default="250ms, or the value in the target file",
     help="Client timeout for one write.",
 )
-@click.option(
+@option(
     "--threshold", "thresholds", multiple=True, metavar="SCENARIO.NAME=VALUE", help="Change a threshold; repeatable."
 )
-@click.option("--untimed", is_flag=True, help="Judge safety and eventual recovery, but not speed. For busy machines.")
-@click.option(
+@option("--untimed", is_flag=True, help="Judge safety and eventual recovery, but not speed. For busy machines.")
+@option(
     "--port-base",
     type=click.IntRange(1024, 65_534),
     metavar="PORT",
     help="val13: use PORT and PORT+1 in place of 18997; val13x: PORT to PORT+3.",
 )
-@click.option(
+@option(
     "--postgres",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=EXISTING_FOLDER,
     metavar="DIR",
     help="val13 and val13x: PostgreSQL bin directory. [default: the Python wheel, otherwise the Debian package]",
 )
-@click.option(
+@option(
     "--network",
     type=click.Choice(["namespaces", "proxies"]),
     help="val13x and services: how to partition the network. [default: namespaces, if available]",
 )
-@click.option(
+@option(
     "--only",
     multiple=True,
     metavar="NAME",
     help="val13x, partial-failures: run only this case; cluster-storm: draw only this operation or fault; "
     "cluster-year: run only this part. Repeatable.",
 )
-@click.option(
+@option(
     "--store",
     type=click.Choice(["chainfire", "etcd"]),
     default="chainfire",
-    show_default=True,
     help="vm-*: the cluster store that the VM hosts use.",
 )
-@click.option(
+@option(
     "--released",
     type=click.Path(exists=True, path_type=Path),
     metavar="PATH",
@@ -153,14 +157,8 @@ def lab() -> None:
     "[default: release 0.1.0 from this repository's history] "
     "cluster-storm: the installation to test instead of this one.",
 )
-@click.option(
-    "--baseline",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    metavar="DIRECTORY",
-    help="Evidence of an earlier run to compare with.",
-)
-@click.option("--fail-if-slower", is_flag=True, help="Exit 1 if outages are significantly longer than in --baseline.")
-@click.option("--live", is_flag=True, help="Serve a live report on localhost during the run.")
+@_baseline_options
+@option("--live", is_flag=True, help="Serve a live report on localhost during the run.")
 @click.pass_context
 def run(
     ctx: click.Context,
@@ -168,26 +166,18 @@ def run(
     targets: tuple[str, ...],
     preset: str,
     quick: bool,
-    trials: int | None,
     budget: str | None,
     minutes: float | None,
     seed: int | None,
     out: Path | None,
-    nodes: int,
     rate: int,
-    clients: int | None,
     op_timeout: str,
     thresholds: tuple[str, ...],
     baseline: Path | None,
     fail_if_slower: bool,
-    port_base: int | None,
-    postgres: Path | None,
-    network: str | None,
-    only: tuple[str, ...],
-    store: str,
-    released: Path | None,
     live: bool,
-    untimed: bool = False,
+    untimed: bool,
+    **fields: Any,
 ) -> None:
     """Run SCENARIOs (default: all) and write an evidence directory.
 
@@ -215,20 +205,12 @@ def run(
         scenarios=scenarios,
         targets=targets,
         preset=BUDGETED if budget is not None and chosen == "full" else PRESETS[chosen],
-        trials=trials,
         seed=random.SystemRandom().randrange(2**31) if seed is None else seed,
-        nodes=nodes,
-        clients=clients,
         rate_per_s=rate if _given(ctx, "rate") else None,
         op_timeout_ms=max(1, round(parse_duration(op_timeout) * 1000)) if _given(ctx, "op_timeout") else None,
         thresholds=dict(map(_threshold, thresholds)),
-        port_base=port_base,
-        postgres=postgres,
-        network=network,
-        only=only,
-        store=store,
-        released=released,
         minutes=minutes,
+        **fields,
     )
     plans, coverage = make_plans(request)
     if untimed:
@@ -366,16 +348,10 @@ def _listed(every: "Sequence[Scenario | Suite]") -> dict[str, Any]:
         "plasma lab report plasma-lab/20260101-120000 --svg outages.svg",
     )
 )
-@click.argument("directory", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option(
-    "--baseline",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    metavar="DIRECTORY",
-    help="Evidence of an earlier run to compare with.",
-)
-@click.option("--fail-if-slower", is_flag=True, help="Exit 1 if outages are significantly longer than in --baseline.")
-@click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the HTML report to this file.")
-@click.option("--svg", type=click.Path(dir_okay=False, path_type=Path), help="Write an outage chart to this file.")
+@click.argument("directory", type=EXISTING_FOLDER)
+@_baseline_options
+@option("--html", type=FILE, help="Write the HTML report to this file.")
+@option("--svg", type=FILE, help="Write an outage chart to this file.")
 @click.pass_context
 def report(
     ctx: click.Context,

@@ -7,8 +7,7 @@ import click
 
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
-
-_FILE = click.Path(dir_okay=False, path_type=Path)
+from plasmacloud.cli.common.options import EXISTING_FILE, FILE, option
 
 
 @click.command(
@@ -17,15 +16,9 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
         "plasma lab docs plasma-lab/20260101-120000/report.json --facts facts.json   # also save the page's data",
     )
 )
-@click.argument(
-    "reports",
-    metavar="REPORT...",
-    nargs=-1,
-    required=True,
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-)
-@click.option("--facts", type=_FILE, help="Also write a reduced REPORT that is enough to regenerate the page.")
-@click.option("--faults", is_flag=True, help="Print the table of virtual network faults instead.")
+@click.argument("reports", metavar="REPORT...", nargs=-1, required=True, type=EXISTING_FILE)
+@option("--facts", type=FILE, help="Also write a reduced REPORT that is enough to regenerate the page.")
+@option("--faults", is_flag=True, help="Print the table of virtual network faults instead.")
 def docs(reports: tuple[Path, ...], facts: Path | None, *, faults: bool) -> None:
     """Print, as Markdown, which faults each component survives, the recovery times and what to do.
 

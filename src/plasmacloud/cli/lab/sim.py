@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.param_type import ParamType
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.param_type import Parsed
 
 if TYPE_CHECKING:
     from plasmacloud.sim.campaign import Totals
@@ -29,18 +30,12 @@ def sim() -> None:
     """Run whole clusters in one process under virtual time and check their invariants."""
 
 
-class SeedRange(ParamType[range]):
-    """An inclusive range of seeds, written ``A..B``."""
-
-    name = "A..B"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> range:
-        if isinstance(value, range):
-            return value
-        first, dots, last = str(value).partition("..")
-        if not (dots and first.isdigit() and last.isdigit() and int(first) <= int(last)):
-            self.fail(f"{value!r} is not a range of seeds; use A..B, for example 1..1000", param, ctx)
-        return range(int(first), int(last) + 1)
+def _parse_seeds(text: str) -> range:
+    """Parse an inclusive range of seeds, written ``A..B``."""
+    first, dots, last = text.partition("..")
+    if not (dots and first.isdigit() and last.isdigit() and int(first) <= int(last)):
+        raise ConfigError(f"{text!r} is not a range of seeds; use A..B, for example 1..1000")
+    return range(int(first), int(last) + 1)
 
 
 @sim.command(
@@ -53,16 +48,16 @@ class SeedRange(ParamType[range]):
         "plasma sim run --minutes 60 --dask tcp://scheduler:8786",
     )
 )
-@click.option("--seed", type=click.IntRange(0), help="Run this single seed.")
-@click.option("--seeds", type=SeedRange(), help="Run this inclusive range of seeds.")
-@click.option("--case", "case_file", type=click.Path(path_type=Path), help="Replay a case file written by --shrink.")
-@click.option(
+@option("--seed", type=click.IntRange(0), help="Run this single seed.")
+@option("--seeds", type=Parsed("A..B", _parse_seeds), help="Run this inclusive range of seeds.")
+@option("--case", "case_file", type=click.Path(path_type=Path), help="Replay a case file written by --shrink.")
+@option(
     "--minutes", type=click.FloatRange(0, min_open=True), help="Time limit in minutes. [default: 1; none with --seeds]"
 )
-@click.option("--jobs", type=click.IntRange(1, 1024), help="Number of worker processes. [default: number of CPUs]")
-@click.option("--dask", metavar="ADDRESS", default="", help="Run on the workers of this Dask scheduler.")
-@click.option("--keep-going", is_flag=True, help="Continue with the remaining seeds after a failure.")
-@click.option("--shrink", is_flag=True, help="Reduce a failure to fewer faults and write a case file.")
+@option("--jobs", type=click.IntRange(1, 1024), help="Number of worker processes. [default: number of CPUs]")
+@option("--dask", metavar="ADDRESS", default="", help="Run on the workers of this Dask scheduler.")
+@option("--keep-going", is_flag=True, help="Continue with the remaining seeds after a failure.")
+@option("--shrink", is_flag=True, help="Reduce a failure to fewer faults and write a case file.")
 @click.pass_context
 def run(
     ctx: click.Context,
@@ -189,7 +184,7 @@ def _shrink(case: "Case", outcome: "SimulationOutcome") -> None:
 
 
 @sim.command(epilog=examples("plasma sim regions --seeds 1..1000"))
-@click.option("--seeds", type=SeedRange(), default="1..100", show_default=True, help="Range of seeds to run.")
+@option("--seeds", type=Parsed("A..B", _parse_seeds), default="1..100", help="Range of seeds to run.")
 def regions(seeds: range) -> None:
     """Simulate FlareDB's Raft groups under crashes, partitions and replica moves.
 
@@ -211,8 +206,8 @@ def regions(seeds: range) -> None:
 
 
 @sim.command(epilog=examples("plasma sim vms --seeds 1..10000", "plasma sim vms --mutant uses-generation-again"))
-@click.option("--seeds", type=SeedRange(), default="1..1000", show_default=True, help="Range of seeds to run.")
-@click.option("--mutant", default="", metavar="NAME", help="Inject this deliberate bug; `list` prints the names.")
+@option("--seeds", type=Parsed("A..B", _parse_seeds), default="1..1000", help="Range of seeds to run.")
+@option("--mutant", default="", metavar="NAME", help="Inject this deliberate bug; `list` prints the names.")
 def vms(seeds: range, mutant: str) -> None:
     """Simulate VM failover, migration, placement repair and disk replication under crashes and delays.
 

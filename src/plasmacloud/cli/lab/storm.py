@@ -8,7 +8,8 @@ import click
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.lab.commands import evidence_directory, lab_console, run_and_exit
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.lab.commands import evidence_directory, lab_console, out_option, run_and_exit
 
 if TYPE_CHECKING:
     from plasmacloud.lab.replay.shrink import CandidateResult
@@ -16,20 +17,17 @@ if TYPE_CHECKING:
 SHORTEST = "shortest.jsonl"
 
 _source = click.argument("source", type=click.Path(exists=True, path_type=Path), metavar="FILE|EVIDENCE")
-_target = click.option(
+_target = option(
     "--target",
     metavar="NAME",
     shell_complete=completion.targets,
     help="Run against this target instead of the one named in the schedule.",
 )
-_released = click.option(
+_released = option(
     "--released",
     type=click.Path(exists=True, path_type=Path),
     metavar="PATH",
     help="cluster-storm: the installation to test, as a `plasma` executable or a source directory.",
-)
-_out = click.option(
-    "--out", type=click.Path(path_type=Path), help="New directory for the evidence. [default: plasma-lab/TIME]"
 )
 
 
@@ -42,7 +40,7 @@ _out = click.option(
 @_source
 @_target
 @_released
-@_out
+@out_option
 @click.pass_context
 def replay(
     ctx: click.Context, source: Path, target: str | None, out: Path | None, released: Path | None = None
@@ -66,14 +64,13 @@ def replay(
 @_source
 @_target
 @_released
-@click.option(
+@option(
     "--attempts",
     type=click.IntRange(1, 1000),
     default=3,
-    show_default=True,
     help="Number of runs without a failure after which a schedule counts as passing.",
 )
-@_out
+@out_option
 @click.pass_context
 def shrink(
     ctx: click.Context, source: Path, target: str | None, attempts: int, out: Path | None, released: Path | None = None

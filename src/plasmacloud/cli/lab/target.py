@@ -12,6 +12,7 @@ from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.printable import without_commands
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
+from plasmacloud.cli.common.options import EXISTING_FILE, FILE, option
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,13 +32,13 @@ _START = "./my-service --port {port} --data {dir}"
         "plasma lab init --example replicated              # three nodes in Python, complete",
     )
 )
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default="target.toml")
-@click.option("--start", metavar="COMMAND", help=f"Command that starts a node. [default: {_START}]")
-@click.option("--nodes", type=click.IntRange(1, 9), help="Number of nodes. [default: 1]")
-@click.option("--way", type=click.Choice(_WAYS), help="Protocol that clients use to write and read. [default: http]")
-@click.option("--ready", metavar="REQUEST", help="Readiness check for a node: 'GET /health', or a command.")
-@click.option("--leader", metavar="REQUEST", help="Check that only the leader passes: 'GET /primary', or a command.")
-@click.option("--example", type=click.Choice(_EXAMPLES), help="Copy a working example and its service.")
+@click.argument("file", type=FILE, default="target.toml")
+@option("--start", metavar="COMMAND", help=f"Command that starts a node. [default: {_START}]")
+@option("--nodes", type=click.IntRange(1, 9), help="Number of nodes. [default: 1]")
+@option("--way", type=click.Choice(_WAYS), help="Protocol that clients use to write and read. [default: http]")
+@option("--ready", metavar="REQUEST", help="Readiness check for a node: 'GET /health', or a command.")
+@option("--leader", metavar="REQUEST", help="Check that only the leader passes: 'GET /primary', or a command.")
+@option("--example", type=click.Choice(_EXAMPLES), help="Copy a working example and its service.")
 def init(
     file: Path,
     start: str | None,
@@ -101,8 +102,8 @@ def _copy_example(name: str, file: Path) -> None:
 
 
 @click.command(epilog=examples("plasma lab check target.toml", "plasma lab check target.toml --no-start"))
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--no-start", is_flag=True, help="Validate the file without starting the service.")
+@click.argument("file", type=EXISTING_FILE)
+@option("--no-start", is_flag=True, help="Validate the file without starting the service.")
 @click.pass_context
 def check(ctx: click.Context, file: Path, no_start: bool) -> None:
     """Validate the target FILE, then start the service once, write, read and stop it.

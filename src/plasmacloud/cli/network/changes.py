@@ -10,8 +10,9 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -36,19 +37,16 @@ def read_networks(settings: CloudSettings) -> "NetworkState":
 def changes_networks(make_edit: Callable[..., Edit]) -> Callable[..., Any]:
     """Turn a function that builds an `Edit` from the settings and its arguments into a command."""
 
-    @click.option("--dry-run", is_flag=True, help="Only show what would change.")
-    @click.option(
+    @option("--dry-run", is_flag=True, help="Only show what would change.")
+    @duration_option(
         "--trial",
         "trial_s",
-        type=Duration(),
         default="60s",
-        show_default=True,
-        metavar="TIME",
         help="A change that blocks SSH is rolled back after this time unless you confirm it.",
     )
-    @click.option("--yes", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
-    @click.option("--confirm", is_flag=True, hidden=True)
-    @click.option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
+    @option("--yes", is_flag=True, help="Apply a change that blocks SSH without automatic rollback.")
+    @option("--confirm", is_flag=True, hidden=True)
+    @option("--no-wait", is_flag=True, help="Do not wait for the hosts to apply the change.")
     @project_command()
     def command(
         settings: CloudSettings, *, dry_run: bool, trial_s: float, yes: bool, confirm: bool, no_wait: bool, **own: Any

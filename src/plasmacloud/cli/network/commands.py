@@ -7,6 +7,7 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.network.changes import Edit, carry_out, changes_networks, read_networks
 from plasmacloud.cli.network.resources import KINDS, commands_of, group_of, show_kinds
@@ -74,8 +75,8 @@ def show(settings: CloudSettings, name: str) -> None:
 
 
 @network.command(epilog=examples("plasma network apply shop.toml --dry-run"))
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--prune", is_flag=True, help="Delete every resource of the project that is not in the file.")
+@click.argument("file", type=FILE)
+@option("--prune", is_flag=True, help="Delete every resource of the project that is not in the file.")
 @changes_networks
 def apply(settings: CloudSettings, file: Path, *, prune: bool) -> Edit:
     """Apply a TOML topology file atomically. `export` shows the file format."""

@@ -10,7 +10,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.server_options import FOLDER, run_service
+from plasmacloud.cli.common.options import FOLDER, option
+from plasmacloud.cli.common.server_options import run_service
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
@@ -21,24 +22,24 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
         "    --tunnel-interface eth1 --tunnel-address 10.1.0.1/24 --uplink eth2",
     )
 )
-@click.option("--data-dir", type=FOLDER, required=True, help="Directory for OVN's databases, sockets and logs.")
-@click.option("--name", default=lambda: socket.gethostname().partition(".")[0], help="Name from `plasma host run`.")
-@click.option("--address", default="127.0.0.1", show_default=True, help="OVN database address (TCP 6641 to 6644).")
-@click.option("--tunnel-address", metavar="ADDRESS/LENGTH", help="Geneve endpoint (UDP 6081).  [default: --address]")
-@click.option("--tunnel-interface", default="", help="An unaddressed interface to assign --tunnel-address to.")
-@click.option(
+@option("--data-dir", type=FOLDER, required=True, help="Directory for OVN's databases, sockets and logs.")
+@option("--name", default=lambda: socket.gethostname().partition(".")[0], help="Name from `plasma host run`.")
+@option("--address", default="127.0.0.1", help="OVN database address (TCP 6641 to 6644).")
+@option("--tunnel-address", metavar="ADDRESS/LENGTH", help="Geneve endpoint (UDP 6081).  [default: --address]")
+@option("--tunnel-interface", default="", help="An unaddressed interface to assign --tunnel-address to.")
+@option(
     "--uplink",
     "uplinks",
     multiple=True,
     metavar="[NAME=]INTERFACE",
     help="An unaddressed interface that connects routers to the outside. Default NAME: public.",
 )
-@click.option(
+@option(
     "--datapath",
     type=click.Choice(["kernel", "userspace"]),
     help="Open vSwitch datapath.  [default: kernel, if the module is available]",
 )
-@click.option("--insecure", is_flag=True, help="Let other machines change OVN's databases without a certificate.")
+@option("--insecure", is_flag=True, help="Let other machines change OVN's databases without a certificate.")
 @log_options
 @cluster_command
 def serve(
@@ -110,7 +111,7 @@ def remove_host(settings: CloudSettings, name: str) -> None:
 
 
 @click.command(epilog=examples("plasma network rebuild --yes"))
-@click.option("--yes", is_flag=True, help="Accept that traffic may stop for a few seconds.")
+@option("--yes", is_flag=True, help="Accept that traffic may stop for a few seconds.")
 @cloud_command
 def rebuild(settings: CloudSettings, *, yes: bool) -> None:
     """Rebuild OVN's databases from the store.

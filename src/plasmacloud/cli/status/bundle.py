@@ -13,17 +13,17 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.cluster.maintenance import own_machine
 from plasmacloud.cli.cluster.startup import connect
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.local_endpoints import VARIABLE
+from plasmacloud.cli.common.local_endpoints import config_file
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.vm.progress import safe
-from plasmacloud.cluster.machine_config import DEFAULT_FILE, MachineConfig
+from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.health.bundle import Bundle
 
 
 def write_bundle(target: Path, output: str) -> None:
     """Write the bundle to a new file, or into the directory ``target``. Raises `PlasmaError`."""
-    config = Path(os.environ.get(VARIABLE) or DEFAULT_FILE)
+    config = config_file()
     if not os.access(config, os.R_OK):
         raise ConfigError(f"cannot read {config}", hint="collect the bundle as root on a machine of the cluster")
     machine = own_machine(config)

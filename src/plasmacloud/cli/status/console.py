@@ -1,6 +1,7 @@
 """`plasma console serve`: the web console."""
 
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -8,10 +9,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.backup_options import backup_options, backup_target
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.server_options import max_stale_option
+from plasmacloud.cli.common.options import FILE, address_option, option
+from plasmacloud.cli.common.server_options import max_stale_option, tls_options
 from plasmacloud.cli.common.settings import Settings, cluster_command
-
-_FILE = click.Path(dir_okay=False, path_type=Path)
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma console serve"))
@@ -26,31 +26,26 @@ def console() -> None:
         "    --iam-server https://10.0.0.1:7370 --iam-ca ca.crt",
     )
 )
-@click.option(
-    "--listen", default="127.0.0.1:7360", show_default=True, metavar="HOST:PORT", help="Address for browsers."
-)
-@click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
-@click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
-@click.option("--iam", is_flag=True, help="Require users to sign in, and enforce their roles (see plasma iam).")
-@click.option(
+@address_option("--listen", default="127.0.0.1:7360", help="Address for browsers.")
+@tls_options
+@option("--iam", is_flag=True, help="Require users to sign in, and enforce their roles (see plasma iam).")
+@option(
     "--iam-server",
     "identity_servers",
     default="http://127.0.0.1:7370",
-    show_default=True,
     metavar="URL,…",
     help="With --iam: the identity servers that check logins.",
 )
-@click.option("--iam-ca", "identity_ca", type=_FILE, help="CA certificate used to verify the identity servers.")
-@click.option(
+@option("--iam-ca", "identity_ca", type=FILE, help="CA certificate used to verify the identity servers.")
+@option(
     "--trusted-proxy",
     default="127.0.0.0/8,::1",
-    show_default=True,
     metavar="ADDRESS,…",
     help="With --iam: reverse proxies whose X-Forwarded-* headers are believed.",
 )
-@click.option("--public-url", default="", metavar="URL", help="With --iam: the URL behind a proxy, with any sub-path.")
+@option("--public-url", default="", metavar="URL", help="With --iam: the URL behind a proxy, with any sub-path.")
 @max_stale_option
-@click.option("--insecure", is_flag=True, help="With --iam: allow remote access without TLS.")
+@option("--insecure", is_flag=True, help="With --iam: allow remote access without TLS.")
 @backup_options
 @log_options
 @cluster_command
@@ -67,11 +62,9 @@ def serve(
     public_url: str,
     max_stale_s: float,
     insecure: bool,
-    backup_to: str | None,
-    backup_key_file: Path | None,
-    backup_s3_credentials: Path | None,
     log_level: str,
     log_format: str,
+    **backups: Any,
 ) -> None:
     """Serve the web console in the foreground.
 
@@ -108,7 +101,7 @@ def serve(
             max_stale_s=max_stale_s if iam else None,
             identity_servers=servers,
             proxy=proxy,
-            backups=backup_target(backup_to, backup_key_file, backup_s3_credentials),
+            backups=backup_target(**backups),
             identity_tls=client_tls(ca=identity_ca) if any(server.secure for server in servers) else None,
         )
     )

@@ -11,8 +11,9 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FILE, address_option, option
 from plasmacloud.cli.common.password_input import read_password
-from plasmacloud.cli.common.server_options import FILE
+from plasmacloud.cli.common.server_options import until_stopped
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 
@@ -23,23 +24,22 @@ from plasmacloud.cli.common.settings import Settings, cluster_command
         "plasma notify --webhook http://127.0.0.1:9000/ --test        # send a test and exit",
     )
 )
-@click.option(
-    "--webhook", "webhooks", multiple=True, metavar="URL", help="POST each alert as JSON to this URL; repeatable."
-)
-@click.option("--mail", "recipients", multiple=True, metavar="ADDRESS", help="Send alerts to this address; repeatable.")
-@click.option("--smtp", default="127.0.0.1:25", show_default=True, metavar="HOST:PORT", help="SMTP server.")
-@click.option(
+@option("--webhook", "webhooks", multiple=True, metavar="URL", help="POST each alert as JSON to this URL; repeatable.")
+@option("--mail", "recipients", multiple=True, metavar="ADDRESS", help="Send alerts to this address; repeatable.")
+@address_option("--smtp", default="127.0.0.1:25", help="SMTP server.")
+@option(
     "--smtp-security",
     type=click.Choice(["auto", "starttls", "tls", "none"]),
     default="auto",
+    show_default=False,
     help="Encryption of mail.  [default: TLS on port 465, STARTTLS on port 587 or with --smtp-user]",
 )
-@click.option("--smtp-user", metavar="NAME", help="Log in to the SMTP server as this user.")
-@click.option("--smtp-password-file", type=FILE, help="File with the password of --smtp-user.")
-@click.option("--smtp-ca", type=FILE, help="CA certificate of the SMTP server.  [default: the system's CAs]")
-@click.option("--heartbeat", metavar="URL", help="Request this URL every minute while the cluster is being watched.")
-@click.option("--mail-from", metavar="ADDRESS", help="Sender of the mail. [default: plasma@HOSTNAME]")
-@click.option("--test", is_flag=True, help="Send a test notification, report the result and exit.")
+@option("--smtp-user", metavar="NAME", help="Log in to the SMTP server as this user.")
+@option("--smtp-password-file", type=FILE, help="File with the password of --smtp-user.")
+@option("--smtp-ca", type=FILE, help="CA certificate of the SMTP server.  [default: the system's CAs]")
+@option("--heartbeat", metavar="URL", help="Request this URL every minute while the cluster is being watched.")
+@option("--mail-from", metavar="ADDRESS", help="Sender of the mail. [default: plasma@HOSTNAME]")
+@option("--test", is_flag=True, help="Send a test notification, report the result and exit.")
 @log_options
 @cluster_command
 def notify(
@@ -66,8 +66,7 @@ def notify(
     from datetime import UTC, datetime
 
     from plasmacloud.base.address import parse_address
-    from plasmacloud.base.logging import configure_logging, get_logger
-    from plasmacloud.base.signals import stop_on_signals
+    from plasmacloud.base.logging import configure_logging
     from plasmacloud.common.http_api.http_client import fetch, parse_url
     from plasmacloud.operations.notifications.notifier import run_notifier
     from plasmacloud.operations.notifications.rules import Notice
@@ -102,17 +101,8 @@ def notify(
     if test:
         asyncio.run(try_out())
         return
-    make_client = settings.client_maker()
-
-    async def main() -> None:
-        async with make_client() as client:
-            task = asyncio.create_task(run_notifier(client, settings.tls, sinks, f"{machine}-{os.getpid()}", beat))
-            stop_on_signals(task.cancel, log=get_logger("notices"))
-            await asyncio.wait([task])
-            if not task.cancelled():
-                task.result()
-
-    asyncio.run(main())
+    name = f"{machine}-{os.getpid()}"
+    settings.run(lambda client: until_stopped("notices", run_notifier(client, settings.tls, sinks, name, beat)))
 
 
 def _current_password(file: Path) -> str | Callable[[], str]:

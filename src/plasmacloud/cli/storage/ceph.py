@@ -8,6 +8,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import PORT, option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.common.authorization.api_paths import at
@@ -17,28 +18,25 @@ _FILE = click.File(errors="replace")
 
 @click.command(epilog=examples("plasma pool add ceph --ceph-conf ceph.conf --keyring plasma.keyring --ceph-pool vms"))
 @click.argument("name")
-@click.option("--ceph-conf", required=True, type=_FILE, metavar="FILE", help="A ceph.conf that names the monitors.")
-@click.option("--keyring", required=True, type=_FILE, metavar="FILE", help="The keyring of the Ceph user.")
-@click.option("--ceph-pool", default="", metavar="POOL", help="The RBD pool in Ceph. Default: NAME.")
-@click.option("--ceph-user", default="", metavar="ID", help="The Ceph user, if the keyring has several.")
-@click.option(
+@option("--ceph-conf", required=True, type=_FILE, metavar="FILE", help="A ceph.conf that names the monitors.")
+@option("--keyring", required=True, type=_FILE, metavar="FILE", help="The keyring of the Ceph user.")
+@option("--ceph-pool", default="", metavar="POOL", help="The RBD pool in Ceph. Default: NAME.")
+@option("--ceph-user", default="", metavar="ID", help="The Ceph user, if the keyring has several.")
+@option(
     "--overcommit",
     type=float,
     default=3.0,
-    show_default=True,
     metavar="FACTOR",
     help="Refuse disks whose sizes add up to more than this multiple of the Ceph pool's capacity.",
 )
-@click.option(
+@option(
     "--image-port",
-    type=click.IntRange(1, 65535),
+    type=PORT,
     metavar="PORT",
     help="Port on every host for image imports and backups. Default: any free port.",
 )
-@click.option("--replace", is_flag=True, help="Change the key, the monitors or other options of an existing pool.")
-@click.option(
-    "--take-over", is_flag=True, help="Take the disks from a cluster that no longer runs, as after a restore."
-)
+@option("--replace", is_flag=True, help="Change the key, the monitors or other options of an existing pool.")
+@option("--take-over", is_flag=True, help="Take the disks from a cluster that no longer runs, as after a restore.")
 @cluster_command
 def add(
     settings: Settings,

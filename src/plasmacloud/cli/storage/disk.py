@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FOLDER
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma disk replaced /srv/pool"))
@@ -13,7 +14,7 @@ def disk() -> None:
 
 
 @disk.command(epilog=examples("plasma disk replaced /srv/pool", "plasma disk replaced /mnt/nas/backups"))
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=FOLDER)
 def replaced(directory: Path) -> None:
     """Allow a service to use a data directory whose disk was replaced.
 

@@ -8,7 +8,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, print_result, table
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.drives import DriveStatus
@@ -70,7 +70,7 @@ def _row(server: "DiskServer", status: "DriveStatus") -> list[str]:
 @drive.command(epilog=examples("plasma pool drive drain n1 /mnt/hdd1 --wait 8h"))
 @click.argument("server")
 @click.argument("path")
-@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Wait up to this long for an empty drive.")
+@duration_option("--wait", "wait_s", help="Wait up to this long for an empty drive.")
 @cloud_command
 def drain(settings: CloudSettings, server: str, path: str, wait_s: float | None) -> None:
     """Move all volumes off the drive PATH of SERVER, which is a storage server or its host.

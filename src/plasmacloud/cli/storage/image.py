@@ -19,6 +19,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
@@ -60,23 +61,14 @@ def image() -> None:
     ),
 )
 @click.argument("source", metavar="FILE|URL")
-@click.option("--as", "name", required=True, metavar="NAME", help="Name of the image.")
-@click.option("--pool", default="default", show_default=True, help="Import into all servers of this pool.")
-@click.option("--sha256", default="", metavar="HEX", help="Expected SHA-256 of the file, before it is unpacked.")
-@click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
-@click.option("--max-size", type=Size(), default="100GiB", show_default=True, metavar="SIZE", help="Size limit.")
-@click.option("--data-disk", is_flag=True, help="Accept an image that cannot boot, for use as a further disk.")
+@option("--as", "name", required=True, metavar="NAME", help="Name of the image.")
+@option("--pool", default="default", help="Import into all servers of this pool.")
+@option("--sha256", default="", metavar="HEX", help="Expected SHA-256 of the file, before it is unpacked.")
+@option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
+@option("--max-size", type=Size(), default="100GiB", metavar="SIZE", help="Size limit.")
+@option("--data-disk", is_flag=True, help="Accept an image that cannot boot, for use as a further disk.")
 @project_command("name")
-def import_image(
-    settings: CloudSettings,
-    source: str,
-    name: str,
-    pool: str,
-    sha256: str,
-    replace: bool,
-    max_size: int,
-    data_disk: bool,
-) -> None:
+def import_image(settings: CloudSettings, source: str, pool: str, sha256: str, max_size: int, **fields: Any) -> None:
     """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi, vhd, an ISO file or an OVA.
 
     Files compressed with xz, zstd, gzip or bzip2 are unpacked on the way. The further disks of an OVA become the images
@@ -92,15 +84,7 @@ def import_image(
         from plasmacloud.vmc.service.requests.image_requests import ImageUpload
 
         async with _opened(source) as (size_bytes, data):
-            upload = ImageUpload(
-                name=name,
-                pool=pool,
-                size_bytes=size_bytes,
-                sha256=sha256,
-                replace=replace,
-                data_disk=data_disk,
-                max_bytes=max_size,
-            )
+            upload = ImageUpload(pool=pool, size_bytes=size_bytes, sha256=sha256, max_bytes=max_size, **fields)
             return await cloud.upload_image(upload, _with_progress(data, size_bytes))
 
     began_s = time.monotonic()
@@ -154,10 +138,10 @@ async def _with_progress(data: AsyncIterator[bytes], size_bytes: int) -> AsyncIt
     ),
 )
 @click.argument("name")
-@click.option("--from-vm", "vm", required=True, metavar="VM", shell_complete=completion.vms, help="The VM to copy.")
-@click.option("--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state.")
-@click.option("--disk", default="root", show_default=True, metavar="NAME", help="The disk to copy.")
-@click.option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
+@option("--from-vm", "vm", required=True, metavar="VM", shell_complete=completion.vms, help="The VM to copy.")
+@option("--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state.")
+@option("--disk", default="root", metavar="NAME", help="The disk to copy.")
+@option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
 @project_command("vm")
 def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str, replace: bool) -> None:
     """Make an image from a VM's disk, in the VM's pool. The VM may keep running.
@@ -176,7 +160,7 @@ def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str
 
 
 @image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))
-@click.option("--pool", default="", help="List only this pool.")
+@option("--pool", default="", help="List only this pool.")
 @project_command()
 def list_images(settings: CloudSettings, pool: str) -> None:
     """List the images of all pools. All projects can use those of the project default."""
@@ -196,8 +180,8 @@ def list_images(settings: CloudSettings, pool: str) -> None:
 
 @image.command("delete", epilog=examples("plasma image delete debian"))
 @click.argument("name")
-@click.option("--pool", default="default", show_default=True, help="Pool that holds the image.")
-@click.option("--force", is_flag=True, help="Delete even if a VM that was never started needs it.")
+@option("--pool", default="default", help="Pool that holds the image.")
+@option("--force", is_flag=True, help="Delete even if a VM that was never started needs it.")
 @yes_option
 @project_command("name")
 def delete(settings: CloudSettings, name: str, pool: str, force: bool, yes: bool) -> None:

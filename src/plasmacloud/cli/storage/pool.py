@@ -2,17 +2,17 @@
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FOLDER, PORT, address_option, option
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.param_type import ParamType
-from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
+from plasmacloud.cli.common.param_type import Parsed
+from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command, duration_option
 from plasmacloud.cli.storage.adopt import adopt
 from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
@@ -32,50 +32,30 @@ class _Interval(Duration):
         return 0.0 if str(value) in ("0", "0s") else super().convert(value, param, ctx)
 
 
-class _Drive(ParamType["DriveSetting"]):
-    """``CLASS:DIRECTORY``."""
+def _parse_drive(text: str) -> "DriveSetting":
+    from plasmacloud.vmc.storage.builtin.settings import parse_drive
 
-    name = "drive"
+    return parse_drive(text)
+
+
+def _parse_workers(text: str) -> int:
+    from plasmacloud.vmc.storage.builtin.settings import parse_workers
+
+    return parse_workers(text)
+
+
+class _Drives(Parsed["DriveSetting"]):
     envvar_list_splitter = ","
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> "DriveSetting":
-        from plasmacloud.vmc.storage.builtin.settings import parse_drive
-
-        try:
-            return parse_drive(str(value))
-        except ConfigError as error:
-            self.fail(f"{error}: {error.hint}", param, ctx)
-
-
-class _Workers(ParamType[int]):
-    """A number, or ``auto``."""
-
-    name = "count"
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        from plasmacloud.vmc.storage.builtin.settings import parse_workers
-
-        try:
-            return parse_workers(str(value))
-        except ConfigError as error:
-            self.fail(f"{error}: {error.hint}", param, ctx)
 
 
 @click.group(
     cls=LazyGroup,
     supervised="serve",
+    commands=[add, adopt, drive, promote, remove, scrub],
     epilog=examples("plasma pool list", "plasma pool scrub default"),
 )
 def pool() -> None:
     """Manage the storage pools that serve VM disks to the hosts."""
-
-
-pool.add_command(add)
-pool.add_command(adopt)
-pool.add_command(drive)
-pool.add_command(promote)
-pool.add_command(remove)
-pool.add_command(scrub)
 
 
 @pool.command(
@@ -85,96 +65,77 @@ pool.add_command(scrub)
         "    --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379",
     )
 )
-@click.option("--name", default="default", show_default=True, help="Name of the pool, as in `plasma vm create --pool`.")
-@click.option(
-    "--data-dir",
-    required=True,
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Directory for the disks. Images are stored in DIR/images.",
-)
-@click.option(
+@option("--name", default="default", help="Name of the pool, as in `plasma vm create --pool`.")
+@option("--data-dir", required=True, type=FOLDER, help="Directory for the disks. Images are stored in DIR/images.")
+@option(
     "--drive",
-    type=_Drive(),
+    type=_Drives("drive", _parse_drive),
     multiple=True,
     metavar="CLASS:DIR",
     help="A further drive for disks, such as hdd:/mnt/hdd1. Repeatable. Name the data directory to give it a class.",
 )
-@click.option(
-    "--listen",
-    default="127.0.0.1:10809",
-    show_default=True,
-    metavar="HOST:PORT",
-    help="NBD address that QEMU connects to.",
-)
-@click.option("--advertise", metavar="HOST:PORT", help="NBD address for the hosts, if it differs from --listen.")
-@click.option(
+@address_option("--listen", default="127.0.0.1:10809", help="NBD address that QEMU connects to.")
+@address_option("--advertise", help="NBD address for the hosts, if it differs from --listen.")
+@option(
     "--image-port",
-    type=click.IntRange(1, 65535),
+    type=PORT,
     metavar="PORT",
     help="Port for `plasma image import`, on the same address. Default: any free port.",
 )
-@click.option("--advertise-images", metavar="HOST:PORT", help="Image import address for clients, if it differs.")
-@click.option(
-    "--insecure",
-    is_flag=True,
-    help="Serve disks without TLS on non-loopback addresses. For trusted networks only.",
+@address_option("--advertise-images", help="Image import address for clients, if it differs.")
+@option(
+    "--insecure", is_flag=True, help="Serve disks without TLS on non-loopback addresses. For trusted networks only."
 )
-@click.option("--host", default="", metavar="NAME", help="The VM host on this machine; draining it also moves disks.")
-@click.option(
+@option("--host", default="", metavar="NAME", help="The VM host on this machine; draining it also moves disks.")
+@option(
     "--host-data-dir",
     type=click.Path(path_type=Path),
     metavar="DIR",
     help="The --data-dir of the VM host on this machine. Its guests then use a Unix socket instead of TCP and TLS.",
 )
-@click.option(
+@option(
     "--shared",
     is_flag=True,
     help="The directory is shared with other servers (NFSv4, CephFS): one is active, the others stand by.",
 )
-@click.option(
+@option(
     "--replicas",
     type=click.IntRange(1, 3),
     default=2,
-    show_default=True,
     help="Replicas of each disk, unless its VM sets a number. Give all servers of a pool the same value.",
 )
-@click.option(
+@option(
     "--overcommit",
     type=float,
     default=3.0,
-    show_default=True,
     metavar="FACTOR",
     help="Refuse disks whose sizes add up to more than this multiple of a server's capacity. The same on all servers.",
 )
-@click.option(
+@option(
     "--resync-rate",
     type=Size(),
     default="100MiB",
-    show_default=True,
     metavar="SIZE",
     help="Most data per second that this server sends for resyncs. 0 means no limit.",
 )
-@click.option(
+@option(
     "--scrub-rate",
     type=Size(),
     default="50MiB",
-    show_default=True,
     metavar="SIZE",
     help="Most data per second that this server's scrub reads from each copy. 0 means no limit.",
 )
-@click.option(
+@option(
     "--scrub-interval",
     type=_Interval(),
     default="30d",
-    show_default=True,
     metavar="TIME",
     help="Time between this server's scheduled scrubs. 0 turns them off.",
 )
-@click.option(
+@option(
     "--workers",
-    type=_Workers(),
+    type=Parsed("count", _parse_workers),
     default="0",
-    show_default=True,
     metavar="N|auto",
     help="Processes that serve the disks. auto, as in clusters, is one for every two cores, up to 8. With 0, the main "
     "process serves them.",
@@ -182,16 +143,8 @@ pool.add_command(scrub)
 @cluster_command
 def serve(
     settings: Settings,
-    name: str,
-    data_dir: Path,
     drive: tuple["DriveSetting", ...],
-    listen: str,
-    advertise: str | None,
     image_port: int | None,
-    advertise_images: str | None,
-    insecure: bool,
-    host: str,
-    shared: bool,
     replicas: int,
     overcommit: float,
     resync_rate: int,
@@ -199,6 +152,7 @@ def serve(
     scrub_interval: float,
     host_data_dir: Path | None = None,
     workers: int = 0,
+    **flags: Any,
 ) -> None:
     """Run a storage server, which creates disks from images and exports them over NBD.
 
@@ -216,15 +170,8 @@ def serve(
     from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 
     config = make_config(
-        name=name,
-        data_dir=data_dir,
-        listen=listen,
-        advertise=advertise,
-        insecure=insecure,
+        **flags,
         image_port=image_port or 0,
-        advertise_images=advertise_images,
-        host=host,
-        shared=shared,
         files=settings.tls,
         settings=PoolSettings(
             drives=drive,
@@ -262,8 +209,8 @@ def list_pools(settings: CloudSettings) -> None:
 
 @pool.command(epilog=examples("plasma pool rebalance --dry-run", "plasma pool rebalance fast --wait 8h"))
 @click.argument("name", default="default")
-@click.option("--dry-run", is_flag=True, help="Only show which replicas would move.")
-@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the task for up to this long.")
+@option("--dry-run", is_flag=True, help="Only show which replicas would move.")
+@duration_option("--wait", "wait_s", help="Follow the task for up to this long.")
 @cloud_command
 def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float | None) -> None:
     """Move replicas so that each server of the pool NAME holds a share that matches its capacity.

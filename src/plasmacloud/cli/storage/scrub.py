@@ -6,12 +6,12 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 
 
 @click.command(epilog=examples("plasma pool scrub", "plasma pool scrub fast --wait 12h", "plasma pool scrub --status"))
 @click.argument("name", default="default")
-@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the scrub for up to this long.")
+@duration_option("--wait", "wait_s", help="Follow the scrub for up to this long.")
 @click.option("--status", is_flag=True, help="Show the progress or the last result, and start nothing.")
 @click.option("--cancel", is_flag=True, help="Stop the running scrub.")
 @cloud_command

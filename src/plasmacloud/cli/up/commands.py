@@ -13,8 +13,9 @@ import click
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import FOLDER, option
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 from plasmacloud.operations.local_cluster.data_services import data_servers
 from plasmacloud.operations.local_cluster.iam import identity_server
 from plasmacloud.operations.local_cluster.pki import prepare
@@ -61,48 +62,43 @@ class TerminalReporter:
         "plasma up -o json > cluster.json &                 # for scripts: written when the cluster is ready",
     )
 )
-@click.option(
+@option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=FOLDER,
     default=Path("plasma-data"),
-    show_default=True,
     help="Directory for data, logs and addresses; later runs reuse it.",
 )
-@click.option(
+@option(
     "--port-base",
     type=click.IntRange(1, 65000),
     metavar="PORT",
     help="Listen on PORT, PORT+1, PORT+10, PORT+11, PORT+20 and PORT+21 instead of 2379, 2380, 22379, …; with --vms "
     "also on PORT+2, PORT+12 and PORT+22, with --iam on PORT+3, with --s3 and --flaredb on ports up to PORT+27.",
 )
-@click.option(
+@option(
     "--tls",
     is_flag=True,
     help="Use mutual TLS for clients and between nodes; certificates are created in DATA_DIR/pki.",
 )
-@click.option(
-    "--ready-timeout", type=Duration(), default="30s", show_default=True, metavar="TIME", help="Start-up timeout."
-)
-@click.option(
+@duration_option("--ready-timeout", default="30s", help="Start-up timeout.")
+@option(
     "--election",
     "with_election",
     is_flag=True,
     help="Also start PostgreSQL (in the data directory) and two election servers for `plasma ha`.",
 )
-@click.option(
-    "--vms",
-    is_flag=True,
-    help="Also start three VM hosts and their storage, each with its own network and processes.",
+@option(
+    "--vms", is_flag=True, help="Also start three VM hosts and their storage, each with its own network and processes."
 )
-@click.option("--iam", "with_iam", is_flag=True, help="Also start an identity server, for `plasma login`.")
-@click.option(
+@option("--iam", "with_iam", is_flag=True, help="Also start an identity server, for `plasma login`.")
+@option(
     "--sign-in/--no-sign-in",
     default=None,
     help="With --vms: require a sign-in at the web console, and print a link for it.  [default: yes, except for "
     "scripts, which use -o json or yaml]",
 )
-@click.option("--s3", is_flag=True, help="Also start three LightningStor servers, from port 9000.")
-@click.option("--flaredb", is_flag=True, help="Also start three FlareDB servers, from port 7400.")
+@option("--s3", is_flag=True, help="Also start three LightningStor servers, from port 9000.")
+@option("--flaredb", is_flag=True, help="Also start three FlareDB servers, from port 7400.")
 @cluster_command
 def up(
     settings: Settings,

@@ -7,13 +7,12 @@ import click
 
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import safe
-
-_vm_argument = click.argument("vm", shell_complete=completion.vms)
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma vm backup create web1", "plasma vm backup list web1"))
@@ -26,7 +25,7 @@ def backup() -> None:
 
 
 @backup.command("list", epilog=examples("plasma vm backup list web1"))
-@_vm_argument
+@vm_argument
 @project_command("vm")
 def list_backups(settings: CloudSettings, vm: str) -> None:
     """List a VM's backups at all destinations and under its former names, newest first. It may be deleted."""
@@ -49,7 +48,7 @@ def list_backups(settings: CloudSettings, vm: str) -> None:
 
 
 @backup.command(epilog=examples("plasma vm backup create web1"))
-@_vm_argument
+@vm_argument
 @project_command("vm")
 def create(settings: CloudSettings, vm: str) -> int:
     """Back up a VM while it keeps running, and verify the backup by a test restore.
@@ -77,7 +76,7 @@ def create(settings: CloudSettings, vm: str) -> int:
         "plasma vm backup restore db1 --disk data --as rescue   # add a copy of one disk to the VM rescue",
     )
 )
-@_vm_argument
+@vm_argument
 @click.argument("name", default="latest", metavar="[BACKUP]")
 @click.option(
     "--as", "new_name", default="", metavar="NAME", help="The new VM, or the VM that gets --disk.  [default: VM]"

@@ -8,12 +8,14 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, print_result
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
+from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow, warn_of_risk
 
 if TYPE_CHECKING:
@@ -23,18 +25,18 @@ if TYPE_CHECKING:
 _FORMATS: Final = {"qcow2": "qcow2", "raw": "raw", "vmdk": "vmdk", "vhdx": "vhdx", "vdi": "vdi", "vhd": "vpc"}
 """QEMU's name of each format."""
 
-_snapshot_option = click.option(
+_snapshot_option = option(
     "--snapshot", default="", metavar="NAME", help="Copy this snapshot instead of the current state."
 )
 
 
 @click.command(epilog=examples("plasma vm clone web1 web2", "plasma vm clone db1 db-test --snapshot before-upgrade"))
-@click.argument("vm", shell_complete=completion.vms)
+@vm_argument
 @click.argument("name")
 @_snapshot_option
-@click.option("--stopped", is_flag=True, help="Create the clone without starting it.")
-@click.option("--wait/--no-wait", default=True, help="Wait until the clone runs, or return once it is requested.")
-@click.option("--within", type=Duration(), default="30m", show_default=True, metavar="TIME", help="How long to wait.")
+@option("--stopped", is_flag=True, help="Create the clone without starting it.")
+@option("--wait/--no-wait", default=True, help="Wait until the clone runs, or return once it is requested.")
+@duration_option("--within", default="30m", help="How long to wait.")
 @project_command("vm")
 def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: bool, wait: bool, within: float) -> None:
     """Create a VM called NAME as a copy of VM, which may keep running, and start it.
@@ -71,12 +73,12 @@ def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: b
         "plasma vm export-disk web1 web1.qcow2", "plasma vm export-disk db1 data.vmdk --disk data --snapshot clean"
     ),
 )
-@click.argument("vm", shell_complete=completion.vms)
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--disk", default="root", show_default=True, metavar="NAME", help="The disk to export.")
+@vm_argument
+@click.argument("file", type=FILE)
+@option("--disk", default="root", metavar="NAME", help="The disk to export.")
 @_snapshot_option
-@click.option("--format", "kind", type=click.Choice(list(_FORMATS)), help="Default: by the suffix of FILE.")
-@click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
+@option("--format", "kind", type=click.Choice(list(_FORMATS)), help="Default: by the suffix of FILE.")
+@option("--force", is_flag=True, help="Overwrite FILE if it exists.")
 @project_command("vm")
 def export_disk(
     settings: CloudSettings, vm: str, file: Path, disk: str, snapshot: str, kind: str | None, force: bool

@@ -16,6 +16,7 @@ from websockets.exceptions import ConnectionClosed
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import raw
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.progress import safe
@@ -40,10 +41,8 @@ _AGAIN_AFTER_S = 0.3
     ),
 )
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--log", "only_log", is_flag=True, help="Print the saved console output and exit.")
-@click.option(
-    "--last", type=Size(), default="4KiB", show_default=True, help="Saved output to replay first; ignored with --log."
-)
+@option("--log", "only_log", is_flag=True, help="Print the saved console output and exit.")
+@option("--last", type=Size(), default="4KiB", help="Saved output to replay first; ignored with --log.")
 @project_command("name")
 def console(settings: CloudSettings, name: str, only_log: bool, last: int) -> None:
     """Connect to a VM's serial console. Press Ctrl-] to exit.

@@ -7,7 +7,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.units import parse_size
-from plasmacloud.cli.common.param_type import ParamType
+from plasmacloud.cli.common.param_type import Parsed
 from plasmacloud.vmc.model.devices import MAX_VLAN, Bus, NicModel
 from plasmacloud.vmc.model.network_names import stored
 from plasmacloud.vmc.model.settings import WantedDisk, WantedNic
@@ -31,20 +31,13 @@ def _fields(text: str, first: str, known: Collection[str]) -> dict[str, str]:
     return found
 
 
-class DiskOption(ParamType[tuple[str, WantedDisk]]):
-    """``SIZE[,name=NAME][,bus=BUS][,image=IMAGE][,class=CLASS]``, converted to the name and the disk."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, WantedDisk]:
-        try:
-            fields = _fields(str(value), "size", ("name", "bus", "image", "class"))
-            size_bytes = 0 if fields.get("size", "0") == "0" else parse_size(fields["size"])
-        except ConfigError as error:
-            self.fail(f"{error}: {error.hint}" if error.hint else str(error), param, ctx)
-        bus: Any = BUS.convert(fields.get("bus", "virtio"), param, ctx)
-        image, drive_class = fields.get("image", ""), fields.get("class")
-        return fields.get("name", ""), WantedDisk(size_bytes=size_bytes, image=image, bus=bus, drive_class=drive_class)
+def _parse_disk(text: str) -> tuple[str, WantedDisk]:
+    """Parse ``SIZE[,name=NAME][,bus=BUS][,image=IMAGE][,class=CLASS]`` into the name and the disk."""
+    fields = _fields(text, "size", ("name", "bus", "image", "class"))
+    size_bytes = 0 if fields.get("size", "0") == "0" else parse_size(fields["size"])
+    bus: Any = BUS(fields.get("bus", "virtio"))
+    image, drive_class = fields.get("image", ""), fields.get("class")
+    return fields.get("name", ""), WantedDisk(size_bytes=size_bytes, image=image, bus=bus, drive_class=drive_class)
 
 
 class GivenNic(NamedTuple):
@@ -59,17 +52,12 @@ class GivenNic(NamedTuple):
         return WantedNic(network=self.network, mac=self.mac or "", vlan=self.vlan or 0, model=self.model or "virtio")
 
 
-class NicOption(ParamType[GivenNic]):
-    """``NETWORK[,mac=MAC][,vlan=TAG][,model=MODEL]``."""
+def _parse_nic(text: str) -> GivenNic:
+    """Parse ``NETWORK[,mac=MAC][,vlan=TAG][,model=MODEL]``."""
+    fields = _fields(text, "network", ("mac", "vlan", "model"))
+    stored(fields.get("network", ""))
+    return GivenNic(fields["network"], fields.get("mac"), VLAN(fields.get("vlan")), NIC_MODEL(fields.get("model")))
 
-    name = "network"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> GivenNic:
-        try:
-            fields = _fields(str(value), "network", ("mac", "vlan", "model"))
-            stored(fields.get("network", ""))
-        except ConfigError as error:
-            self.fail(f"{error}: {error.hint}" if error.hint else str(error), param, ctx)
-        model = NIC_MODEL.convert(fields["model"], param, ctx) if "model" in fields else None
-        vlan = VLAN(fields["vlan"], param, ctx) if "vlan" in fields else None
-        return GivenNic(fields["network"], fields.get("mac"), vlan, model)
+DISK: Final = Parsed("size", _parse_disk)
+NIC: Final = Parsed("network", _parse_nic)

@@ -6,22 +6,21 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_result, table
-from plasmacloud.cli.common.settings import Duration, Size
+from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.vm import losses
-from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC_MODEL, VLAN, GivenNic, NicOption
-from plasmacloud.cli.vm.options import wait_options
+from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC, NIC_MODEL, VLAN, GivenNic
+from plasmacloud.cli.vm.options import vm_argument, wait_options
 from plasmacloud.cli.vm.progress import change_devices, safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
-
-_vm_argument = click.argument("vm", shell_complete=completion.vms)
 
 
 @click.group(
@@ -42,7 +41,7 @@ def disk() -> None:
 
 
 @disk.command("list", epilog=examples("plasma vm disk list db1"))
-@_vm_argument
+@vm_argument
 @project_command("vm")
 def list_disks(settings: CloudSettings, vm: str) -> None:
     """List a VM's disks."""
@@ -72,12 +71,12 @@ def list_disks(settings: CloudSettings, vm: str) -> None:
 @disk.command(
     "create", epilog=examples("plasma vm disk create db1 100GiB --name data", "plasma vm disk create db1 --image old")
 )
-@_vm_argument
+@vm_argument
 @click.argument("size", type=Size(), required=False)
-@click.option("--name", default="", help="Its name and serial number. Default: disk1, disk2 and so on.")
-@click.option("--image", default="", help="Fill it from this image. SIZE then defaults to the image's.")
-@click.option("--bus", type=BUS, default="virtio", show_default=True, help=BUS_HELP)
-@click.option("--class", "drive_class", metavar="CLASS", help="Keep it on drives of this class, such as ssd.")
+@option("--name", default="", help="Its name and serial number. Default: disk1, disk2 and so on.")
+@option("--image", default="", help="Fill it from this image. SIZE then defaults to the image's.")
+@option("--bus", type=BUS, default="virtio", help=BUS_HELP)
+@option("--class", "drive_class", metavar="CLASS", help="Keep it on drives of this class, such as ssd.")
 @wait_options
 @project_command("vm")
 def add_disk(
@@ -108,7 +107,7 @@ def add_disk(
 
 
 @disk.command("grow", epilog=examples("plasma vm disk grow db1 root 40GiB", "plasma vm disk grow db1 data +10GiB"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
 @click.argument("size")
 @wait_options
@@ -136,10 +135,10 @@ def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting:
 
 
 @disk.command("move", epilog=examples("plasma vm disk move db1 data --class ssd --wait 2h"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
-@click.option("--class", "drive_class", required=True, metavar="CLASS", help="A drive class, such as ssd; or any.")
-@click.option("--wait", "wait_s", type=Duration(), metavar="TIME", help="Follow the move for up to this long.")
+@option("--class", "drive_class", required=True, metavar="CLASS", help="A drive class, such as ssd; or any.")
+@duration_option("--wait", "wait_s", help="Follow the move for up to this long.")
 @project_command("vm")
 def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wait_s: float | None) -> None:
     """Move all replicas of the disk NAME to drives of another class, while the VM keeps running.
@@ -156,9 +155,9 @@ def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wai
 
 
 @disk.command("attach", epilog=examples("plasma vm disk attach db1 data"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
-@click.option("--bus", type=BUS, help=f"Default: virtio. {BUS_HELP}")
+@option("--bus", type=BUS, help=f"Default: virtio. {BUS_HELP}")
 @wait_options
 @project_command("vm")
 def attach_disk(settings: CloudSettings, vm: str, name: str, bus: Any, **waiting: Any) -> None:
@@ -174,7 +173,7 @@ def attach_disk(settings: CloudSettings, vm: str, name: str, bus: Any, **waiting
 
 
 @disk.command("detach", epilog=examples("plasma vm disk detach db1 data"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
 @wait_options
 @project_command("vm")
@@ -185,7 +184,7 @@ def detach_disk(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> 
 
 
 @disk.command("delete", epilog=examples("plasma vm disk delete db1 data"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
 @yes_option
 @project_command("vm")
@@ -208,7 +207,7 @@ def nic() -> None:
 
 
 @nic.command("list", epilog=examples("plasma vm nic list web1"))
-@_vm_argument
+@vm_argument
 @project_command("vm")
 def list_nics(settings: CloudSettings, vm: str) -> None:
     """List a VM's NICs."""
@@ -234,11 +233,11 @@ def list_nics(settings: CloudSettings, vm: str) -> None:
 
 
 @nic.command("add", epilog=examples("plasma vm nic add web1 backend", "plasma vm nic add web1 bridge:br0 --vlan 20"))
-@_vm_argument
-@click.argument("network", type=NicOption())
-@click.option("--mac", help="A fixed MAC address. Default: one that is derived from the VM's UUID.")
-@click.option("--vlan", type=VLAN, help="Put the NIC into this VLAN of a VLAN-aware bridge.")
-@click.option("--model", type=NIC_MODEL, help="Default: virtio. e1000 is for guests without virtio drivers.")
+@vm_argument
+@click.argument("network", type=NIC)
+@option("--mac", help="A fixed MAC address. Default: one that is derived from the VM's UUID.")
+@option("--vlan", type=VLAN, help="Put the NIC into this VLAN of a VLAN-aware bridge.")
+@option("--model", type=NIC_MODEL, help="Default: virtio. e1000 is for guests without virtio drivers.")
 @wait_options
 @project_command("vm")
 def add_nic(
@@ -262,7 +261,7 @@ def add_nic(
 
 
 @nic.command("remove", epilog=examples("plasma vm nic remove web1 nic1"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
 @wait_options
 @project_command("vm")
@@ -281,7 +280,7 @@ def cdrom() -> None:
 
 
 @cdrom.command(epilog=examples("plasma vm cdrom insert win1 virtio-win"))
-@_vm_argument
+@vm_argument
 @click.argument("image")
 @wait_options
 @project_command("vm")
@@ -291,7 +290,7 @@ def insert(settings: CloudSettings, vm: str, image: str, **waiting: Any) -> None
 
 
 @cdrom.command(epilog=examples("plasma vm cdrom eject win1"))
-@_vm_argument
+@vm_argument
 @wait_options
 @project_command("vm")
 def eject(settings: CloudSettings, vm: str, **waiting: Any) -> None:

@@ -3,16 +3,17 @@
 import asyncio
 import functools
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
 from websockets.asyncio.client import ClientConnection
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.common.param_type import ParamType
+from plasmacloud.cli.common.param_type import Parsed
 from plasmacloud.cli.vm.port_forwarder import forward_connections, listen
 from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
@@ -30,16 +31,13 @@ class Ports(NamedTuple):
     there: int
 
 
-class _PortsType(ParamType[Ports]):
-    name = "ports"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Ports:
-        """Parse ``8080:80``, or a single number for both ports."""
-        here, _, there = str(value).partition(":")
-        found = [int(port) for port in (here, there or here) if port.isascii() and port.isdecimal()]
-        if len(found) != 2 or not all(0 < port < 65536 for port in found):
-            self.fail(f"{value!r} is not a valid port; use PORT or LOCAL:PORT, such as 22 or 2222:22", param, ctx)
-        return Ports(*found)
+def _parse_ports(text: str) -> Ports:
+    """Parse ``8080:80``, or a single number for both ports."""
+    here, _, there = text.partition(":")
+    found = [int(port) for port in (here, there or here) if port.isascii() and port.isdecimal()]
+    if len(found) != 2 or not all(0 < port < 65536 for port in found):
+        raise ConfigError(f"{text!r} is not a valid port; use PORT or LOCAL:PORT, such as 22 or 2222:22")
+    return Ports(*found)
 
 
 @click.command(
@@ -49,7 +47,7 @@ class _PortsType(ParamType[Ports]):
     )
 )
 @click.argument("name", shell_complete=completion.vms)
-@click.argument("ports", type=_PortsType(), nargs=-1, required=True, metavar="[HERE:]PORT…")
+@click.argument("ports", type=Parsed("ports", _parse_ports), nargs=-1, required=True, metavar="[HERE:]PORT…")
 @project_command("name")
 def forward(settings: CloudSettings, name: str, ports: tuple[Ports, ...]) -> None:
     """Forward local TCP ports to a VM on a VM network, until Ctrl-C.

@@ -14,10 +14,11 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.settings import Duration, Size
+from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
-from plasmacloud.cli.vm.device_options import BUS, NicOption
+from plasmacloud.cli.vm.device_options import BUS, NIC
 from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 
@@ -45,7 +46,7 @@ def _network_mapping(ctx: click.Context, param: click.Parameter, values: tuple[s
         source, _, network = head.rpartition("=")
         if source in mapping:
             raise click.BadParameter(f"{source or 'the default'} is mapped twice; write SOURCE=NETWORK")
-        given = NicOption().convert(network + value[len(head) :], param, ctx)
+        given = NIC.convert(network + value[len(head) :], param, ctx)
         mapping[source] = NicTarget(given.network, given.mac, given.vlan, given.model)
     return mapping
 
@@ -70,11 +71,9 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     ),
 )
 @click.argument("path", metavar="SOURCE", type=_SourcePath(exists=True, path_type=Path))
-@click.option("--as", "name", metavar="NAME", help="Name of the VM. Default: derived from its name in the source.")
-@click.option(
-    "--vm", "selected", default="", metavar="NAME", help="The VM to take from an OVA or OVF that has several."
-)
-@click.option(
+@option("--as", "name", metavar="NAME", help="Name of the VM. Default: derived from its name in the source.")
+@option("--vm", "selected", default="", metavar="NAME", help="The VM to take from an OVA or OVF that has several.")
+@option(
     "--network",
     "networks",
     multiple=True,
@@ -83,7 +82,7 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     help="Connect the source's network or NIC FROM, or all others, to the network TO; none leaves the NICs out. Append "
     ",vlan=TAG or ,mac=MAC or ,model=MODEL as needed. Repeatable. Default for Proxmox: the bridge of the same name.",
 )
-@click.option(
+@option(
     "--disk",
     "disks",
     multiple=True,
@@ -92,32 +91,30 @@ def _disk_mapping(_ctx: click.Context, _param: click.Parameter, values: tuple[st
     help="Read a disk, such as scsi0, from this file or block device; none leaves it out, and rbd:NAME adopts "
     "an RBD image. Repeatable.",
 )
-@click.option(
+@option(
     "--allow-mismatch",
     "tolerated",
     multiple=True,
     metavar="DISK",
     help="Import a disk although it is truncated, or its size or format contradicts the source. Repeatable.",
 )
-@click.option("--disk-bus", type=BUS, help="Bus of all disks. Default: the source's if it exists here, or else sata.")
-@click.option("--nic-names", metavar="NAMES", help="The names of the NICs in a Linux guest, such as ens192,ens224.")
-@click.option("--new-identity", is_flag=True, help="Use a new UUID and new MAC addresses, as for a template.")
-@click.option(
+@option("--disk-bus", type=BUS, help="Bus of all disks. Default: the source's if it exists here, or else sata.")
+@option("--nic-names", metavar="NAMES", help="The names of the NICs in a Linux guest, such as ens192,ens224.")
+@option("--new-identity", is_flag=True, help="Use a new UUID and new MAC addresses, as for a template.")
+@option(
     "--os",
     "family",
     type=click.Choice(["linux", "windows", "other"]),
     help="The guest's operating system, which decides the guest type and the NIC model. Default: as in the source.",
 )
-@click.option("--cpus", type=click.IntRange(1), help="Number of vCPUs. Default: as in the source.")
-@click.option("--memory", type=Size(), metavar="SIZE", help="Memory. Default: as in the source.")
-@click.option("--notes", metavar="TEXT", help="Notes. An empty value leaves them out. Default: as in the source.")
-@click.option("--pool", default="default", show_default=True, help="Storage pool for the disks.")
-@click.option("--replicas", type=click.IntRange(0), help="Replicas of its disks. Default: the pool's setting.")
-@click.option("--dry-run", is_flag=True, help="Show the plan and check that a host can start it, but create nothing.")
-@click.option("--start", is_flag=True, help="Start the VM after the import.")
-@click.option(
-    "--within", type=Duration(), default="30m", show_default=True, metavar="TIME", help="How long to wait for --start."
-)
+@option("--cpus", type=click.IntRange(1), help="Number of vCPUs. Default: as in the source.")
+@option("--memory", type=Size(), metavar="SIZE", help="Memory. Default: as in the source.")
+@option("--notes", metavar="TEXT", help="Notes. An empty value leaves them out. Default: as in the source.")
+@option("--pool", default="default", help="Storage pool for the disks.")
+@option("--replicas", type=click.IntRange(0), help="Replicas of its disks. Default: the pool's setting.")
+@option("--dry-run", is_flag=True, help="Show the plan and check that a host can start it, but create nothing.")
+@option("--start", is_flag=True, help="Start the VM after the import.")
+@duration_option("--within", default="30m", help="How long to wait for --start.")
 @project_command()
 def import_vm(
     settings: CloudSettings,

@@ -8,7 +8,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.vm.commands import carry_out
-from plasmacloud.cli.vm.device_options import DiskOption, GivenNic
+from plasmacloud.cli.vm.device_options import DISK, GivenNic
 from plasmacloud.cli.vm.options import wait_options
 from plasmacloud.cli.vm.setting_options import given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     new_vm=True,
     memory_mib={"help": "It is 1GiB with a CD, UEFI or an image above 64MiB, and 128MiB for the image linux."},
     disk_bytes={
-        "type": DiskOption(),
+        "type": DISK,
         "multiple": True,
         "help": "0 selects the default. Repeat it for further disks, and append ,name=NAME or ,bus=BUS or "
         ",image=IMAGE or ,class=CLASS as needed.",

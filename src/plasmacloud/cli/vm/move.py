@@ -5,16 +5,17 @@ import time
 import click
 
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
+from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import safe
 
 
 @click.command(epilog=examples("plasma vm stop db1 && plasma vm move db1 --pool ceph && plasma vm start db1"))
-@click.argument("vm", shell_complete=completion.vms)
+@vm_argument
 @click.option("--pool", required=True, metavar="NAME", help="The pool to move to.")
 @project_command("vm")
 def move(settings: CloudSettings, vm: str, pool: str) -> None:

@@ -1,28 +1,25 @@
-"""The options of the commands that wait for a VM."""
+"""The parameters that the commands for VMs share."""
 
-from collections.abc import Callable
-from typing import Any
+from functools import partial
 
 import click
 
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.options import option, options
+from plasmacloud.cli.common.settings import duration_option
 
 DEFAULT_WITHIN_S = 60
 
 
-def wait_options(command: Callable[..., Any], text: str = "How long to wait.") -> Callable[..., Any]:
-    """Add the --wait and --within options to a command whose request is carried out asynchronously."""
-    within = click.option(
-        "--within", type=Duration(), default=f"{DEFAULT_WITHIN_S}s", show_default=True, metavar="TIME", help=text
-    )
-    wait = click.option("--wait/--no-wait", default=True, help="Wait for completion, or return after the request.")
-    return wait(within(command))
+_wait_option = option("--wait/--no-wait", default=True, help="Wait for completion, or return after the request.")
+_within_option = partial(duration_option, "--within", default=f"{DEFAULT_WITHIN_S}s")
 
-
-def shutdown_wait_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `wait_options` to a command that shuts a guest down."""
-    return wait_options(
-        command,
-        "Give the guest at least this long to shut down before it is powered off, and fail if the request takes "
-        "longer. The default value leaves the guest its stop timeout, and waits for the VM's own in addition.",
-    )
+vm_argument = click.argument("vm", shell_complete=completion.vms)
+wait_options = options(_wait_option, _within_option(help="How long to wait."))
+shutdown_wait_options = options(
+    _wait_option,
+    _within_option(
+        help="Give the guest at least this long to shut down before it is powered off, and fail if the request takes "
+        "longer. The default value leaves the guest its stop timeout, and waits for the VM's own in addition."
+    ),
+)

@@ -14,6 +14,16 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.projects.limits import ProjectQuota
 
 _UNLIMITED = "unlimited"
+_FIELDS = {
+    "memory": "memory_mib",
+    "disk": "disk_bytes",
+    "snapshots": "snapshot_bytes",
+    "buckets": "bucket_bytes",
+    "backups": "backup_bytes",
+    "allow_network": "allow_networks",
+    "deny_network": "deny_networks",
+}
+"""The options whose fields in `LimitsChange` have other names."""
 
 
 class _Limit(ParamType[int | str]):
@@ -83,23 +93,7 @@ def show(settings: CloudSettings, name: str | None) -> None:
     "--deny-addresses", multiple=True, metavar="[UPLINK:]CIDR", help="Withdraw an --allow-addresses. Repeatable."
 )
 @cloud_command
-def set_limits(
-    settings: CloudSettings,
-    name: str,
-    *,
-    vms: int | str | None,
-    cpus: int | str | None,
-    memory: int | str | None,
-    disk: int | str | None,
-    snapshots: int | str | None,
-    buckets: int | str | None,
-    backups: int | str | None,
-    max_priority: int | None,
-    allow_network: tuple[str, ...],
-    deny_network: tuple[str, ...],
-    allow_addresses: tuple[str, ...],
-    deny_addresses: tuple[str, ...],
-) -> None:
+def set_limits(settings: CloudSettings, name: str, **flags: Any) -> None:
     """Change the given limits of PROJECT. This needs a cluster administrator.
 
     The value "unlimited" removes a quota. Lower limits take nothing away: VMs keep their size and their networks, and
@@ -107,17 +101,11 @@ def set_limits(
     """
     from plasmacloud.vmc.service.projects.limits import LimitsChange
 
-    memory_mib = memory >> 20 if isinstance(memory, int) else memory
-    given = {"vms": vms, "cpus": cpus, "memory_mib": memory_mib, "disk_bytes": disk, "max_priority": max_priority}
-    given |= {"snapshot_bytes": snapshots, "bucket_bytes": buckets, "backup_bytes": backups}
-    values: dict[str, Any] = {field: None if it == _UNLIMITED else it for field, it in given.items() if it is not None}
-    change = LimitsChange(
-        **values,
-        allow_networks=allow_network,
-        deny_networks=deny_network,
-        allow_addresses=allow_addresses,
-        deny_addresses=deny_addresses,
-    )
+    if isinstance(flags["memory"], int):
+        flags["memory"] >>= 20
+    given = {_FIELDS.get(flag, flag): value for flag, value in flags.items() if value is not None}
+    values: dict[str, Any] = {field: None if value == _UNLIMITED else value for field, value in given.items()}
+    change = LimitsChange(**values)
     if change == LimitsChange():
         raise click.UsageError("nothing to change: pass a limit such as --cpus or --allow-network")
     _print([settings.run(lambda cloud: cloud.change_limits(name, change))], settings.output, many=False)

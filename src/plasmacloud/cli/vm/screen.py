@@ -13,6 +13,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import FILE, PORT, option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.vm.port_forwarder import forward_connections, listen, why_closed
 from plasmacloud.cli.vm.progress import safe
@@ -34,13 +35,8 @@ _PICTURE_S: Final = 15.0
     )
 )
 @click.argument("name", shell_complete=completion.vms)
-@click.option("--port", type=click.IntRange(1, 65535), help="Local port.  [default: first free port from 5900]")
-@click.option(
-    "--screenshot",
-    type=click.Path(dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="Save a PNG screenshot and exit.",
-)
+@option("--port", type=PORT, help="Local port.  [default: first free port from 5900]")
+@option("--screenshot", type=FILE, metavar="FILE", help="Save a PNG screenshot and exit.")
 @project_command("name")
 def screen(settings: CloudSettings, name: str, port: int | None, screenshot: Path | None) -> None:
     """Forward a local port to the VM's screen for a VNC viewer, until Ctrl-C.

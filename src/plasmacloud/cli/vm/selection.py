@@ -8,7 +8,7 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings
-from plasmacloud.cli.common.settings import Command
+from plasmacloud.cli.common.options import option, options
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Inventory
@@ -16,12 +16,18 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def selection_options(command: Command) -> Command:
-    """Add the parameters of `Selection`."""
-    text = "Select the project's VMs that have all of these tags."
-    tag = click.option("--tag", "tags", multiple=True, metavar="TAG", allow_from_autoenv=False, help=text)
-    more = click.argument("more", nargs=-1, metavar="...", shell_complete=completion.vms)
-    return click.argument("name", required=False, shell_complete=completion.vms)(more(tag(command)))
+selection_options = options(
+    click.argument("name", required=False, shell_complete=completion.vms),
+    click.argument("more", nargs=-1, metavar="...", shell_complete=completion.vms),
+    option(
+        "--tag",
+        "tags",
+        multiple=True,
+        metavar="TAG",
+        allow_from_autoenv=False,
+        help="Select the project's VMs that have all of these tags.",
+    ),
+)
 
 
 class Selection(NamedTuple):

@@ -10,10 +10,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.backup_options import backup_options, backup_target
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
-from plasmacloud.cli.common.server_options import max_stale_option
+from plasmacloud.cli.common.options import FILE, address_option, option
+from plasmacloud.cli.common.server_options import max_stale_option, tls_options
 from plasmacloud.cli.common.settings import Settings, cluster_command
-
-_FILE = click.Path(dir_okay=False, path_type=Path)
 
 
 @click.command(
@@ -24,19 +23,18 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
         "plasma vm serve --iam",
     )
 )
-@click.option("--listen", default="127.0.0.1:7380", show_default=True, metavar="HOST:PORT", help="Address for HTTP.")
-@click.option("--token-file", type=_FILE, help="Require the bearer token in this file for all changes.")
-@click.option("--tls-cert", "certificate", type=_FILE, help="Serve TLS with this certificate (PEM).")
-@click.option("--tls-key", "private_key", type=_FILE, help="The key of --tls-cert.")
-@click.option(
+@address_option("--listen", default="127.0.0.1:7380", help="Address for HTTP.")
+@option("--token-file", type=FILE, help="Require the bearer token in this file for all changes.")
+@tls_options
+@option(
     "--client-ca",
-    type=_FILE,
+    type=FILE,
     help="Accept client certificates from this CA instead of a token. With --iam: verify certificate-bound tokens.",
 )
-@click.option("--iam", is_flag=True, help="Authenticate all callers and authorize them by role (see plasma iam).")
+@option("--iam", is_flag=True, help="Authenticate all callers and authorize them by role (see plasma iam).")
 @max_stale_option
-@click.option("--insecure", is_flag=True, help="Allow remote access without TLS or without authentication.")
-@click.option("--advertise", default="", metavar="URL", help="The URL that `plasma login` learns.  [default: --listen]")
+@option("--insecure", is_flag=True, help="Allow remote access without TLS or without authentication.")
+@option("--advertise", default="", metavar="URL", help="The URL that `plasma login` learns.  [default: --listen]")
 @backup_options
 @log_options
 @cluster_command

@@ -10,9 +10,10 @@ from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
+from plasmacloud.cli.common.options import options
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Size
-from plasmacloud.cli.vm.device_options import GivenNic, NicOption
+from plasmacloud.cli.vm.device_options import NIC, GivenNic
 from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys
 from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit
 from plasmacloud.vmc.model.settings import SETTINGS
@@ -20,7 +21,7 @@ from plasmacloud.vmc.model.spec import default_text
 
 _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
     "after": {"shell_complete": completion.vms},
-    "network": {"type": NicOption()},
+    "network": {"type": NIC},
     "hardware": {"type": int},
     "cloud_init": {"type": click.Path(exists=True, path_type=Path)},
 }
@@ -38,14 +39,7 @@ def setting_options(
 
     ``overrides`` has further arguments of `click.option` by setting. Their ``help`` is appended to the setting's.
     """
-    options = [_option(each, new_vm, overrides.get(each.name, {})) for each in settings if each.kind is not dict]
-
-    def decorate(command: Callable[..., Any]) -> Callable[..., Any]:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
+    return options(*(_option(it, new_vm, overrides.get(it.name, {})) for it in settings if it.kind is not dict))
 
 
 def given_settings(values: Mapping[str, Any]) -> dict[str, Any]:

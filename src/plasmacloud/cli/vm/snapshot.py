@@ -9,21 +9,21 @@ import msgspec
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration, format_size
-from plasmacloud.cli.common import completion, errors
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, format_time, print_result, table
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
+from plasmacloud.cli.vm.options import vm_argument
 from plasmacloud.cli.vm.progress import follow, safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
-
-_vm_argument = click.argument("vm", shell_complete=completion.vms)
 
 
 @click.group(
@@ -39,9 +39,9 @@ def snapshot() -> None:
 
 
 @snapshot.command(epilog=examples("plasma vm snapshot create web1 before-upgrade --description 'Debian 12'"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
-@click.option("--description", default="", metavar="TEXT", help="A note that `list` shows.")
+@option("--description", default="", metavar="TEXT", help="A note that `list` shows.")
 @project_command("vm")
 def create(settings: CloudSettings, vm: str, name: str, description: str) -> None:
     """Take a snapshot of a running or stopped VM.
@@ -66,7 +66,7 @@ def create(settings: CloudSettings, vm: str, name: str, description: str) -> Non
 
 
 @snapshot.command("list", epilog=examples("plasma vm snapshot list web1", "plasma vm snapshot list web1 -o json"))
-@_vm_argument
+@vm_argument
 @project_command("vm")
 def list_snapshots(settings: CloudSettings, vm: str) -> None:
     """List a VM's snapshots, oldest first."""
@@ -95,13 +95,11 @@ def list_snapshots(settings: CloudSettings, vm: str) -> None:
         "plasma vm snapshot rollback web1 before-upgrade --start", "plasma vm snapshot rollback web1 clean --force"
     )
 )
-@_vm_argument
+@vm_argument
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Power a running VM off first, and start it again afterwards.")
-@click.option("--start", is_flag=True, help="Start the VM afterwards.")
-@click.option(
-    "--within", type=Duration(), default="5m", show_default=True, metavar="TIME", help="How long to wait for progress."
-)
+@option("--force", is_flag=True, help="Power a running VM off first, and start it again afterwards.")
+@option("--start", is_flag=True, help="Start the VM afterwards.")
+@duration_option("--within", default="5m", help="How long to wait for progress.")
 @yes_option
 @project_command("vm")
 def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bool, within: float, yes: bool) -> None:
@@ -132,7 +130,7 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
 
 
 @snapshot.command(epilog=examples("plasma vm snapshot delete web1 before-upgrade"))
-@_vm_argument
+@vm_argument
 @click.argument("name")
 @yes_option
 @project_command("vm")

@@ -10,8 +10,9 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, format_time, print_result, table
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.vm.progress import WaitTimeout, safe
 
 if TYPE_CHECKING:
@@ -54,10 +55,10 @@ def list_tasks(settings: CloudSettings) -> None:
 
 @task.command(epilog=examples("plasma task history web1", "plasma task history --kind backup --state failed"))
 @click.argument("subject", metavar="[OBJECT]", default="")
-@click.option("--kind", default="", metavar="KIND", help="Only tasks of this kind, such as migrate or backup.")
-@click.option("--started-by", default="", metavar="USER", help="Only the tasks of this user.")
-@click.option("--state", type=click.Choice(_STATES), help="Only tasks in this state.")
-@click.option("--limit", type=click.IntRange(1, 2000), default=50, show_default=True, help="The most tasks to list.")
+@option("--kind", default="", metavar="KIND", help="Only tasks of this kind, such as migrate or backup.")
+@option("--started-by", default="", metavar="USER", help="Only the tasks of this user.")
+@option("--state", type=click.Choice(_STATES), help="Only tasks in this state.")
+@option("--limit", type=click.IntRange(1, 2000), default=50, help="The most tasks to list.")
 @project_command()
 def history(settings: CloudSettings, subject: str, kind: str, started_by: str, state: str | None, limit: int) -> None:
     """List running and finished tasks, newest first. OBJECT is a VM, image, host, pool, bucket or backup job."""
@@ -115,7 +116,7 @@ def _fields(record: "TaskRecord") -> dict[str, str]:
 
 @task.command()
 @click.argument("name", metavar="TASK")
-@click.option("--wait", "wait_s", type=Duration(), default="1h", show_default=True, metavar="TIME", help="Timeout.")
+@duration_option("--wait", "wait_s", default="1h", help="Timeout.")
 @project_command()
 def watch(settings: CloudSettings, name: str, wait_s: float) -> None:
     """Follow TASK until it ends, whether it succeeds or fails. Ctrl-C does not cancel the task."""

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.settings import Command, Settings, cluster_command
+from plasmacloud.cli.common.options import Command
+from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_connection import ApiConnection
