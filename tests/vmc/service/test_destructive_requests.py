@@ -1,113 +1,481 @@
-"""Requests that overwrite or delete a disk check their preconditions again at the moment of the write."""
+"""A request that overwrites, deletes or copies data has no effect unless its preconditions hold when it commits."""
 
 import asyncio
 import contextlib
-from types import SimpleNamespace
-from unittest import mock
 
 import pytest
+from memory_client import STORE_ID
+from memory_cloud import (
+    COPIES,
+    COPIES_KEY,
+    EXPORT,
+    EXPORT_KEY,
+    OWNER,
+    OWNER_KEY,
+    SIZE,
+    SNAPSHOT,
+    SPEC,
+    SPEC_KEY,
+    UUID,
+    Guarded,
+    MemoryCloud,
+    both,
+    edit,
+    erase,
+    servers,
+    write,
+)
 from msgspec.structs import replace
 
-from plasmacloud.client import mod_revision
-from plasmacloud.vmc.ec2 import retained_volumes
-from plasmacloud.vmc.ec2.errors import Ec2Error
-from plasmacloud.vmc.model.records import COPIES, VMS, Copies, Owner, Phase, VmSpec, Volume
-from plasmacloud.vmc.model.site_roles import Role, SiteLink
-from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.snapshots import rollback
-
-REVISION = 7
-SPEC = VmSpec(name="web", uuid="u", image="", running=False, volumes=(Volume(name="data"),))
-SNAPSHOT = SimpleNamespace(name="nightly", id="s", key="snapshot", sizes={"data": 4096})
-
-
-def unchanged(*keys):
-    return {mod_revision(key) == REVISION for key in keys}
-
-
-def roll_back(client, now=SPEC, **overrides):
-    client.get.return_value.first = None
-    reads = {
-        "watching": lambda *_: contextlib.nullcontext(mock.AsyncMock(side_effect=vms.Busy("waiting"))),
-        "read_spec": mock.AsyncMock(return_value=(now, REVISION)),
-        "find_copies": mock.AsyncMock(return_value=("", Copies(vm="web", uuid="u", pool="p", epoch=1, server="a"))),
-        "find_snapshot": mock.AsyncMock(),
-        "record_vm_request": mock.AsyncMock(),
-    }
-    with mock.patch.multiple(rollback, **(reads | overrides)):
-        asyncio.run(rollback._request_once_stopped(client, SPEC, SNAPSHOT, start=False))
-
-
-def test_a_rollback_is_conditional_on_the_spec_that_was_checked():
-    roll_back(client := mock.AsyncMock())
-    assert set(client.txn.call_args.args[0].compares) == unchanged(VMS + "web")
-
-
-@pytest.mark.parametrize(
-    ("change", "message"),
-    [
-        ({"now": replace(SPEC, uuid="other")}, "started or replaced"),
-        ({"now": replace(SPEC, running=True)}, "started or replaced"),
-        ({"now": replace(SPEC, deletion_protection=True)}, "deletion protection"),
-        ({"now": replace(SPEC, site=SiteLink(role=Role.FENCED))}, "its role"),
-        ({"_is_stopped": mock.AsyncMock(return_value=False)}, "waiting"),
-        ({"find_snapshot": mock.AsyncMock(side_effect=vms.VmError("no snapshot"))}, "no snapshot"),
-    ],
+from plasmacloud.common.authorization.actor import UNRESTRICTED
+from plasmacloud.vmc.ec2 import instance_changes, retained_volumes, snapshots, volumes
+from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.records import Record
+from plasmacloud.vmc.ec2.view import read_view
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model.ceph_pools import CEPH_POOLS
+from plasmacloud.vmc.model.devices import Devices, Disk, GuestStatus, Plugged
+from plasmacloud.vmc.model.ec2_keys import instance_id, prefix_of
+from plasmacloud.vmc.model.records import (
+    ALIVE,
+    DEATHS,
+    DRAINS,
+    OWNERS,
+    REPORTS,
+    SERVERS,
+    VMS,
+    Report,
+    RunState,
+    VmSpec,
+    Volume,
 )
-def test_a_rollback_is_not_requested_if_a_precondition_fails_after_the_first_check(change, message):
-    client = mock.AsyncMock()
-    with pytest.raises(vms.VmError, match=message):
-        roll_back(client, **change)
-    client.txn.assert_not_called()
+from plasmacloud.vmc.model.site_roles import Role, SiteLink
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, snapshot_image
+from plasmacloud.vmc.model.vm_definitions import ORPHANS, Orphan, VmDefinition
+from plasmacloud.vmc.service import hosts, vm_devices, vms
+from plasmacloud.vmc.service.adoption import adopt_disk
+from plasmacloud.vmc.service.ceph_pools import remove_pool
+from plasmacloud.vmc.service.confirm_dead import confirm_dead
+from plasmacloud.vmc.service.disk_reader import open_disk
+from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.moving import plan
+from plasmacloud.vmc.service.moving.operation import move_vm
+from plasmacloud.vmc.service.moving.staging import cancel_move
+from plasmacloud.vmc.service.pool_capacity import POOL_ALLOCATIONS
+from plasmacloud.vmc.service.promotion import promote_replica
+from plasmacloud.vmc.service.requests.image_requests import delete_image
+from plasmacloud.vmc.service.requests.rename import rename
+from plasmacloud.vmc.service.snapshots.copies import clone_vm
+from plasmacloud.vmc.service.snapshots.operations import create_snapshot, delete_snapshot
+from plasmacloud.vmc.service.snapshots.rollback import request_rollback
+from plasmacloud.vmc.storage.shared.images.protocol import DeleteImage, ReadDisk, TakeSnapshot
+from support.virtual_time import in_virtual_time
+
+OTHER = replace(SPEC, name="db", uuid="f" + UUID[1:], volumes=())
+WITH_DISK = Devices(disks=(Disk(volume="data", slot=1),))
+REPORT = Report(uuid=UUID, generation=2, host="h1", state=RunState.RUNNING)
+
+start = edit(SPEC_KEY, running=True, starts=1)
+protect = edit(SPEC_KEY, deletion_protection=True)
+attach = edit(SPEC_KEY, devices=WITH_DISK)
+take_snapshot = write(SNAPSHOT.key, SNAPSHOT)
+remove_disk = erase(OWNER_KEY, EXPORT_KEY, COPIES_KEY)
+host_returns = write(ALIVE + "h1", {"incarnation": "1"})
+ROLLBACKS = {
+    "a requested rollback": edit(SPEC_KEY, rollback="5:s"),
+    "an unfinished rollback": edit(COPIES_KEY, restoring="5:s"),
+}
+GUESTS = {
+    phase: edit(OWNER_KEY, phase=phase, host="h1")
+    for phase in ("fencing", "starting", "running", "migrating", "stopping")
+}
 
 
-def ec2_call(**fields):
-    view = SimpleNamespace(stored={}, revision_of=lambda _: REVISION, **fields)
-    return SimpleNamespace(client=mock.AsyncMock(), view=view, refresh=mock.AsyncMock(return_value=view), pool_tls=None)
+def roles(*chosen):
+    return {role: edit(SPEC_KEY, site=SiteLink(role=role)) for role in chosen}
 
 
-@pytest.mark.parametrize("obstacle", [None, "protection", "snapshot", "volume"])
-def test_a_holder_is_deleted_only_if_it_is_empty_and_unprotected(obstacle):
-    holder = SimpleNamespace(id="i-1", spec=replace(SPEC, deletion_protection=obstacle == "protection"))
-    call = ec2_call(
-        holders={holder.id: holder},
-        snapshots={"snap-1": SimpleNamespace(instance=holder)} if obstacle == "snapshot" else {},
-        disks_of=lambda _: {"vol-1": None} if obstacle == "volume" else {},
-    )
-    asyncio.run(retained_volumes.delete_empty_holders(call))
-    assert call.client.txn.called == (obstacle is None)
+READ_ONLY = roles(Role.STANDBY, Role.FENCED, Role.DRAINING, Role.PROMOTING)
 
 
-async def conditions_of_move(*, generation, owner=None, spec=SPEC):
-    call = ec2_call(copies={})
-    call.client.get.return_value.first.mod_revision = REVISION
-    vm = SimpleNamespace(owner=owner, running_devices=None, highest_generation=generation)
-    async with retained_volumes.taking_disk(call, SimpleNamespace(id="i-1", vm=vm, spec=spec), "data") as (_, txn):
-        return set(txn.compares)
+def has(key, **fields):
+    return lambda cloud: (record := cloud.read(key)) is not None and fields.items() <= record.items()
 
 
-def test_a_volume_moves_without_its_data_only_while_the_pool_has_not_created_it():
-    assert asyncio.run(conditions_of_move(generation=0)) == unchanged(VMS + "web", COPIES + SPEC.disk)
+def has_lost_volume(cloud):
+    return cloud.spec.deleted or cloud.spec.volumes[0].deleted
 
 
-def test_a_volume_is_not_taken_from_a_guest_whose_devices_are_unknown():
-    owner = Owner(uuid="u", generation=1, phase=Phase.RUNNING, host="h1")
-    with pytest.raises(Ec2Error, match="may still be using"):
-        asyncio.run(conditions_of_move(generation=1, owner=owner))
+async def briefly(request):
+    """Interrupt a request that keeps waiting."""
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(request, 1)
 
 
-def test_a_volume_is_not_taken_from_a_standby():
-    with pytest.raises(vms.VmError, match="its role"):
-        asyncio.run(conditions_of_move(generation=0, spec=replace(SPEC, site=SiteLink(role=Role.STANDBY))))
+async def read_disk(cloud):
+    async with open_disk(cloud, cloud.spec, None):
+        pass
 
 
-def test_a_volume_moves_only_while_every_replica_has_its_snapshot(monkeypatch):
-    operations, status = retained_volumes.operations, SimpleNamespace(state="ready")
-    monkeypatch.setattr(operations, "snapshot_or_now", lambda *_: contextlib.nullcontext(SNAPSHOT))
-    monkeypatch.setattr(operations, "status_of", mock.AsyncMock(return_value=status))
-    monkeypatch.setattr(operations, "find_snapshot", mock.AsyncMock())
-    monkeypatch.setattr(retained_volumes, "_REPLICATION_S", float("-inf"))
-    assert asyncio.run(conditions_of_move(generation=1)) == unchanged(VMS + "web", SNAPSHOT.key)
-    status.state = "replicating"
-    with pytest.raises(vms.Busy, match="a replica is behind"):
-        asyncio.run(conditions_of_move(generation=1))
+SOURCE = plan.IdleDisk(SPEC, OWNER, EXPORT, COPIES)
+STAGING = plan.staging_spec(SOURCE, "fast", "abc", SOURCE.fingerprint(STORE_ID))
+STAGING_KEY, STAGED_COPIES_KEY = VMS + STAGING.name, records.COPIES + STAGING.disk
+finish_copy = both(
+    write(STAGING_KEY, STAGING),
+    write(OWNERS + STAGING.name, replace(OWNER, generation=1)),
+    write(records.EXPORTS + STAGING.name, replace(EXPORT, generation=1)),
+    write(
+        STAGED_COPIES_KEY, replace(COPIES, vm=STAGING.name, pool="fast", server="c", replica="d", holders=("c", "d"))
+    ),
+)
+ORPHAN = Orphan(server="a", definition=VmDefinition(SPEC), copies=COPIES, generation=7)
+report_orphan = write(f"{ORPHANS}a/{SPEC.disk}", ORPHAN)
+
+REQUESTS = {
+    "create": Guarded(
+        lambda cloud: vms.create(cloud, OTHER),
+        has(VMS + "db", uuid=OTHER.uuid),
+        until_commit={
+            "a VM of that name": write(VMS + "db", replace(SPEC, name="db")),
+            "the owner of a predecessor": write(OWNERS + "db", OWNER),
+        },
+    ),
+    "start": Guarded(
+        lambda cloud: vms.start(cloud, "web"),
+        has(SPEC_KEY, running=True),
+        until_commit={"a deletion": edit(SPEC_KEY, deleted=True), "staging": edit(SPEC_KEY, staging="x"), **READ_ONLY},
+    ),
+    "delete": Guarded(
+        lambda cloud: vms.delete(cloud, "web"),
+        has(SPEC_KEY, deleted=True),
+        before=GUESTS,
+        until_commit={"protection": protect, **roles(Role.FENCED, Role.DRAINING)},
+    ),
+    "delete by force": Guarded(
+        lambda cloud: vms.delete(cloud, "web", force=True), has(SPEC_KEY, deleted=True), before={"protection": protect}
+    ),
+    "remove a start dependency": Guarded(
+        lambda cloud: vms.delete(cloud, "web"),
+        has(VMS + "db", after=[], cpus=1),
+        setup=(write(VMS + "db", replace(OTHER, after=("web",))),),
+        until_commit={"a change of the dependent VM": edit(VMS + "db", cpus=2)},
+    ),
+    "delete a disk": Guarded(
+        lambda cloud: vm_devices.delete_disk(cloud, "web", "data"),
+        has_lost_volume,
+        before=GUESTS | READ_ONLY,
+        until_commit={"protection": protect, "an attachment": attach},
+    ),
+    "delete a disk that the guest has released": Guarded(
+        lambda cloud: vm_devices.delete_disk(cloud, "web", "data"),
+        has_lost_volume,
+        setup=(GUESTS["running"], write(REPORTS + "web", REPORT)),
+        before={"a report of an earlier generation": edit(OWNER_KEY, generation=3)},
+        until_commit={
+            "a brief attachment": both(
+                edit(SPEC_KEY, cpus=2), edit(REPORTS + "web", plugged=Plugged(devices=WITH_DISK))
+            )
+        },
+    ),
+    "resize": Guarded(
+        lambda cloud: vms.change(cloud, "web", disk_bytes=2 * SIZE),
+        has(SPEC_KEY, disk_bytes=2 * SIZE),
+        before={"a larger disk": edit(COPIES_KEY, size_bytes=3 * SIZE)},
+    ),
+    "rename": Guarded(
+        lambda cloud: rename(cloud, "web", "db"),
+        has(VMS + "db", uuid=UUID),
+        before={"an offline replica": erase(SERVERS + "default/b"), "a disk in creation": erase(COPIES_KEY), **GUESTS},
+        until_commit={
+            "a start": start,
+            "a placement": GUESTS["fencing"],
+            "a VM of that name": write(VMS + "db", OTHER),
+            "a new replica": edit(COPIES_KEY, others=["offline"]),
+        },
+    ),
+    "read the disk": Guarded(
+        read_disk,
+        lambda cloud: cloud.has_received(ReadDisk),
+        before={
+            "another VM's disk": edit(COPIES_KEY, uuid="other"),
+            "an offline primary": erase(records.IMAGE_SERVERS + "default/a"),
+            **ROLLBACKS,
+        },
+    ),
+    "take a snapshot": Guarded(
+        lambda cloud: create_snapshot(cloud, "web", "nightly", None),
+        lambda cloud: cloud.has_received(TakeSnapshot),
+        before={
+            "a snapshot of that name": take_snapshot,
+            "an unfinished copy": edit(SPEC_KEY, volumes=[Volume(name="new", image=snapshot_image(SNAPSHOT.id, ""))]),
+            **ROLLBACKS,
+        },
+    ),
+    "delete a snapshot": Guarded(
+        lambda cloud: delete_snapshot(cloud, "web", "nightly"),
+        has(SNAPSHOT.key, deleted=True, holders=["a", "b"]),
+        setup=(take_snapshot,),
+        before={"another VM of that name": edit(SPEC_KEY, uuid="other")},
+        until_commit={"a lost replica": edit(SNAPSHOT.key, holders=["a"])},
+    ),
+    "clone a snapshot": Guarded(
+        lambda cloud: clone_vm(cloud, "web", "db", None, snapshot="nightly"),
+        has(VMS + "db"),
+        setup=(take_snapshot,),
+        before={"its loss": edit(SNAPSHOT.key, holders=[]), "its deletion": edit(SNAPSHOT.key, deleted=True)},
+    ),
+    "roll back": Guarded(
+        lambda cloud: briefly(request_rollback(cloud, "web", "nightly", None)),
+        lambda cloud: cloud.spec.rollback,
+        setup=(take_snapshot,),
+        before={
+            "a lost snapshot": edit(SNAPSHOT.key, holders=[]),
+            "a full primary": servers(refusing="a"),
+            "a full secondary": servers(refusing="b"),
+            "a smaller volume": edit(COPIES_KEY, volumes={"data": SIZE // 2}),
+            "a deleted volume": edit(SPEC_KEY, volumes=[Volume(name="data", deleted=True)]),
+        },
+        until_commit={
+            "protection": protect,
+            "a guest": both(start, GUESTS["running"]),
+            "a start and a stop": both(edit(SPEC_KEY, starts=1), GUESTS["stopping"]),
+            "another VM of that name": both(edit(SPEC_KEY, uuid=UUID[:-1]), edit(COPIES_KEY, uuid=UUID[:-1])),
+            "the snapshot's deletion": both(edit(SPEC_KEY, cpus=2), edit(SNAPSHOT.key, deleted=True)),
+            **roles(Role.FENCED),
+        },
+    ),
+    "power off for a rollback": Guarded(
+        lambda cloud: briefly(request_rollback(cloud, "web", "nightly", None, force=True)),
+        has(SPEC_KEY, running=False),
+        setup=(take_snapshot, start, GUESTS["running"]),
+        before={"protection": protect, "a full secondary": servers(refusing="b")},
+    ),
+    "promote an outdated replica": Guarded(
+        lambda cloud: promote_replica(cloud, "web", "b"),
+        has(COPIES_KEY, forced=True, server="b"),
+        setup=(edit(COPIES_KEY, replica="", in_sync=False), erase(SERVERS + "default/a")),
+        before={"no replica": edit(COPIES_KEY, holders=["a"]), "an offline server": erase(SERVERS + "default/b")},
+        until_commit={"a current replica": edit(COPIES_KEY, server="c")},
+    ),
+    "finish a move": Guarded(
+        lambda cloud: briefly(move_vm(cloud, "web", "fast", None)),
+        has(SPEC_KEY, pool="fast"),
+        setup=(finish_copy,),
+        before={
+            "an open export": edit(EXPORT_KEY, name="open"),
+            "an unfenced generation": edit(EXPORT_KEY, generation=1),
+            "a later run": both(edit(OWNER_KEY, generation=3), edit(EXPORT_KEY, generation=3)),
+            "a later rollback": edit(COPIES_KEY, restored="5:s"),
+            "a restored store": servers(store_id=2),
+            "a replica that may be newer": edit(COPIES_KEY, awaited=["b"]),
+            "a pending promotion": edit(COPIES_KEY, forced=True),
+            "a recovered volume": edit(COPIES_KEY, recovered=["data"]),
+            "a missing volume": edit(STAGED_COPIES_KEY, volumes={}),
+            "a short volume": edit(STAGED_COPIES_KEY, volumes={"data": SIZE // 2}),
+            "fewer replicas": both(edit(STAGED_COPIES_KEY, replica="", in_sync=False), erase(SERVERS + "fast/d")),
+            "an offline copy": erase(SERVERS + "fast/c", SERVERS + "fast/d"),
+            **ROLLBACKS,
+            **READ_ONLY,
+        },
+        until_commit={
+            "a start": start,
+            "a snapshot": take_snapshot,
+            "a cancellation": edit(STAGING_KEY, deleted=True),
+            "a diverged replica": edit(COPIES_KEY, diverged={"b": []}),
+            "a resync of the copy": edit(STAGED_COPIES_KEY, in_sync=False),
+        },
+    ),
+    "move without a disk": Guarded(
+        lambda cloud: briefly(move_vm(cloud, "web", "fast", None)),
+        has(SPEC_KEY, pool="fast"),
+        setup=(remove_disk,),
+        before={"an orphan": report_orphan, "a clone": edit(SPEC_KEY, image=snapshot_image(SNAPSHOT.id, ""))},
+        until_commit={"a start": start, "an owner": write(OWNER_KEY, OWNER), "an export": write(EXPORT_KEY, EXPORT)},
+    ),
+    "cancel a move": Guarded(
+        lambda cloud: cancel_move(cloud, "web", None),
+        has(STAGING_KEY, deleted=True, pool="fast"),
+        setup=(finish_copy,),
+        before={
+            "a lost original": edit(EXPORT_KEY, data_missing=True),
+            "an unreadable original": servers(refusing="a"),
+            "an original without its root volume": servers(sizes={}),
+            "a used copy": edit(records.EXPORTS + STAGING.name, generation=2),
+            "a restored store": servers(store_id=2),
+        },
+        until_commit={"the end of the move": edit(STAGING_KEY, deleted=True, pool="default")},
+    ),
+    "adopt a disk": Guarded(
+        lambda cloud: adopt_disk(cloud, SPEC.disk),
+        has(OWNER_KEY, generation=ORPHAN.generation + 1),
+        setup=(remove_disk, report_orphan),
+        until_commit={"a start": write(OWNER_KEY, OWNER), "a disk": write(COPIES_KEY, COPIES)},
+    ),
+    "delete an image": Guarded(
+        lambda cloud: delete_image(cloud, "iso", "default", None, force=False),
+        lambda cloud: cloud.has_received(DeleteImage),
+        setup=(remove_disk,),
+        before={
+            "a root disk": edit(SPEC_KEY, image="iso"),
+            "a volume": edit(SPEC_KEY, volumes=[Volume(name="data", image="iso")]),
+        },
+    ),
+    "remove a Ceph pool": Guarded(
+        lambda cloud: remove_pool(cloud, "fast"),
+        lambda cloud: not cloud.keys(CEPH_POOLS),
+        setup=(write(CEPH_POOLS + "fast", {}),),
+        until_commit={"a VM": both(edit(SPEC_KEY, pool="fast"), write(POOL_ALLOCATIONS + "fast", b""))},
+    ),
+    "confirm a death": Guarded(
+        lambda cloud: confirm_dead(cloud, "h1", operator="admin", reason="fire"),
+        has(DEATHS + "h1"),
+        setup=(write(DRAINS + "h1", {}),),
+        until_commit={"a lease": host_returns},
+    ),
+    "remove a host": Guarded(
+        lambda cloud: hosts.remove(cloud, "h1"),
+        lambda cloud: not cloud.keys(DRAINS),
+        setup=(write(DRAINS + "h1", {}),),
+        before=GUESTS,
+        until_commit={"a lease": host_returns},
+    ),
+}
+
+
+def ec2(action, *parameters):
+    async def request(cloud):
+        view = await read_view(cloud, "default", UNRESTRICTED)
+        call = Call(cloud, UNRESTRICTED, view, "region", "", False, (), ("vm.export", "vm.put"), None, None)
+        await briefly(action(call, *parameters))
+
+    return request
+
+
+INSTANCE, VOLUME_KEY = instance_id(UUID), prefix_of("default") + "vol-1"
+keep_volume = write(VOLUME_KEY, Record(vm=UUID, disk="data", keep=True))
+terminate = ec2(instance_changes.terminate_instances, instance_changes.TerminateInstances(instance_id=[INSTANCE]))
+move_volume = ec2(
+    volumes.attach_volume, volumes.AttachVolume(volume_id="vol-1", instance_id=instance_id(OTHER.uuid), device="sdf")
+)
+
+
+def delete_snapshots(cloud):
+    cloud.snapshot_holders = ()
+    for key in cloud.keys(SNAPSHOTS):
+        cloud.edit(key, deleted=True)
+
+
+REQUESTS |= {
+    "EC2: terminate": Guarded(
+        terminate,
+        has_lost_volume,
+        setup=(attach,),
+        before={"a snapshot": take_snapshot, "a retained volume": keep_volume, "protection": protect, **READ_ONLY},
+        until_commit={"a detachment": edit(SPEC_KEY, devices={})},
+    ),
+    "EC2: terminate but keep a volume": Guarded(
+        terminate,
+        has(prefix_of("default") + INSTANCE),
+        before={"a guest": GUESTS["stopping"]},
+        until_commit={"protection": protect, **roles(Role.FENCED)},
+    ),
+    "EC2: delete an empty holder": Guarded(
+        ec2(retained_volumes.delete_empty_holders),
+        has(SPEC_KEY, deleted=True),
+        setup=(edit(SPEC_KEY, volumes=[]), write(prefix_of("default") + INSTANCE, Record(vm=UUID, final_starts=0))),
+        before={"a snapshot": take_snapshot},
+        until_commit={
+            "protection": protect,
+            "a volume": write(SPEC_KEY, SPEC),
+            "a later run": edit(SPEC_KEY, starts=1),
+        },
+    ),
+    "EC2: move a volume": Guarded(
+        move_volume,
+        has_lost_volume,
+        setup=(keep_volume, write(VMS + "db", OTHER)),
+        before={
+            "a replica without the snapshot": servers(snapshot_holders=("a",)),
+            "another pool": edit(VMS + "db", pool="fast"),
+            **GUESTS,
+            **READ_ONLY,
+        },
+        until_commit={"the loss of the snapshot": delete_snapshots},
+    ),
+    "EC2: move a volume without data": Guarded(
+        move_volume,
+        lambda cloud: any(not volume.image for volume in cloud.read(VMS + "db", VmSpec).volumes),
+        setup=(remove_disk, keep_volume, write(VMS + "db", OTHER)),
+        until_commit={
+            "its creation": write(COPIES_KEY, COPIES),
+            "an attachment": attach,
+            "another VM with the target's name": edit(VMS + "db", uuid="e" + UUID[1:]),
+        },
+    ),
+    "EC2: delete a snapshot": Guarded(
+        ec2(snapshots.delete_snapshot, snapshots.DeleteSnapshot(snapshot_id="snap-1")),
+        has(SNAPSHOT.key, deleted=True),
+        setup=(
+            write(SNAPSHOT.key, replace(SNAPSHOT, name="snap-1")),
+            write(prefix_of("default") + "snap-1", Record(vm=UUID)),
+        ),
+        before={"a volume that will be created from it": write(VOLUME_KEY, Record(snapshot="snap-1"))},
+    ),
+}
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+@in_virtual_time
+async def test_a_request_has_no_effect_after_any_of_its_obstacles(name, monkeypatch):
+    monkeypatch.setattr(vms.writes, "ATTEMPTS", 3)
+    await REQUESTS[name].check()
+
+
+@in_virtual_time
+async def test_an_adoption_continues_the_newest_replica_above_every_generation():
+    newer = replace(ORPHAN, server="b", copies=replace(COPIES, epoch=2, server="b", replica="c"), generation=3)
+    cloud = MemoryCloud(remove_disk, erase(SPEC_KEY), report_orphan, write(f"{ORPHANS}b/{SPEC.disk}", newer))
+    with pytest.raises(vms.BadName):
+        await adopt_disk(cloud, SPEC.disk, "web@other")
+    await adopt_disk(cloud, SPEC.disk)
+    assert has(COPIES_KEY, epoch=2, awaited=["b", "c"])(cloud)
+    assert has(OWNER_KEY, generation=8)(cloud)
+
+
+@in_virtual_time
+async def test_a_dry_run_promotes_no_replica():
+    cloud = MemoryCloud(*REQUESTS["promote an outdated replica"].setup)
+    assert await promote_replica(cloud, "web", dry_run=True) == "b"
+    assert has(COPIES_KEY, server="a")(cloud)
+
+
+@in_virtual_time
+async def test_a_rollback_that_is_not_forced_leaves_a_guest_running():
+    cloud = MemoryCloud(take_snapshot, start, GUESTS["running"])
+    with pytest.raises(vms.VmRuns):
+        await request_rollback(cloud, "web", "nightly", None)
+    assert cloud.spec.running
+
+
+@pytest.mark.parametrize(("delay_s", "state"), [(5, "ready"), (60, "replicating")])
+@in_virtual_time
+async def test_a_snapshot_is_reported_as_ready_only_once_every_replica_has_it(delay_s, state):
+    cloud = MemoryCloud(servers(snapshot_holders=("a",)))
+    asyncio.get_running_loop().call_later(delay_s, lambda: cloud.edit(*cloud.keys(SNAPSHOTS), holders=["a", "b"]))
+    assert (await create_snapshot(cloud, "web", "nightly", None)).state == state
+
+
+@pytest.mark.parametrize("answer", ["frozen", "not_frozen", "none"])
+@in_virtual_time
+async def test_a_copy_counts_as_quiesced_only_if_the_guest_has_confirmed_this_request(answer):
+    cloud = MemoryCloud(write(REPORTS + "web", replace(REPORT, guest=GuestStatus(agent=True, frozen="earlier"))))
+
+    def respond():
+        cloud.edit(REPORTS + "web", guest={"agent": True, answer: cloud.read(records.FREEZES + "web")["id"]})
+
+    asyncio.get_running_loop().call_later(1, respond)
+    async with frozen(cloud, "web") as is_quiesced:
+        assert is_quiesced == (answer == "frozen")
+        request = cloud.read(records.FREEZES + "web")
+        async with frozen(cloud, "web") as is_second_quiesced:
+            assert (is_second_quiesced, cloud.read(records.FREEZES + "web")) == (False, request)
