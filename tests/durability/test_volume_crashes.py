@@ -243,3 +243,20 @@ def test_a_write_waits_for_a_sync_when_the_backlog_is_full(crashes, files, monke
         write(files.group, 1, b"b") if in_batch else volume.write(1, 1, b"b")
         crashes.acknowledge("a...")
     crashes.verify(lambda: first_bytes(volume.path))
+
+
+def test_a_write_is_not_damage_if_a_power_cut_takes_its_modification_time_and_the_log(crashes, files):
+    volume = files.group.volumes[""]
+    write(files.group, 0, b"a")
+    files.group.close()
+    closed_ns = volume.path.stat().st_mtime_ns
+    with crashes.recording(True):
+        write(files.group, 0, b"b")
+        volume.sync()
+
+    def recover():
+        os.utime(volume.path, ns=(0, closed_ns))
+        volume.path.with_suffix(".changes").unlink()
+        return bool(open_files(crashes.root).group.volumes[""].read(0, SIZE))
+
+    crashes.verify(recover)

@@ -8,22 +8,28 @@ import random
 import shutil
 from unittest import mock
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from replica_rig import BLOCK, DATA, OPEN, BadSectors, Replicas, checksum, flip, forget_checksums, write
 from volume_files import SIZE
 
+from plasmacloud.base.files.sparse_files import copy_sparse
 from plasmacloud.vmc.model.scrubs import Problem
-from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_checksums
+from plasmacloud.vmc.model.snapshots import snapshot_image
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.engine import moment, queries, volume_checksums, volume_file
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
 from plasmacloud.vmc.storage.builtin.engine.link import Answer, Link, dial
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.files import damage_log
 from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.integrity import stored_files
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, allocated_units, digest
-from plasmacloud.vmc.storage.shared.images import volume_io
+from plasmacloud.vmc.storage.shared.images import provisioning, volume_io
 from plasmacloud.vmc.storage.shared.nbd import wire
 
 SECTOR = 512
@@ -387,7 +393,6 @@ def test_a_reflinked_snapshot_inherits_checksums_and_refuses_known_damage(replic
             with pytest.raises(OSError, match="is damaged at offset 0"):
                 file.read(0, 1)
             file.update(0)
-    monkeypatch.setattr(volume_io, "_VERIFY_REFLINK_BYTES", 0)
     monkeypatch.setattr(volume_io, "reflink", shutil.copy)
     with pytest.raises(OSError, match="is damaged at offset 0"):
         asyncio.run(volume_io.clone_file(path, tmp_path / "clone.raw", volume_io.CopyProgress(), stored))
@@ -403,15 +408,22 @@ def test_a_backup_verifies_what_a_large_trim_has_made_it_keep_unread(replicas, r
             view.read("", 0, 1)
 
 
+@pytest.mark.parametrize("is_readable", [True, False])
 @pytest.mark.parametrize("checkpoint", [0, 1])
-def test_an_outdated_replica_does_not_undo_a_write_whose_synced_crc_was_lost(replicas, checkpoint):
+def test_an_outdated_replica_does_not_undo_a_write_whose_synced_crc_was_lost(
+    replicas, monkeypatch, checkpoint, is_readable
+):
     for volume in replicas.volumes:
         volume.begin_checkpoint(checkpoint, pinned=False)()
     assert not write(replicas.group, 0, b"new")
     checksum(replicas.primary)
     replicas.primary.checksums.store(0, BLOCK, DATA[:BLOCK])
+    unreadable = BadSectors(monkeypatch).blocks
+    if not is_readable:
+        unreadable.add((replicas.paths[0].stat().st_ino, 0))
     with pytest.raises(OSError, match=LOST):
         replicas.resync(1)
+    unreadable.clear()
     replicas.primary.checksums.path.unlink()
     assert replicas.primary.read(0, 3) == b"new"
 
@@ -488,3 +500,100 @@ def test_damage_in_a_stage_is_not_approved_and_a_scrub_repairs_it(replicas):
     replicas.restart()
     replicas.link(1)
     assert (replicas.scrub(), replicas.intact(b"new" + DATA[3:])) == ({}, [True, True])
+
+
+def copy_pool(path, *, keep_times):
+    """Give all files of a volume new inodes, as a copy of its pool does."""
+    for file in map(path.with_suffix, (".raw", ".changes", ".crc")):
+        copy_sparse(file, copy := path.with_name("copy"))
+        os.utime(copy, ns=(0, file.stat().st_mtime_ns + (not keep_times) * 10**9))
+        copy.replace(file)
+
+
+@pytest.mark.parametrize("event", ["pool copied", "log deleted", "log unusable"])
+def test_a_closed_volume_keeps_its_checksums_without_its_log(replicas, monkeypatch, event):
+    replicas.group.close()
+    flip(replicas.paths[0], 0)
+    if event == "pool copied":
+        copy_pool(replicas.paths[0], keep_times=True)
+    elif event == "log deleted":
+        replicas.primary.forget_changes()
+    else:
+        monkeypatch.setattr(volume_file, "ChangeLog", mock.Mock(side_effect=OSError(errno.ENOSPC, "injected")))
+    assert not write(replicas.group, BLOCK, b"new")
+    replicas.group.close()
+    assert (replicas.primary.read(BLOCK, 3), replicas.scrub()) == (b"new", {0: Problem.CHECKSUM})
+
+
+@pytest.mark.parametrize("damaged", [0, 1], ids=["primary", "secondary"])
+@pytest.mark.parametrize("event", ["pool copied without times", "crash without a log", "failed sync"])
+def test_checksums_that_nothing_vouches_for_still_choose_the_intact_replica(replicas, event, damaged):
+    volume = replicas.volumes[damaged]
+    flip(volume.path, 0)
+    if event == "pool copied without times":
+        volume.close()
+        copy_pool(volume.path, keep_times=False)
+    else:
+        volume.reset() if event == "failed sync" else volume.forget_changes()
+    replicas.restart(damaged)
+    replicas.compare(1)()
+    assert (replicas.intact(), replicas.scrub()) == ([True, True], {})
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_an_edit_of_a_closed_primary_is_not_undone(replicas, tmp_path, is_replaced):
+    replicas.group.close()
+    path = tmp_path / "other" if is_replaced else replicas.paths[0]
+    path.write_bytes(DATA[::-1])
+    os.utime(path.replace(replicas.paths[0]), ns=(1, 1))
+    replicas.compare(1)()
+    assert replicas.intact(DATA[::-1]) == [True, True]
+
+
+def test_a_lone_survivor_refuses_damage_in_a_region_that_a_busy_guest_has_left(replicas):
+    replicas.primary.grow(2 * REGION_BYTES)
+    for offset in (BLOCK, REGION_BYTES):
+        assert not write(replicas.group, offset, b"new")
+        replicas.primary.tend()
+    flip(replicas.paths[0], 0)
+    replicas.restart(0)
+    assert replicas.scrub() == {0: Problem.CHECKSUM}
+
+
+def test_a_backup_fails_if_its_temporary_file_is_damaged(replicas):
+    with contextlib.closing(moment.VolumeView(replicas.primary)) as view:
+        assert not write(replicas.group, 0, b"new")
+        os.pwrite(view._kept.fileno(), b"bad", 0)
+        with pytest.raises(OSError, match=LOST):
+            view.read(0, 1)
+
+
+@pytest.mark.parametrize("source", ["snapshot", "image"])
+def test_a_large_clone_is_made_unread_and_refuses_the_damage_of_its_source(replicas, reflinks, monkeypatch, source):
+    files, directory = replicas.files[0], replicas.files[0].directory
+    pool = Pool(files=directory, qemu=None, changed=str, stored=StoredFiles(directory.directory))
+    if source == "snapshot":
+        image, path = snapshot_image("0" * 16, ""), SnapshotFiles(directory.directory).path("0" * 16, "")
+        path.parent.mkdir(parents=True)
+        with contextlib.closing(replicas.group.capture([""], "", 0)) as view:
+            view.save("", path)
+    else:
+        image, path = "own", shutil.copy(replicas.paths[0], directory.images / "own.raw")
+        with pool.stored.open(path) as file:
+            file.update(0)
+    flip(path, at := 4 * CHUNK_BYTES)
+    monkeypatch.setattr(provisioning, "PART_BYTES", CHUNK_BYTES)
+    monkeypatch.setattr(stored_files, "_READ_BEFORE_CLONE_BYTES", 0)
+    monkeypatch.setattr(volume_io, "reflink", shutil.copy)
+    files.metadata = msgspec.structs.replace(files.metadata, tracked=False)  # as for a VM that has never run
+    asyncio.run(pool.make_volume(files, "clone", image, 2 * SIZE, str))
+    files.write_metadata()
+    clone = files.group.volumes["clone"]
+    clone.write(0, 3, b"new")
+    for _ in range(2):
+        assert clone.read(0, at) == b"new" + DATA[3:at]
+        assert not clone.read_cached(at, memoryview(bytearray(BLOCK)))
+        with pytest.raises(OSError, match=LOST):
+            clone.read(at, 1)
+        checksum(clone)
+    assert clone.damage.unrepaired == {4: Problem.CHECKSUM}

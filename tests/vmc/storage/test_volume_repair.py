@@ -63,9 +63,10 @@ def test_a_block_that_no_replica_can_read_is_an_error_but_evicts_no_replica(repl
 
 @pytest.mark.parametrize("secondary", ["outdated", "rebooted"])
 def test_a_replica_that_may_lack_a_write_supplies_only_data_that_matches_a_checksum(replicas, sectors, secondary):
-    checksum(*replicas.volumes)
+    replicas.primary.begin_checkpoint(1, pinned=False)()
     assert not write(replicas.group, 0, b"newer")
-    replicas.link(1, in_sync=secondary == "rebooted").identical = False
+    link = replicas.link(1, in_sync=secondary == "rebooted")
+    link.identical, link.common_checkpoint = False, 1
     if secondary == "rebooted":
         replicas.files[1].metadata = msgspec.structs.replace(replicas.files[1].metadata, boot_id="earlier")
     sectors.add(replicas.paths[0], 0)

@@ -356,8 +356,7 @@ class Disk:
     async def _make(self, image: str, size_bytes: int, generation: int) -> None:
         self._set_progress(f"creating the disk from the image {image}" if image else "creating a blank disk")
         try:
-            async with self._files.making(ROOT) as target:
-                await self.pool.make_volume(image, size_bytes, target, self._set_progress, must_boot=True)
+            await self.pool.make_volume(self._files, ROOT, image, size_bytes, self._set_progress)
         except (PlasmaError, OSError) as error:
             self._failed(error, generation)
         finally:

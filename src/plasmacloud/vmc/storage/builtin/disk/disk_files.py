@@ -18,6 +18,8 @@ from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.storage.builtin.decisions.volume_steps import recorded_sizes
 from plasmacloud.vmc.storage.builtin.engine.group import VolumeGroup, Writer
 from plasmacloud.vmc.storage.builtin.engine.volume import Fault, Volume
+from plasmacloud.vmc.storage.builtin.engine.volume_file import reset_tracking
+from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.directory import DiskMetadata, PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.links import Draft, data_path
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
@@ -162,7 +164,7 @@ class DiskFiles:
             path = self.directory.path(self.name, volume)
         except ConfigError as error:
             raise OSError(errno.EINVAL, str(error)) from error
-        path.with_suffix(".changes").unlink(missing_ok=True)
+        reset_tracking(path)
         if (draft := self._begin_draft(volume)) is None:
             _create_sparse(path, size_bytes)
             self.group.activity.call(self.directory.sync)
@@ -175,7 +177,9 @@ class DiskFiles:
         return self.group.add(volume, path, size_bytes)
 
     @contextlib.asynccontextmanager
-    async def making(self, volume: str) -> AsyncIterator[Path]:
+    async def making(
+        self, volume: str, origin: Callable[[], ChecksumFile | None] = lambda: None
+    ) -> AsyncIterator[Path]:
         """Yield the path at which the block must make a new volume durably, and then start to use that volume."""
         draft = await in_thread(self._begin_draft, volume) if self._drives.all else None
         try:
@@ -184,11 +188,11 @@ class DiskFiles:
             if draft is not None:
                 self._drives.links.release(draft)
             raise
-        await in_thread(self._finish_making, volume, draft)
+        await in_thread(self._finish_making, volume, draft, origin())
 
-    def _finish_making(self, volume: str, draft: Draft | None) -> None:
+    def _finish_making(self, volume: str, draft: Draft | None, origin: ChecksumFile | None) -> None:
         if draft is None:
-            self.adopt(volume)
+            self.adopt(volume, origin)
             return
         path = self.directory.path(self.name, volume)
         try:
@@ -198,7 +202,7 @@ class DiskFiles:
                 if volume in self.linked:  # Its drive may return with the only copy of the earlier volume.
                     path.rename(_aside(path))
                 self.group.activity.call(self.publish, volume, draft)
-                self.adopt(volume)
+                self.adopt(volume, origin)
         finally:
             self._drives.links.release(draft)
 
@@ -210,10 +214,10 @@ class DiskFiles:
         folder = self._drives.allocate(self._drives.request_of(self.name, volume), beside)
         return self._drives.links.begin(folder, self.directory.path(self.name, volume).name)
 
-    def adopt(self, volume: str) -> None:
-        """Start to use a volume that was just made from an image."""
+    def adopt(self, volume: str, origin: ChecksumFile | None = None) -> None:
+        """Start to use a volume that was just made from an image. A clone inherits the checksums ``origin``."""
         path = self.directory.path(self.name, volume)
-        path.with_suffix(".changes").unlink(missing_ok=True)
+        reset_tracking(path, origin)
         self.directory.sync()
         self.group.add(volume, path, path.stat().st_size)
 

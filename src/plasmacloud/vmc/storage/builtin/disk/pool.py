@@ -1,14 +1,18 @@
 """What the disks of a storage server share."""
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.disk.disk_files import DiskFiles
 from plasmacloud.vmc.storage.builtin.disk.moments import MomentSource
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
+from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.integrity.stored_files import StoredFiles
@@ -45,19 +49,28 @@ class Pool:
     snapshot_source: Callable[[str, str], Awaitable[tuple[Mapping[str, Path], str]]] = _no_snapshots
     """Returns the volumes and the checkpoint of the snapshot that a disk's rollback names. Raises `PlasmaError`."""
 
-    async def make_volume(
-        self, image: str, size_bytes: int, target: Path, progress: Progress, *, must_boot: bool
-    ) -> None:
-        """Create a volume from an image or a snapshot of this pool. Raises `ImageError`."""
-        await make_disk(
-            self.qemu,
-            self.files.images,
-            image,
-            size_bytes,
-            target,
-            progress=progress,
-            lock=self.files.lock,
-            must_boot=must_boot,
-            verifier=self.stored,
-            await_snapshot=SnapshotFiles(self.files.directory).await_volume,
-        )
+    async def make_volume(self, disk: DiskFiles, volume: str, image: str, size_bytes: int, progress: Progress) -> None:
+        """Create a volume from an image or a snapshot of this pool. Raises `ImageError` and ``OSError``."""
+        origin: ChecksumFile | None = None
+
+        def inherit(source: Path, status: os.stat_result) -> bool:
+            nonlocal origin
+            origin = self.stored.checksums_for_clone(source, status) if self.stored else None
+            return origin is not None
+
+        async with disk.making(volume, lambda: origin) as target:
+            await make_disk(
+                self.qemu,
+                self.files.images,
+                image,
+                size_bytes,
+                target,
+                progress=progress,
+                lock=self.files.lock,
+                must_boot=volume == ROOT,
+                verifier=self.stored,
+                inherit=inherit,
+                await_snapshot=SnapshotFiles(self.files.directory).await_volume,
+            )
+            if origin is not None:
+                await disk.update_metadata()  # The first update deletes the change log, on which these checksums rely.

@@ -105,9 +105,8 @@ class VolumeTasks:
     async def _make(self, step: MakeVolume, run: _Run) -> None:
         # A file of this name is from a primary that did not finish it, unless the store was restored meanwhile.
         await in_thread(self._files.remove_volume, step.name, run, keep_aside=True)
-        async with self._files.making(step.name) as target:
-            progress = functools.partial(self._report, run)
-            await self._pool.make_volume(step.image, step.size_bytes, target, progress, must_boot=False)
+        progress = functools.partial(self._report, run)
+        await self._pool.make_volume(self._files, step.name, step.image, step.size_bytes, progress)
         self._made |= {step.name}
 
     async def _restore(self, rollback: str, run: _Run) -> None:

@@ -15,7 +15,7 @@ from plasmacloud.vmc.storage.builtin.engine.link import ANSWER_S, Answer, Link
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, Trust
 from plasmacloud.vmc.storage.builtin.engine.volume import Volume
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES, CHUNK_BLOCKS, block_crcs, split
-from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN, suspects
+from plasmacloud.vmc.storage.builtin.files.checksum_file import UNKNOWN
 from plasmacloud.vmc.storage.builtin.files.damage_log import CONFLICT
 from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
@@ -128,7 +128,7 @@ def read_chunk(volume: Volume, chunk: int, *, cached: bool = False) -> ChunkCopy
             crcs[index] = None
     if cached and Trust.DAMAGED in trust:
         return read_chunk(volume, chunk)
-    return ChunkCopy(blocks, checksums.old_digests(range(chunk, chunk + 1)).get(chunk), crcs=crcs, trust=trust)
+    return ChunkCopy(blocks, checksums.digests(range(chunk, chunk + 1)).get(chunk), crcs=crcs, trust=trust)
 
 
 def inspect(volume: Volume, chunks: range) -> Inspection:
@@ -138,5 +138,5 @@ def inspect(volume: Volume, chunks: range) -> Inspection:
         data = volume.read_intact(*chunk_range(chunk, volume.size_bytes))
         digests[chunk] = UNKNOWN if data is None else digest(data)
     evict(file.fileno(), chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-    known = {chunk for chunk in chunks if chunk in volume.damage.unrepaired}
-    return Inspection(digests, known | suspects(digests, volume.checksums.old_digests(chunks)))
+    suspects = {chunk for chunk in chunks if chunk in volume.damage.unrepaired or digests.get(chunk) == UNKNOWN}
+    return Inspection(digests, suspects)

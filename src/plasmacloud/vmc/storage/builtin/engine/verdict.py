@@ -92,9 +92,9 @@ def correct_blocks(copy: ChunkCopy, others: Sequence[ChunkCopy]) -> list[bytes |
     A block is replaced only if it is unreadable or contradicts its own checksum, and then by the first of:
 
     1. A block with the expected CRC. A stale CRC may describe data that a flushed write has replaced, so for a doubtful
-       block only an in-sync replica qualifies. An outdated one is the last resort. It replaces readable data only if
-       it has missed no write to the chunk, because the drive may have lost the CRC of that write. Its zeros never do,
-       because they match any hole in the checksum file.
+       block only an in-sync replica qualifies. An outdated one is the last resort, and only if it has missed no write
+       to the chunk, because the drive may have lost the CRC of that write. Its zeros never qualify, because they match
+       any hole in the checksum file.
     2. A current replica's block that matches its own CRC. It has every acknowledged write, so it is a legal result.
     3. If there is no CRC to go by, the block on which all current replicas agree.
 
@@ -116,8 +116,6 @@ def _correct_block(copy: ChunkCopy, others: Sequence[ChunkCopy], index: int) -> 
     sources += [each for each in current if each.trust_in(index) is Trust.VERIFIED]
     if trust is Trust.DOUBTFUL:
         sources.append(copy)
-    elif trust is Trust.UNREADABLE:
-        sources += matching
     elif crc != ZERO_CRC:
         sources += [each for each in matching if each.has_missed_nothing]
     if sources:

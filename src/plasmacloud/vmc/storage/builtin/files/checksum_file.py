@@ -6,6 +6,7 @@ that is torn, unreadable or meant for another file counts as absent, so damage t
 
 import contextlib
 import fcntl
+import os
 import struct
 import zlib
 from collections.abc import Iterable
@@ -15,6 +16,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES, block_crcs, fold
+from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.chunks import allocated_units, chunk_range, digest, read_at, write_at
 
 SUFFIX: Final = ".sums"
@@ -52,7 +54,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
     size_bytes: int
     digests: dict[int, bytes]
     period: int = 0
-    """In a volume of release 0.4.0, the page describes the beginning of this period of the change log."""
+    """In a volume, the page describes the beginning of this period of the change log."""
     folded: dict[int, bytes] = {}
     """The CRCs that a reflink has inherited from its volume. They stand in for `UNKNOWN` digests."""
 
@@ -98,6 +100,19 @@ class ChecksumFile:
         with self.path.open("r+b", buffering=0) as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             write_record(file.fileno(), region * _SLOT_BYTES, _SLOT_BYTES, page)
+
+    def pin(self) -> None:
+        """Keep using the present file even if it is deleted or replaced. Raises ``OSError``."""
+        self._pinned = SharedFile(self.path, create=True)
+        self.path = Path(f"/proc/self/fd/{self._pinned.fileno()}")
+
+    def copy_to(self, target: "ChecksumFile", period: int = 0) -> None:
+        """Write all pages to another file, and sync it. Raises ``OSError``."""
+        file = SharedFile(target.path, create=True)
+        for page in filter(None, map(self.read, self.regions())):
+            copy = msgspec.structs.replace(page, identity=target._identity, period=period)
+            write_record(file.fileno(), page.region * _SLOT_BYTES, _SLOT_BYTES, copy)
+        os.fsync(file.fileno())
 
 
 def matches(data: bytes, checksum: bytes | None) -> bool:

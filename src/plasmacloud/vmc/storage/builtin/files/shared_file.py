@@ -1,7 +1,10 @@
 """A file descriptor that several threads use."""
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
+
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, Range, allocated_units, runs
 
 
 class SharedFile:
@@ -18,6 +21,10 @@ class SharedFile:
 
     def truncate(self, size_bytes: int) -> None:
         os.ftruncate(self._descriptor, size_bytes)
+
+    def data_ranges(self, size_bytes: int) -> Iterator[Range]:
+        """Yield short ranges that cover all data."""
+        yield from runs(allocated_units(self._descriptor, 0, size_bytes, CHUNK_BYTES), size_bytes)
 
     def __del__(self) -> None:
         try:

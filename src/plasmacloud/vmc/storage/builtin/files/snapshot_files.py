@@ -23,11 +23,9 @@ from typing import Final
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.durable_file import sync_directory, write_durably
 from plasmacloud.vmc.model.snapshots import SNAPSHOT_ID, Snapshot
-from plasmacloud.vmc.storage.builtin.files.checksum_file import SUFFIX
+from plasmacloud.vmc.storage.builtin.files.checksum_file import SNAPSHOT_IDENTITY, SUFFIX, ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.drive_set import DriveSet, VolumeRequest
-from plasmacloud.vmc.storage.builtin.files.file_copy import copy_file
 from plasmacloud.vmc.storage.builtin.files.links import data_path
-from plasmacloud.vmc.storage.builtin.files.shared_file import SharedFile
 from plasmacloud.vmc.storage.shared.images.formats import ImageError
 
 _ARRIVE_S: Final = 20.0
@@ -129,9 +127,10 @@ class SnapshotFiles:
         draft, final = self._directory_of(snapshot_id, draft=True), self._directory_of(snapshot_id)
         for path in draft.glob("*.raw"):
             if (target := data_path(path)) != path:
-                if (checksums := target.with_suffix(SUFFIX)).exists():  # They belong beside the link.
-                    copy_file(SharedFile(checksums), SharedFile(path.with_suffix(SUFFIX), create=True))
-                    checksums.unlink()
+                checksums = ChecksumFile(target.with_suffix(SUFFIX), SNAPSHOT_IDENTITY)
+                if checksums.path.exists():  # They belong beside the link.
+                    checksums.copy_to(ChecksumFile(path.with_suffix(SUFFIX), SNAPSHOT_IDENTITY))
+                    checksums.path.unlink()
                 sync_directory(target.parent)
         sync_directory(draft)
         self._delete(final)

@@ -29,6 +29,8 @@ from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
 
 _ANSWER_S: Final = 30.0
 _MAX_OTHER_COPIES: Final = 3
+_READ_BEFORE_CLONE_BYTES: Final = 4 << 30
+"""A file with less data is read before it is cloned, because other servers can then still repair it."""
 
 T = TypeVar("T")
 
@@ -83,8 +85,14 @@ class StoredFiles:
     def damage_of(self, subject: ScrubSubject) -> DamageLog:
         return self.damage.setdefault(subject, DamageLog(self.path(subject)))
 
-    def is_damaged(self, path: Path) -> bool:
-        return (damage := self.damage.get(self._subject_of(path))) is not None and bool(damage.unrepaired)
+    def checksums_for_clone(self, path: Path, status: os.stat_result) -> ChecksumFile | None:
+        """Return the checksums of a file that was reflinked with this ``status``, or None if it should be read."""
+        if status.st_blocks * 512 <= _READ_BEFORE_CLONE_BYTES or self.damage_of(self._subject_of(path)).unrepaired:
+            return None
+        _, checksums = self._identify(path, status)
+        checksums.pin()
+        now = path.stat()
+        return checksums if (now.st_ino, now.st_mtime_ns) == (status.st_ino, status.st_mtime_ns) else None
 
     @contextlib.contextmanager
     def open(self, path: Path, *, only_version: str | None = None) -> Iterator[StoredFile]:
@@ -92,10 +100,7 @@ class StoredFiles:
         subject = self._subject_of(path)
         with path.open("rb", buffering=0) as file:
             status = os.fstat(file.fileno())
-            if subject.kind == "snapshot":
-                version, checksums = subject.name, ChecksumFile(path.with_suffix(SUFFIX), SNAPSHOT_IDENTITY)
-            else:
-                version, checksums = self._identify_image(path, status)
+            version, checksums = self._identify(path, status)
             if only_version not in (None, version):
                 raise FileNotFoundError(errno.ENOENT, f"this server has another version of the {subject}")
             question = _Question(subject, version, status.st_size)
@@ -126,8 +131,10 @@ class StoredFiles:
                     return wire.encode(file.checksums(chunks))
         return wire.encode(None)
 
-    def _identify_image(self, path: Path, status: os.stat_result) -> tuple[str, ChecksumFile]:
-        """Return an image's version, which is empty for a file that was just copied in, and its checksums."""
+    def _identify(self, path: Path, status: os.stat_result) -> tuple[str, ChecksumFile]:
+        """Return a file's version, which is empty for an image that was just copied in, and its checksums."""
+        if path.parent != self._images:
+            return path.parent.name, ChecksumFile(path.with_suffix(SUFFIX), SNAPSHOT_IDENTITY)
         local = read_versions(self._images).get(image_of_file(path.name))
         if local is not None and local.is_truncated(status):
             raise OSError(errno.EIO, f"the file of the image {path.name} is truncated")

@@ -30,7 +30,14 @@ from plasmacloud.vmc.storage.shared.images.formats import (
 from plasmacloud.vmc.storage.shared.images.linux_image import obtain_linux_image
 from plasmacloud.vmc.storage.shared.images.protocol import IMAGE_NAME, PART_BYTES
 from plasmacloud.vmc.storage.shared.images.qemu_img import convert_to_raw, disk_size
-from plasmacloud.vmc.storage.shared.images.volume_io import CopyProgress, Verifier, clone_file, finish_file, verify_file
+from plasmacloud.vmc.storage.shared.images.volume_io import (
+    CopyProgress,
+    Inherit,
+    Verifier,
+    clone_file,
+    finish_file,
+    verify_file,
+)
 
 BUILT_IN: Final = {"ticker": (ticker.IMAGE, ticker.DISK_BYTES), "caller": (caller.IMAGE, 1 << 20)}
 """The built-in boot sectors with their disk sizes. These names are reserved."""
@@ -72,6 +79,7 @@ async def make_disk(
     lock: int,
     must_boot: bool = True,
     verifier: Verifier | None = None,
+    inherit: Inherit | None = None,
     await_snapshot: Callable[[str, str, Progress], Awaitable[Path]] | None = None,
 ) -> None:
     """Create the disk ``target`` from an image, durably. If ``size_bytes`` is 0, it is as large as the image.
@@ -87,7 +95,7 @@ async def make_disk(
 
         report(0)
         if image.format == "raw":
-            await clone_file(image.path, draft, CopyProgress(lambda copied: report(copied.percent)), verifier)
+            await clone_file(image.path, draft, CopyProgress(lambda copied: report(copied.percent)), verifier, inherit)
         else:
             await convert_to_raw(qemu, image, draft, report, lock)
 

@@ -19,10 +19,11 @@ from plasmacloud.vmc.storage.shared.images.protocol import PART_BYTES, READ_BYTE
 SYNC_BYTES: Final = 64 << 20
 """A copy syncs this often, because syncing gigabytes at once would stall the guests."""
 _BLOCK_BYTES: Final = 64 << 10
-_VERIFY_REFLINK_BYTES: Final = 4 << 30
-"""A file with more data is reflinked unread unless it is known to be damaged, so that its clone stays fast."""
 _FICLONE: Final = 0x40049409
 _NO_REFLINKS: Final = (errno.EOPNOTSUPP, errno.ENOTTY, errno.EXDEV, errno.EINVAL, errno.ENOSYS)
+
+Inherit = Callable[[Path, os.stat_result], bool]
+"""Returns whether the reflink of a file that had this status takes over its checksums, and so need not be read."""
 
 
 class VolumeSource(Protocol):
@@ -44,7 +45,6 @@ class VolumeSource(Protocol):
 class Verifier(Protocol):
     """Reads the files of snapshots and images, and repairs their damage. Methods block, and raise `OSError`."""
 
-    def is_damaged(self, path: Path) -> bool: ...
     def extents(self, path: Path) -> list[Extent]: ...
     def read(self, path: Path, offset: int, length: int) -> bytes: ...
 
@@ -147,13 +147,15 @@ async def verify_file(path: Path, verifier: Verifier | None) -> None:
             await asyncio.to_thread(verifier.read, path, offset, length)
 
 
-async def clone_file(source: Path, target: Path, progress: CopyProgress, verifier: Verifier | None = None) -> None:
+async def clone_file(
+    source: Path, target: Path, progress: CopyProgress, verifier: Verifier | None = None, inherit: Inherit | None = None
+) -> None:
     """Copy a file by reflink, or else block by block, and sync it. Raises `OSError` and `ImageRefused`."""
+    status = await asyncio.to_thread(source.stat)
     if not await asyncio.to_thread(reflink, source, target):
         await copy_volume(FileSource({"": source}, verifier), "", target, progress)
         return
-    status = await asyncio.to_thread(source.stat)
-    if verifier is not None and (status.st_blocks * 512 <= _VERIFY_REFLINK_BYTES or verifier.is_damaged(source)):
+    if verifier is not None and not (inherit and await asyncio.to_thread(inherit, source, status)):
         await verify_file(source, verifier)
         await asyncio.to_thread(reflink, source, target)  # The first one lacks any repairs.
     await asyncio.to_thread(sync_path, target)
