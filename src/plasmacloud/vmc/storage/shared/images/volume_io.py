@@ -155,7 +155,7 @@ async def clone_file(
     if not await asyncio.to_thread(reflink, source, target):
         await copy_volume(FileSource({"": source}, verifier), "", target, progress)
         return
-    if verifier is not None and not (inherit and await asyncio.to_thread(inherit, source, status)):
+    if verifier is not None and (inherit is None or not await asyncio.to_thread(inherit, source, status)):
         await verify_file(source, verifier)
         await asyncio.to_thread(reflink, source, target)  # The first one lacks any repairs.
     await asyncio.to_thread(sync_path, target)
