@@ -46,14 +46,14 @@ def leave(settings: Settings, name: str | None, config: Path) -> None:
         remove_detours(own.run_dir)
         archive_config(own, config)
         say(f"this machine's data remains in {own.data_dir}; remove it before joining again")
-        _done(settings, own.name)
-        return
-    if name is None:
+        name = own.name
+    elif name is None:
         raise ConfigError(
             "this machine is not in a cluster", hint="to remove a lost machine: plasma cluster leave NAME"
         )
-    _as_task(settings, name, lambda client: _remove_lost(client, name), "removed the lost machine")
-    _done(settings, name)
+    else:
+        _as_task(settings, name, lambda client: _remove_lost(client, name), "removed the lost machine")
+    print_result({"name": name, "state": "left"}, settings.output, f"{name} has left the cluster")
 
 
 def _as_task(settings: Settings, name: str, work: "Callable[[Client], Awaitable[None]]", result: str) -> None:
@@ -68,12 +68,13 @@ def _as_task(settings: Settings, name: str, work: "Callable[[Client], Awaitable[
 def _leave_and_stop(settings: Settings, own: "MachineConfig") -> None:
     """Remove this machine. The last step ends its access, so its response can be lost and it cannot be repeated."""
     from plasmacloud.client import ClientError
-    from plasmacloud.cluster.leave import forget, give_up_authority
+    from plasmacloud.cluster.leave import forget, give_up_authority, stop_server
 
     last_step = own.run_dir / "leaving"
     if not last_step.exists():
         _as_task(settings, own.name, lambda client: _leave(client, own), "the machine is no longer needed, and stops")
-        _stop(own)
+        say(f"stopping {own.name}")
+        stop_server(own)
         settings.run(lambda client: _forget_roles(client, own.name))
         if own.closed:
             settings.run(lambda client: give_up_authority(client, own))
@@ -86,10 +87,6 @@ def _leave_and_stop(settings: Settings, own: "MachineConfig") -> None:
         advice = f"if other machines still list it, run there: plasma cluster leave {own.name}"
         say(f"the store no longer answers {own.name}; {advice}", color="yellow")
     last_step.unlink(missing_ok=True)
-
-
-def _done(settings: Settings, name: str) -> None:
-    print_result({"name": name, "state": "left"}, settings.output, f"{name} has left the cluster")
 
 
 async def _leave(client: "Client", machine: "MachineConfig") -> None:
@@ -117,13 +114,6 @@ async def _leave(client: "Client", machine: "MachineConfig") -> None:
         )
     if await leave_store(client, machine.name):
         say(f"{machine.name} is no longer a member of the store")
-
-
-def _stop(machine: "MachineConfig") -> None:
-    from plasmacloud.cluster.leave import stop_server
-
-    say(f"stopping {machine.name}")
-    stop_server(machine)
 
 
 async def _forget_roles(client: "Client", name: str) -> None:

@@ -8,8 +8,7 @@ from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.release_levels import LEVEL, release_of
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import print_result, safe
 
 if TYPE_CHECKING:
     from plasmacloud.control.cluster_level import LevelStatus
@@ -40,12 +39,9 @@ def level(settings: CloudSettings, hold: bool | None, without: tuple[str, ...]) 
     status = settings.call("PATCH" if change else "GET", "/v1/cluster/level", cluster_level.LevelStatus, change)
     if without and status.level < LEVEL:
         raise PlasmaError(describe_level(status))
-    if settings.output == "table":
-        click.echo(describe_level(status))
-    else:
-        lagging = [each.name for each in status.lagging]
-        fields = {"level": status.level, "release": release_of(status.level), "held": status.held, "lagging": lagging}
-        emit(fields, settings.output)
+    lagging = [each.name for each in status.lagging]
+    fields = {"level": status.level, "release": release_of(status.level), "held": status.held, "lagging": lagging}
+    print_result(fields, settings.output, describe_level(status))
 
 
 def describe_level(status: "LevelStatus") -> str:

@@ -41,7 +41,7 @@ def links(settings: CloudSettings) -> None:
             ("MACHINE", "NETWORK", "ADDRESS", "STATE"), ((it.machine, it.network, it.address, it.state) for it in rows)
         )
     else:
-        emit(msgspec.to_builtins(rows), settings.output)
+        emit(rows, settings.output)
 
 
 def _row(machine: "ListedMachine", network: Network, address: str) -> _Row:

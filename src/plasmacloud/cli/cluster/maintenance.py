@@ -15,8 +15,8 @@ from plasmacloud.cli.common.confirmation import confirm_at_terminal
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.local_endpoints import config_option
 from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.output import safe
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.cli.vm.progress import safe
 from plasmacloud.cluster.machine_config import DEFAULT_DATA, MachineConfig, read_machine
 
 if TYPE_CHECKING:

@@ -4,7 +4,6 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import click
-import msgspec
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import examples
@@ -37,7 +36,7 @@ def members(settings: CloudSettings) -> None:
     elif settings.output == "table":
         table(columns, map(_cells, machines))
     else:
-        emit([msgspec.to_builtins(machine) for machine in machines], settings.output)
+        emit(machines, settings.output)
 
 
 def _zone_cell(machine: "ListedMachine") -> str:

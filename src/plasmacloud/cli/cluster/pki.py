@@ -10,8 +10,8 @@ import msgspec
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, FOLDER, option
-from plasmacloud.cli.common.output import emit, format_time, table
-from plasmacloud.cli.common.settings import Settings
+from plasmacloud.cli.common.output import Columns, format_time, print_listing
+from plasmacloud.cli.common.settings import root_settings
 
 _WARN_DAYS = 30.0
 _PUBLIC = ".public.crt"  # The suffix of an operator's own certificate, which any CA may have issued.
@@ -116,38 +116,21 @@ def list_(ctx: click.Context, directory: Path, output: str | None) -> None:
     """List the certificates and their remaining validity. Exits with status 1 if one has expired."""
     from plasmacloud.base.pki import list_certificates, verify_issued
 
-    assert isinstance(ctx.obj, Settings)
-    output = output or ctx.obj.output
-    now = datetime.now(UTC)
-    found = list_certificates(directory)
-    rows = []
-    for certificate in found:
+    now, rows = datetime.now(UTC), []
+    for certificate in list_certificates(directory):
         left = certificate.days_left(now)
-        rows.append(
-            _Row(
-                name=certificate.name,
-                hosts=certificate.hosts,
-                expires=certificate.not_after,
-                days_left=round(left, 1),
-                state=_state(left, certificate.path.name.endswith(_PUBLIC) or verify_issued(directory, certificate)),
-            )
-        )
-    if output == "table":
-        table(("NAME", "HOSTS", "EXPIRES", "DAYS LEFT", "STATE"), map(_cells, rows))
-    else:
-        emit([msgspec.to_builtins(row) for row in rows], output)
+        state = _state(left, certificate.path.name.endswith(_PUBLIC) or verify_issued(directory, certificate))
+        rows.append(_Row(certificate.name, certificate.hosts, certificate.not_after, round(left, 1), state))
+    columns: Columns[_Row] = {
+        "NAME": lambda row: row.name,
+        "HOSTS": lambda row: ", ".join(row.hosts),
+        "EXPIRES": lambda row: format_time(row.expires.timestamp()),
+        "DAYS LEFT": lambda row: f"{row.days_left:.0f}",
+        "STATE": lambda row: row.state,
+    }
+    print_listing(rows, output or root_settings().output, columns)
     if any(row.state == "expired" for row in rows):
         ctx.exit(ExitCode.FAILED)
-
-
-def _cells(row: _Row) -> tuple[str, ...]:
-    return (
-        row.name,
-        ", ".join(row.hosts) or "-",
-        format_time(row.expires.timestamp()),
-        f"{row.days_left:.0f}",
-        row.state,
-    )
 
 
 def _state(days_left: float, has_expected_issuer: bool) -> str:

@@ -1,7 +1,5 @@
 """`plasma cluster token`: create a join token."""
 
-from typing import TYPE_CHECKING
-
 import click
 
 from plasmacloud.base.errors import ConfigError
@@ -9,9 +7,6 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
-
-if TYPE_CHECKING:
-    from plasmacloud.client import Client
 
 
 @click.command(epilog=examples("plasma cluster token", "plasma cluster token --lifetime 10m"))
@@ -34,9 +29,5 @@ def token(settings: Settings, lifetime: float) -> None:
             "join tokens require a cluster with TLS", hint="create such a cluster with `plasma cluster init`"
         )
     authority = pki.fingerprint(settings.tls.authority.read_bytes())
-
-    async def work(client: "Client") -> str:
-        return await make_token(client, authority, lifetime)
-
-    made = settings.run(work)
+    made = settings.run(lambda client: make_token(client, authority, lifetime))
     print_result({"token": made}, settings.output, made)

@@ -5,7 +5,7 @@ import click
 from plasmacloud.base.zones import check_zone_name
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 
 
 @click.group(
@@ -47,8 +47,5 @@ def unset(settings: CloudSettings, machines: tuple[str, ...]) -> None:
 
 def _assign(settings: CloudSettings, name: str, machines: tuple[str, ...]) -> None:
     settings.call("PATCH", "/v1/cluster/zones", object, {"zone": name, "machines": machines}, repeatable=True)
-    if settings.output != "table":
-        emit({"zone": name, "machines": list(machines)}, settings.output)
-        return
-    for machine in dict.fromkeys(machines):
-        click.echo(f"{machine} is in zone {name}" if name else f"{machine} has no zone")
+    lines = [f"{it} is in zone {name}" if name else f"{it} has no zone" for it in dict.fromkeys(machines)]
+    print_result({"zone": name, "machines": machines}, settings.output, "\n".join(lines))

@@ -2,6 +2,8 @@
 
 import asyncio
 import functools
+from collections.abc import Callable, Mapping
+from operator import itemgetter
 from typing import Any, Final
 
 import click
@@ -9,6 +11,7 @@ import click
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.options import FILE, Command, option
+from plasmacloud.cli.common.output import print_listing, print_result
 from plasmacloud.cli.common.settings import FORMATS, Settings, root_settings
 from plasmacloud.iam.client.session import ask, ask_as_user, credentials_path
 
@@ -36,6 +39,15 @@ class IamClient:
         self._settings = settings
         self.output = output
         self._timeout_s = timeout_s
+
+    def report(self, text: str, result: object) -> None:
+        """Print ``text`` for people, or ``result`` in the requested format."""
+        print_result(result, self.output, text)
+
+    def print_list(self, path: str, columns: Mapping[str, str | Callable[[Any], object]]) -> None:
+        """Print the list at ``path``. Each heading maps to a field of the items, or to a function of an item."""
+        cells = {heading: itemgetter(cell) if isinstance(cell, str) else cell for heading, cell in columns.items()}
+        print_listing(self.call("GET", path), self.output, cells)
 
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Send a request and return the JSON response. Raises `PlasmaError`."""

@@ -18,6 +18,7 @@ from plasmacloud.base.printable import without_commands
 from plasmacloud.cli.common import errors
 
 T = TypeVar("T")
+Columns = dict[str, Callable[[T], object]]
 
 _CONTROLS = re.compile(r"[\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """Characters that JSON allows unescaped but that terminals treat as control codes or bidirectional overrides."""
@@ -40,6 +41,11 @@ def printable(data: bytes) -> str:
     return "".join(_escaped(c) for c in text)
 
 
+def safe(text: str) -> str:
+    """Make untrusted text safe to print by neutralizing terminal control characters."""
+    return printable(text.encode(errors="surrogateescape"))
+
+
 def _escaped(char: str) -> str:
     if char == "\\" or not (char.isprintable() or char == " "):
         return char.encode("unicode_escape").decode("ascii")
@@ -60,13 +66,9 @@ def plain(data: bytes) -> str | dict[str, str]:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        return _as_base64(data)
+        import base64
 
-
-def _as_base64(data: bytes) -> dict[str, str]:
-    import base64
-
-    return {"base64": base64.b64encode(data).decode("ascii")}
+        return {"base64": base64.b64encode(data).decode("ascii")}
 
 
 def format_time(at_s: float | None) -> str:

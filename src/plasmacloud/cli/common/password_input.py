@@ -23,13 +23,18 @@ def read_user(user: str | None, password_file: Path | None) -> tuple[str, str] |
     name, colon, password = user.partition(":")
     if colon:
         return name, password
-    if password_file is not None:
-        return name, read_password(password_file)
-    if PASSWORD_VARIABLE in os.environ:
+    if password_file is None and PASSWORD_VARIABLE in os.environ:
         return name, os.environ[PASSWORD_VARIABLE]
+    return name, ask_password(password_file, f"password of {name}", f"no password given for user {name}", hint=_HINT)
+
+
+def ask_password(file: Path | None, prompt: str, problem: str, *, hint: str, twice: bool = False) -> str:
+    """Read a password from ``file``, or else at the terminal. Raises `ConfigError` with ``problem`` without either."""
+    if file is not None:
+        return read_password(file)
     if not sys.stdin.isatty():
-        raise ConfigError(f"no password given for user {name}", hint=_HINT)
-    return name, click.prompt(f"password of {name}", hide_input=True, err=True)
+        raise ConfigError(problem, hint=hint)
+    return str(click.prompt(prompt, hide_input=True, confirmation_prompt=twice, err=True))
 
 
 def read_password(file: Path) -> str:

@@ -1,13 +1,12 @@
 """Option helpers for commands that manage users and their tokens."""
 
-import sys
 from pathlib import Path
 from typing import Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common.password_input import read_password
+from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.cli.common.settings import Duration
 
 
@@ -20,14 +19,8 @@ class Seconds(Duration):
 
 def new_password(name: str, file: Path | None) -> str:
     """Read a new password from a file, or prompt for it twice. Raises `ConfigError`."""
-    if file is not None:
-        password = read_password(file)
-    elif sys.stdin.isatty():
-        password = click.prompt(f"new password of {name}", hide_input=True, confirmation_prompt=True, err=True)
-    else:
-        raise ConfigError(
-            f"no new password given for {name}", hint="pass --new-password-file FILE (- for stdin), or use a terminal"
-        )
+    hint = "pass --new-password-file FILE (- for stdin), or use a terminal"
+    password = ask_password(file, f"new password of {name}", f"no new password given for {name}", hint=hint, twice=True)
     if not password:
         raise ConfigError(f"the new password of {name} is empty")
     return password

@@ -142,9 +142,7 @@ def restore(
 
 def _show(settings: HaSettings, created_at: str, plans: list[Any], dry_run: bool) -> None:
     if settings.output != "table":
-        import msgspec
-
-        emit({"created_at": created_at, "done": not dry_run, "elections": msgspec.to_builtins(plans)}, settings.output)
+        emit({"created_at": created_at, "done": not dry_run, "elections": plans}, settings.output)
         return
     table(
         ["ELECTION", "BACKUP EPOCH", "DATABASE EPOCH", "RESTORED EPOCH"],

@@ -9,7 +9,7 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option, options
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.ha.client import HaClient, HaSettings, ha_command
 from plasmacloud.iam.client.errors import Refused
 
@@ -64,13 +64,8 @@ def trigger(settings: HaSettings, operator: str | None, reason: str, force: bool
     """
     body = {"operator": _named(operator), "reason": reason, "force": force}
     said = settings.run(lambda client: _to_leader(client, "/v1/ha/failover", body))
-    if settings.output != "table":
-        emit(said, settings.output)
-        return
-    click.echo(
-        f"{said['old_leader']} (epoch {said['old_epoch']}) -> {said['new_leader']} (epoch {said['new_epoch']}) "
-        f"in {said['took_ms']:.1f} ms"
-    )
+    old, new = (f"{said[f'{age}_leader']} (epoch {said[f'{age}_epoch']})" for age in ("old", "new"))
+    print_result(said, settings.output, f"{old} -> {new} in {said['took_ms']:.1f} ms")
 
 
 async def _to_leader(client: HaClient, path: str, body: dict[str, Any]) -> Any:

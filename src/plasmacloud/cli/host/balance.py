@@ -4,24 +4,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.errors import Incomplete
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
+from plasmacloud.cli.common.output import emit, safe, table
+from plasmacloud.cli.vm.progress import Arrived, WaitTimeout, follow
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Inventory
 
 _MIGRATION_TIMEOUT_S = 3600.0
 """Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
-
-
-class NotBalanced(PlasmaError):
-    """The hosts could not be fully balanced."""
-
-    exit_code = ExitCode.INCOMPLETE
 
 
 @click.command(epilog=examples("plasma host balance --dry-run", "plasma host balance"))
@@ -50,7 +44,7 @@ def balance(settings: CloudSettings, dry_run: bool) -> None:
     else:
         _print_load(before, after, then="NOW")
     if stayed:
-        raise NotBalanced("\n  ".join(["not all VMs could move", *map(safe, stayed.values())]))
+        raise Incomplete("\n  ".join(["not all VMs could move", *map(safe, stayed.values())]))
 
 
 def _print_plan(settings: CloudSettings, inventory: "Inventory") -> None:
@@ -72,8 +66,8 @@ def _print_plan(settings: CloudSettings, inventory: "Inventory") -> None:
 
 def _carry_out(settings: CloudSettings) -> tuple[dict[str, str], dict[str, str]]:
     """Migrate VMs, planning again after each move. Return the new host of each moved VM, and why the others stayed."""
-    from plasmacloud.vmc.service import vms
     from plasmacloud.vmc.service.balance import next_move, vms_in_transition
+    from plasmacloud.vmc.service.convergence import has_moved
 
     moved: dict[str, str] = {}
     stayed: dict[str, str] = {}
@@ -81,26 +75,26 @@ def _carry_out(settings: CloudSettings) -> tuple[dict[str, str], dict[str, str]]
         inventory = settings.run(lambda cloud: cloud.inventory())
         if others := vms_in_transition(inventory):
             named = ", ".join(map(safe, others[:5]))
-            raise NotBalanced(
-                f"other VMs are still starting or moving: {named}", hint="try again when they are running"
-            )
+            raise Incomplete(f"other VMs are still starting or moving: {named}", hint="try again when they are running")
         move = next_move(inventory, without=stayed)
         if move is None:
             return moved, stayed
         errors.say(f"migrating {safe(move.vm)} from {safe(move.source)} to {safe(move.target)}: {safe(move.why)}")
-        try:
-            _move(settings, move.vm, move.target)
+        if problem := try_migration(settings, move.vm, move.target, has_moved):
+            stayed[move.vm] = problem
+        else:
             moved[move.vm] = move.target
-        except (WaitTimeout, vms.VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
-            stayed[move.vm] = str(error)
 
 
-def _move(settings: CloudSettings, vm: str, target: str) -> None:
-    from plasmacloud.vmc.service.convergence import has_moved
+def try_migration(settings: CloudSettings, vm: str, target: str, arrived: Arrived) -> str:
+    """Migrate a VM and wait for it. Return why it has not moved, or an empty string."""
+    from plasmacloud.vmc.service.vms import VmError
 
-    settings.run(
-        lambda cloud: follow(cloud, vm, lambda cloud: cloud.migrate(vm, target), _MIGRATION_TIMEOUT_S, has_moved)
-    )
+    try:
+        settings.run(lambda it: follow(it, vm, lambda cloud: cloud.migrate(vm, target), _MIGRATION_TIMEOUT_S, arrived))
+    except (WaitTimeout, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
+        return str(error)
+    return ""
 
 
 def _fullness(before: "Inventory", after: "Inventory") -> dict[str, dict[str, float]]:

@@ -1,13 +1,15 @@
 """`plasma host confirm-dead`: let an operator declare a lost host dead."""
 
 import getpass
+from typing import Any
 
 import click
 
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
+from plasmacloud.common.authorization.api_paths import at
 
 
 def _login_name() -> str:
@@ -37,8 +39,8 @@ def confirm_dead(settings: CloudSettings, name: str, reason: str, operator: str)
     """
     if not operator.strip() or not reason.strip():
         raise click.UsageError("--reason and --operator must not be empty")
-    operator = settings.run(lambda cloud: cloud.confirm_dead(name, operator.strip(), reason.strip()))
-    if settings.output == "table":
-        click.echo(f"{name} confirmed dead by {operator.strip()}; see `plasma vm list --watch`")
-    else:
-        emit({"name": name, "state": "dead", "operator": operator.strip(), "reason": reason.strip()}, settings.output)
+    body = {"operator": operator.strip(), "reason": reason.strip()}
+    note = settings.call("POST", at("hosts", name, "confirm-dead"), dict[str, Any], body, repeatable=True)
+    body["operator"] = note["operator"].strip()  # An API server records the user who is logged in.
+    text = f"{name} confirmed dead by {body['operator']}; see `plasma vm list --watch`"
+    print_result({"name": name, "state": "dead", **body}, settings.output, text)

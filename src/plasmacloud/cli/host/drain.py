@@ -9,27 +9,17 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.errors import Incomplete
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, print_result, table
+from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import Duration
-from plasmacloud.cli.host.what_if import choice_cells, choices_plain
-from plasmacloud.cli.vm.progress import WaitTimeout, safe
+from plasmacloud.cli.vm.progress import WaitTimeout
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.controller.drain import Progress
     from plasmacloud.vmc.model.inventory import Inventory
-
-
-class VmsLeft(PlasmaError):
-    """The drain finished, but some VMs could not move or are not running."""
-
-    exit_code = ExitCode.INCOMPLETE
-
-
-class Undrained(PlasmaError):
-    """The host was undrained while this command was waiting."""
 
 
 class _Wait(Duration):
@@ -103,11 +93,14 @@ def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     disks = sorted(Placement(inventory, replica_status_in(state.view)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
-        emit({"name": name, "empty": not staying, "vms": choices_plain(choices), "restarts": restarts}, settings.output)
+        vms = [{"name": vm, "to": choice.host or None, "why": choice.why} for vm, choice in choices.items()]
+        emit({"name": name, "empty": not staying, "vms": vms, "restarts": restarts}, settings.output)
     elif not choices:
         click.echo(f"{name} has no VMs")
     else:
-        table(["VM", "GOES TO", "WHY"], choice_cells(choices, nowhere="stays"))
+        table(
+            ["VM", "GOES TO", "WHY"], [[safe(vm), safe(it.host) or "stays", safe(it.why)] for vm, it in choices.items()]
+        )
         if restarts:
             errors.say(f"VMs that will be restarted, because they cannot migrate: {', '.join(map(safe, restarts))}")
     if disks and not keep_disks and settings.output == "table":
@@ -120,13 +113,7 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
     incomplete = bool(progress.staying or progress.down)
     if settings.output != "table":
         state = "draining" if progress.staying else "drained"
-        facts = {
-            "moved": progress.moved,
-            "staying": progress.staying,
-            "down": progress.down,
-            "restarted": list(progress.restarted),
-            "powered_off": list(progress.powered_off),
-        }
+        facts = {key: getattr(progress, key) for key in ("moved", "staying", "down", "restarted", "powered_off")}
         emit({"name": name, "state": state, "seconds": round(took_s, 3), **facts}, settings.output)
         return ExitCode.INCOMPLETE if incomplete else ExitCode.OK
     if progress.moved:
@@ -141,7 +128,7 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
     parts = [f"{safe(vm)} keeps running on {name}: {safe(why)}" for vm, why in progress.staying.items()]
     parts += [f"{safe(vm)} is not running: {safe(why)}" for vm, why in progress.down.items()]
     hint = f"they will move as soon as a host can take them; cancel the drain with `plasma host undrain {name}`"
-    raise VmsLeft("\n  ".join([f"not all VMs could be moved off {name}", *parts]), hint=hint)
+    raise Incomplete("\n  ".join([f"not all VMs could be moved off {name}", *parts]), hint=hint)
 
 
 class _DrainWatcher:
@@ -179,7 +166,7 @@ class _DrainWatcher:
                     self._say(self._name, f"draining; VMs to move: {', '.join(to_move) or 'none'}")
                 self._tell(before, now)
                 if in_force and not drained:
-                    raise Undrained(f"the drain of {self._name} was cancelled by another request")
+                    raise PlasmaError(f"the drain of {self._name} was cancelled by another request")
                 before, in_force = now, drained
                 if in_force and (wait.is_over(so_far, clock()) or (self.passed_s >= wait_s and not so_far.leaving)):
                     if needed := await wait_for_drained_disks(cloud, self._name, wait_s - self.passed_s):

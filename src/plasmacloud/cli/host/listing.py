@@ -7,8 +7,7 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import Columns, print_listing, safe
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.service.host_status import HostStatus
@@ -35,17 +34,21 @@ def list_hosts(settings: CloudSettings) -> None:
     CPUS     allocated to VMs, of the total available; likewise MEMORY
     BRIDGES  bridges that VMs can attach to; shown only if there are any
     """
-    import msgspec
+    from plasmacloud.vmc.service.host_status import HostStatus
 
-    hosts = settings.run(lambda cloud: cloud.hosts())
-    if settings.output != "table":
-        emit(msgspec.to_builtins(hosts), settings.output)
-        return
-    header = ["NAME", "STATE", "VMS", "CPUS", "MEMORY", "ACCELERATOR", "QEMU"]
+    hosts = settings.call("GET", "/v1/hosts", list[HostStatus])
+    columns: Columns[HostStatus] = {
+        "NAME": lambda host: safe(host.name),
+        "STATE": lambda host: host.state,
+        "VMS": lambda host: len(host.vms),
+        "CPUS": lambda host: share(host.cpus_taken, host.cpus),
+        "MEMORY": memory_share,
+        "ACCELERATOR": lambda host: safe(host.accelerator or ""),
+        "QEMU": lambda host: safe(host.qemu or ""),
+    }
     if any(host.bridges for host in hosts):
-        table([*header, "BRIDGES"], ([*_cells(host), safe(" ".join(host.bridges)) or "-"] for host in hosts))
-    else:
-        table(header, map(_cells, hosts))
+        columns["BRIDGES"] = lambda host: safe(" ".join(host.bridges))
+    print_listing(hosts, settings.output, columns)
 
 
 def share(taken: int | None, whole: int | None, unit: int = 0) -> str:
@@ -58,15 +61,3 @@ def share(taken: int | None, whole: int | None, unit: int = 0) -> str:
 def memory_share(host: "HostStatus") -> str:
     """Format the host's allocated and total memory."""
     return share(host.memory_taken_mib, host.memory_mib, _MIB)
-
-
-def _cells(host: "HostStatus") -> list[object]:
-    return [
-        safe(host.name),
-        host.state,
-        len(host.vms),
-        share(host.cpus_taken, host.cpus),
-        memory_share(host),
-        safe(host.accelerator or "-"),
-        safe(host.qemu or "-"),
-    ]

@@ -6,6 +6,7 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import print_result
+from plasmacloud.common.authorization.api_paths import at
 
 
 @click.command(epilog=examples("plasma host drain h1 && ssh h1 systemctl stop plasma-host && plasma host remove h1"))
@@ -17,5 +18,5 @@ def remove(settings: CloudSettings, name: str) -> None:
     Refused while the host is alive or still has VMs. A removed host that is started again rejoins the cluster.
     """
 
-    settings.run(lambda cloud: cloud.remove_host(name))
+    settings.call("DELETE", at("hosts", name), object)
     print_result({"name": name, "state": "removed"}, settings.output, f"{name} is removed")

@@ -7,9 +7,9 @@ import click
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, safe, table
 from plasmacloud.cli.host.listing import memory_share, share
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.service.host_details import HostDetails
@@ -24,11 +24,11 @@ def show(settings: CloudSettings, name: str) -> None:
     The accelerator shown is the one with which the host has booted a guest. For each VM, the table shows where it would
     restart if the host died now.
     """
-    import msgspec
+    from plasmacloud.vmc.service.host_details import HostDetails
 
-    host = settings.run(lambda cloud: cloud.host(name))
+    host = settings.call("GET", at("hosts", name), HostDetails)
     if settings.output != "table":
-        emit(msgspec.to_builtins(host), settings.output)
+        emit(host, settings.output)
         return
     for label, value in _facts(host):
         if value:

@@ -4,12 +4,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.errors import Incomplete
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.vm.progress import WaitTimeout, follow, safe
+from plasmacloud.cli.common.output import emit, safe
+from plasmacloud.cli.host.balance import try_migration
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -17,14 +18,6 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import VmSpec
 
 _START_TIMEOUT_S = 180
-_MIGRATION_TIMEOUT_S = 3600.0
-"""Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
-
-
-class _NotBack(PlasmaError):
-    """Some VMs could not be migrated back."""
-
-    exit_code = ExitCode.INCOMPLETE
 
 
 @click.command(epilog=examples("plasma host undrain h1", "plasma host undrain h1 --bring-back"))
@@ -57,7 +50,7 @@ def undrain(settings: CloudSettings, name: str, bring_back: bool) -> None:
     elif bring_back:
         click.echo(f"VMs moved back: {', '.join(safe(vm) for vm in away if vm not in stayed) or 'none'}")
     if stayed:
-        raise _NotBack("\n  ".join(["not all VMs could move back", *map(safe, stayed.values())]))
+        raise Incomplete("\n  ".join(["not all VMs could move back", *map(safe, stayed.values())]))
 
 
 async def _wait_until_ready(cloud: "Cloud", name: str) -> None:
@@ -76,19 +69,6 @@ async def _wait_until_ready(cloud: "Cloud", name: str) -> None:
 
 def _bring_back(settings: CloudSettings, host: str, away: tuple[str, ...]) -> dict[str, str]:
     """Migrate the VMs to ``host`` one at a time. Return the reason for each VM that did not move."""
-    from plasmacloud.vmc.service.vms import VmError
-
-    stayed: dict[str, str] = {}
-    for vm in away:
-        errors.say(f"migrating {safe(vm)} back to {host}")
-        try:
-            _move(settings, vm, host)
-        except (WaitTimeout, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
-            stayed[vm] = str(error)
-    return stayed
-
-
-def _move(settings: CloudSettings, vm: str, host: str) -> None:
     from plasmacloud.vmc.service.convergence import has_moved, has_stayed
 
     def is_back(now: "Vm | None", ordered: "VmSpec") -> bool:
@@ -96,4 +76,9 @@ def _move(settings: CloudSettings, vm: str, host: str) -> None:
         here = now is not None and now.owner is not None and now.owner.host == host
         return (here and has_stayed(now, ordered)) or has_moved(now, ordered)
 
-    settings.run(lambda cloud: follow(cloud, vm, lambda cloud: cloud.migrate(vm, host), _MIGRATION_TIMEOUT_S, is_back))
+    stayed: dict[str, str] = {}
+    for vm in away:
+        errors.say(f"migrating {safe(vm)} back to {host}")
+        if problem := try_migration(settings, vm, host, is_back):
+            stayed[vm] = problem
+    return stayed

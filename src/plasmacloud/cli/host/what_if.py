@@ -1,7 +1,6 @@
 """`plasma host what-if`: where a host's VMs would restart if it died now, and which would not fit."""
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -9,12 +8,11 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, safe, table
 from plasmacloud.cli.host.zone_loss import show_zone_loss
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
-    from plasmacloud.vmc.controller.placement import Choice
     from plasmacloud.vmc.service.what_if import Outlook
 
 
@@ -35,16 +33,16 @@ def what_if(settings: CloudSettings, name: str | None, zone: str | None = None, 
 
     For a zone, objects, metrics and networks count as well.
     """
-    import msgspec
+    from plasmacloud.vmc.service.what_if import Outlook
 
     if (name is not None) + (zone is not None) + all_zones > 1:
         raise click.UsageError("pass only one of NAME, --zone and --zones")
     if zone is not None or all_zones:
         return show_zone_loss(settings, zone)
-    outlook = settings.run(lambda cloud: cloud.what_if(name))
+    outlook = settings.call("GET", "/v1/what-if" if name is None else at("hosts", name, "what-if"), Outlook)
     code = ExitCode.OK if outlook.may_die else ExitCode.FAILED
     if settings.output != "table":
-        emit(msgspec.to_builtins(outlook), settings.output)
+        emit(outlook, settings.output)
         return code
     rows = [
         [safe(host.name), safe(vm.name), safe(vm.to or "nowhere"), safe(vm.why)]
@@ -82,13 +80,3 @@ def _why_not(outlook: "Outlook") -> str:
     if outlook.store_waits_for:
         reasons.append(f"the store cannot lose another member while {', '.join(outlook.store_waits_for)} is missing")
     return safe("; ".join(dict.fromkeys(reasons))) or "no host is alive"
-
-
-def choice_cells(choices: "Mapping[str, Choice]", *, nowhere: str) -> list[list[object]]:
-    """Return a table row with the VM, target host and reason of each placement."""
-    return [[safe(vm), safe(choice.host) or nowhere, safe(choice.why)] for vm, choice in choices.items()]
-
-
-def choices_plain(choices: "Mapping[str, Choice]") -> list[dict[str, Any]]:
-    """Return the placements as plain data for JSON and YAML output."""
-    return [{"name": vm, "to": choice.host or None, "why": choice.why} for vm, choice in choices.items()]

@@ -4,14 +4,11 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, safe, table
 
 
 def show_zone_loss(settings: CloudSettings, name: str | None) -> int:
     """Print the effect of losing the named zone, or each zone in turn, and return the exit code."""
-    import msgspec
-
     known = settings.run(lambda cloud: cloud.status()).zones
     if not known:
         raise ConfigError(
@@ -24,7 +21,7 @@ def show_zone_loss(settings: CloudSettings, name: str | None) -> int:
     may_die = all(zone.may_die for zone in zones)
     code = ExitCode.OK if may_die else ExitCode.FAILED
     if settings.output != "table":
-        emit({"may_die": may_die, "zones": msgspec.to_builtins(zones)}, settings.output)
+        emit({"may_die": may_die, "zones": zones}, settings.output)
         return code
     if rows := [[*map(safe, (zone.name, vm.name, vm.to or "nowhere", vm.why))] for zone in zones for vm in zone.vms]:
         table(["ZONE", "VM", "GOES TO", "WHY"], rows)

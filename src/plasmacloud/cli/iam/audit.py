@@ -63,7 +63,7 @@ def audit(client: IamClient, since_s: float | None, limit: int) -> None:
             break
     found = found[:limit] if after_s is None else [entry for entry in found if entry.at_s >= after_s]
     if client.output != "table":
-        emit([msgspec.to_builtins(entry) for entry in found], client.output)
+        emit(found, client.output)
     else:
         table(_HEADER, [_cells(entry) for entry in found], details=("SERVICE", "WHY"))
 
@@ -123,12 +123,8 @@ def verify(client: IamClient, file: Path | None, known: Link | None, anew: bool)
     else:
         first, head = _verify_log(client, known, anew=anew)
     said = {"first": first, "last": head.number, "head": f"{head.number}:{head.digest}"}
-    if client.output != "table":
-        emit(said, client.output)
-    elif not head.number:
-        click.echo("the log is empty")
-    else:
-        click.echo(f"entries {first} to {head.number} are intact; head {said['head']}")
+    text = f"entries {first} to {head.number} are intact; head {said['head']}"
+    client.report(text if head.number else "the log is empty", said)
 
 
 def _verify_log(client: IamClient, known: Link | None, *, anew: bool) -> tuple[int, Link]:

@@ -1,14 +1,12 @@
 """`plasma iam`: users, roles and tokens."""
 
-from typing import Any
-
 import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, format_time, print_result, table
+from plasmacloud.cli.common.output import format_time
 from plasmacloud.iam.client.session import at
 
 
@@ -42,11 +40,6 @@ def iam() -> None:
     """
 
 
-def done(client: IamClient, text: str, said: Any) -> None:
-    """Print ``text`` in table mode, or the response in the requested format."""
-    print_result(said, client.output, text)
-
-
 @iam.command(
     epilog=examples(
         "plasma iam bind bob operator default",
@@ -68,7 +61,7 @@ def bind(client: IamClient, subject: str, role: str, project: str) -> None:
     The project * covers all projects and the resources outside any project, such as hosts and users.
     """
     said = client.call("PUT", at("bindings", project, subject), {"role": role})
-    done(client, f"{subject} is {role} of {'everything' if project == '*' else project}", said)
+    client.report(f"{subject} is {role} of {'everything' if project == '*' else project}", said)
 
 
 @iam.command(epilog=examples("plasma iam unbind bob default"))
@@ -78,18 +71,14 @@ def bind(client: IamClient, subject: str, role: str, project: str) -> None:
 def unbind(client: IamClient, subject: str, project: str) -> None:
     """Revoke SUBJECT's role on PROJECT."""
     client.call("DELETE", at("bindings", project, subject))
-    done(client, f"{subject} no longer has a direct role in {project}", {"subject": subject, "project": project})
+    client.report(f"{subject} no longer has a direct role in {project}", {"subject": subject, "project": project})
 
 
 @iam.command(epilog=examples("plasma iam bindings", "plasma iam bindings -o json"))
 @iam_command
 def bindings(client: IamClient) -> None:
     """List the role bindings."""
-    said = client.call("GET", "/v1/bindings")
-    if client.output != "table":
-        emit(said, client.output)
-    else:
-        table(["PROJECT", "SUBJECT", "ROLE"], [[each["project"], each["subject"], each["role"]] for each in said])
+    client.print_list("/v1/bindings", {"PROJECT": "project", "SUBJECT": "subject", "ROLE": "role"})
 
 
 @iam.command(
@@ -110,7 +99,7 @@ def can(client: IamClient, user: str, action: str, resource: str) -> int:
     project, _, name = resource.partition("/")
     query = urlencode({"user": user, "action": action.replace(":", "."), "project": project, "name": name})
     said = client.call("GET", f"/v1/decision?{query}")
-    done(client, f"{'yes' if said['allowed'] else 'no'}: {said['why']}", said)
+    client.report(f"{'yes' if said['allowed'] else 'no'}: {said['why']}", said)
     return ExitCode.OK if said["allowed"] else ExitCode.FAILED
 
 
@@ -119,9 +108,6 @@ def can(client: IamClient, user: str, action: str, resource: str) -> int:
 @iam_command
 def log(client: IamClient, limit: int) -> None:
     """Show the IAM change log, newest first."""
-    said = client.call("GET", f"/v1/log?limit={limit}")
-    if client.output != "table":
-        emit(said, client.output)
-        return
-    moments = [format_time(each["at_s"]) for each in said]
-    table(["WHEN", "WHO", "WHAT"], [[at, each["by"], each["what"]] for at, each in zip(moments, said, strict=True)])
+    client.print_list(
+        f"/v1/log?limit={limit}", {"WHEN": lambda it: format_time(it["at_s"]), "WHO": "by", "WHAT": "what"}
+    )

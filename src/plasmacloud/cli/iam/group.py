@@ -4,8 +4,6 @@ import click
 
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at
 
 
@@ -25,7 +23,7 @@ def group() -> None:
 def put_group(client: IamClient, name: str, members: tuple[str, ...]) -> None:
     """Create a group, or replace its member list with MEMBERS."""
     said = client.call("PUT", at("groups", name), {"members": members})
-    done(client, f"group {name}: {', '.join(said['members']) or 'no members'}", said)
+    client.report(f"group {name}: {', '.join(said['members']) or 'no members'}", said)
 
 
 @group.command("delete", epilog=examples("plasma iam group delete ops"))
@@ -34,18 +32,14 @@ def put_group(client: IamClient, name: str, members: tuple[str, ...]) -> None:
 def delete_group(client: IamClient, name: str) -> None:
     """Delete a group and its role bindings. Its members are not deleted."""
     client.call("DELETE", at("groups", name))
-    done(client, f"group {name} deleted", {"name": name})
+    client.report(f"group {name} deleted", {"name": name})
 
 
 @group.command("list", epilog=examples("plasma iam group list"))
 @iam_command
 def list_groups(client: IamClient) -> None:
     """List the groups and their members."""
-    said = client.call("GET", "/v1/groups")
-    if client.output != "table":
-        emit(said, client.output)
-    else:
-        table(["GROUP", "MEMBERS"], [[each["name"], ", ".join(each["members"]) or "-"] for each in said])
+    client.print_list("/v1/groups", {"GROUP": "name", "MEMBERS": lambda it: ", ".join(it["members"])})
 
 
 @click.group(
@@ -61,7 +55,7 @@ def project() -> None:
 @iam_command
 def put_project(client: IamClient, name: str, description: str) -> None:
     """Create a project, or update its description."""
-    done(client, f"project {name}", client.call("PUT", at("projects", name), {"description": description}))
+    client.report(f"project {name}", client.call("PUT", at("projects", name), {"description": description}))
 
 
 @project.command("delete", epilog=examples("plasma iam project delete shop"))
@@ -70,15 +64,11 @@ def put_project(client: IamClient, name: str, description: str) -> None:
 def delete_project(client: IamClient, name: str) -> None:
     """Delete a project and its role bindings and limits. Refused while it owns VMs, images, networks or buckets."""
     client.call("DELETE", at("projects", name))
-    done(client, f"project {name} deleted", {"name": name})
+    client.report(f"project {name} deleted", {"name": name})
 
 
 @project.command("list", epilog=examples("plasma iam project list"))
 @iam_command
 def list_projects(client: IamClient) -> None:
     """List the projects."""
-    said = client.call("GET", "/v1/projects")
-    if client.output != "table":
-        emit(said, client.output)
-    else:
-        table(["PROJECT", "DESCRIPTION"], [[each["name"], each["description"] or "-"] for each in said])
+    client.print_list("/v1/projects", {"PROJECT": "name", "DESCRIPTION": "description"})

@@ -11,13 +11,13 @@ from typing import Any, Final
 import click
 import msgspec
 
-from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
-from plasmacloud.cli.common.errors import say
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.errors import Incomplete, say
 from plasmacloud.cli.common.iam_session import CA_OPTION, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FILE, PORT, option
-from plasmacloud.cli.common.output import emit, format_time
-from plasmacloud.cli.common.password_input import read_password
+from plasmacloud.cli.common.output import format_time
+from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.cli.common.settings import Settings, duration_option
 from plasmacloud.common.authorization.projects import PROJECT_PATTERN, check_project
 from plasmacloud.common.http_api.http_client import parse_url
@@ -38,12 +38,6 @@ from plasmacloud.iam.client.session import (
 _PROVIDER_S: Final = 20.0
 """The minimum timeout for requests that make the identity server call an OpenID provider, possibly several times."""
 _END_ALL: Final = "to revoke any copies, log in again once a server answers, then run `plasma logout --everywhere`"
-
-
-class NotRevoked(PlasmaError):
-    """The login was deleted on this machine but could not be revoked at the identity service."""
-
-    exit_code = ExitCode.INCOMPLETE
 
 
 @click.command(
@@ -111,7 +105,9 @@ def login(
         return await post(path, body, timeout_s=timeout_s, twice=not what.endswith("token"))  # codes are single-use
 
     if name is not None:
-        request = {"grant_type": "password", "username": name, "password": _own_password(name, password_file)}
+        hint = "pass --password-file FILE, or run in a terminal"
+        password = ask_password(password_file, f"password of {name}", f"no password given for {name}", hint=hint)
+        request = {"grant_type": "password", "username": name, "password": password}
         said = _with_code(lambda more: asyncio.run(post("/v1/token", request | more, twice=not more)), code)
     elif cert is not None:
         said = asyncio.run(post("/v1/token", {"grant_type": "certificate"}, twice=True))
@@ -156,14 +152,6 @@ def _with_code(log_in: Callable[[dict[str, str]], Any], code: str | None) -> Any
     return log_in({"code": click.prompt("code from your authenticator app, or a recovery code", err=True)})
 
 
-def _own_password(name: str, file: Path | None) -> str:
-    if file is not None:
-        return read_password(file)
-    if sys.stdin.isatty():
-        return str(click.prompt(f"password of {name}", hide_input=True, err=True))
-    raise ConfigError(f"no password given for {name}", hint="pass --password-file FILE, or run in a terminal")
-
-
 @click.command(epilog=examples("plasma logout", "plasma logout --everywhere"))
 @option("--everywhere", is_flag=True, help="End all your sessions, including those on other machines.")
 @click.pass_obj
@@ -186,7 +174,7 @@ def logout(settings: Settings, everywhere: bool) -> None:
         asyncio.run(_end_login(own, settings.timeout_s))
     except (PlasmaError, TimeoutError) as problem:
         why = str(problem) or f"no identity server answers within {settings.timeout_s:g} s"
-        raise NotRevoked(what_stays_good(own, why, time.time()), hint=_END_ALL) from None
+        raise Incomplete(what_stays_good(own, why, time.time()), hint=_END_ALL) from None
     click.echo(f"{own.user} is logged out")
 
 
@@ -213,9 +201,5 @@ def what_stays_good(own: Credentials, why: str, now_s: float) -> str:
 def whoami(iam: IamClient) -> None:
     """Show the logged-in user and their roles."""
     said = iam.call("GET", "/v1/whoami")
-    if iam.output != "table":
-        emit(said, iam.output)
-        return
-    click.echo(said["name"])
-    for project, role in said["roles"].items():
-        click.echo(f"  {role} of {'everything' if project == '*' else project}")
+    roles = [f"  {role} of {'everything' if project == '*' else project}" for project, role in said["roles"].items()]
+    iam.report("\n".join([said["name"], *roles]), said)

@@ -8,8 +8,6 @@ from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at
 
 
@@ -38,7 +36,7 @@ def policy() -> None:
 def put(client: IamClient, name: str, file: Path) -> None:
     """Create or update a policy from FILE; - for standard input."""
     text = read_text_file(file)
-    done(client, f"policy {name} is in effect", client.call("PUT", at("policies", name), {"text": text}))
+    client.report(f"policy {name} is in effect", client.call("PUT", at("policies", name), {"text": text}))
 
 
 @policy.command(epilog=examples("plasma iam policy delete keep-prod"))
@@ -47,15 +45,11 @@ def put(client: IamClient, name: str, file: Path) -> None:
 def delete(client: IamClient, name: str) -> None:
     """Delete a policy."""
     client.call("DELETE", at("policies", name))
-    done(client, f"policy {name} deleted", {"name": name})
+    client.report(f"policy {name} deleted", {"name": name})
 
 
 @policy.command("list", epilog=examples("plasma iam policy list", "plasma iam policy list -o json"))
 @iam_command
 def list_policies(client: IamClient) -> None:
     """List the policies and their text."""
-    said = client.call("GET", "/v1/policies")
-    if client.output != "table":
-        emit(said, client.output)
-    else:
-        table(["POLICY", "TEXT"], [[each["name"], " ".join(each["text"].split())] for each in said])
+    client.print_list("/v1/policies", {"POLICY": "name", "TEXT": lambda it: " ".join(it["text"].split())})

@@ -9,10 +9,8 @@ from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at
 
 _PUT = "plasma iam provider set corp --issuer https://login.example --client-id plasma --client-secret-file secret"
@@ -69,7 +67,7 @@ def put(
         "login_s": lifetime,
         "ca": "" if ca is None else read_text_file(ca),
     }
-    done(client, f"users log in with: plasma login --provider {name}", client.call("PUT", at("providers", name), body))
+    client.report(f"users log in with: plasma login --provider {name}", client.call("PUT", at("providers", name), body))
 
 
 @provider.command(epilog=examples("plasma iam provider delete corp"))
@@ -78,30 +76,23 @@ def put(
 def delete(client: IamClient, name: str) -> None:
     """Delete a provider. Its users remain, and their sessions last until they expire."""
     client.call("DELETE", at("providers", name))
-    done(client, f"provider {name} deleted", {"name": name})
+    client.report(f"provider {name} deleted", {"name": name})
 
 
 @provider.command("list", epilog=examples("plasma iam provider list", "plasma iam provider list -o json"))
 @iam_command
 def list_providers(client: IamClient) -> None:
     """List the providers, without their secrets."""
-    said = client.call("GET", "/v1/providers")
-    if client.output != "table":
-        emit(said, client.output)
-        return
-    table(
-        ["PROVIDER", "ISSUER", "CLIENT", "NAME FROM", "MAKES USERS", "GROUPS"],
-        [
-            [
-                each["name"],
-                each["issuer"],
-                each["client_id"],
-                each["user_claim"],
-                "yes" if each["make_users"] else "no",
-                ", ".join(f"{theirs}={ours}" for theirs, ours in each["groups"].items()) or "-",
-            ]
-            for each in said
-        ],
+    client.print_list(
+        "/v1/providers",
+        {
+            "PROVIDER": "name",
+            "ISSUER": "issuer",
+            "CLIENT": "client_id",
+            "NAME FROM": "user_claim",
+            "MAKES USERS": lambda it: "yes" if it["make_users"] else "no",
+            "GROUPS": lambda it: ", ".join(f"{theirs}={ours}" for theirs, ours in it["groups"].items()),
+        },
     )
 
 

@@ -8,9 +8,8 @@ import click
 from plasmacloud.cli.common.iam_session import CA_OPTION, SERVER_OPTION, IamClient, iam_command, split_servers
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import format_time
 from plasmacloud.cli.common.settings import Settings, duration_option
-from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import ask, at, good_credentials
 
 
@@ -33,7 +32,7 @@ def create(client: IamClient, whose: str, description: str, lifetime: float | No
     """
     body = {"user": whose, "description": description, "lifetime_s": lifetime or 0.0}
     said = client.call("POST", "/v1/api-tokens", body)
-    done(client, said["token"], said)
+    client.report(said["token"], said)
 
 
 @token.command("delete", epilog=examples("plasma token delete 0f3a9c0e52b6d1a7c4e8f012"))
@@ -42,29 +41,22 @@ def create(client: IamClient, whose: str, description: str, lifetime: float | No
 def revoke(client: IamClient, token_id: str) -> None:
     """Revoke an API token. All services reject it within a second."""
     client.call("DELETE", at("api-tokens", token_id))
-    done(client, f"API token {token_id} revoked", {"id": token_id})
+    client.report(f"API token {token_id} revoked", {"id": token_id})
 
 
 @token.command("list", epilog=examples("plasma token list"))
 @iam_command
 def list_tokens(client: IamClient) -> None:
     """List your API tokens; an administrator sees all."""
-    said = client.call("GET", "/v1/api-tokens")
-    if client.output != "table":
-        emit(said, client.output)
-        return
-    table(
-        ["ID", "USER", "CREATED", "EXPIRES", "DESCRIPTION"],
-        [
-            [
-                each["id"],
-                each["user"],
-                format_time(each["created_s"] or None),
-                format_time(each["expires_s"] or None),
-                each["description"] or "-",
-            ]
-            for each in said
-        ],
+    client.print_list(
+        "/v1/api-tokens",
+        {
+            "ID": "id",
+            "USER": "user",
+            "CREATED": lambda it: format_time(it["created_s"] or None),
+            "EXPIRES": lambda it: format_time(it["expires_s"] or None),
+            "DESCRIPTION": "description",
+        },
     )
 
 
@@ -115,4 +107,4 @@ def replace_keys(client: IamClient) -> None:
     obtains new ones automatically. Anyone who could read the keys could also read the password hashes.
     """
     client.call("POST", at("keys", "replace"))
-    done(client, "the signing keys have been replaced", {"replaced": True})
+    client.report("the signing keys have been replaced", {"replaced": True})

@@ -6,13 +6,11 @@ from typing import Any, Final
 
 import click
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.password_input import read_password
-from plasmacloud.cli.iam.commands import done
+from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.iam.client.errors import Refused
 from plasmacloud.iam.client.session import at
 
@@ -38,7 +36,7 @@ def enable(client: IamClient, password_file: Path | None) -> None:
     """
     said = client.call("POST", _PATH, {"password": _password(password_file)})
     if not sys.stdin.isatty() or client.output != "table":
-        done(client, said["uri"], said)
+        client.report(said["uri"], said)
         say("to complete the enrolment, run: plasma iam totp confirm CODE")
         return
     import segno
@@ -75,7 +73,7 @@ def disable(client: IamClient, password_file: Path | None, code: str | None) -> 
     if code is None and sys.stdin.isatty():
         code = click.prompt("code from the app, or a recovery code", err=True)
     client.call("POST", f"{_PATH}/disable", {"password": password, "code": code or ""})
-    done(client, "your second factor has been removed", {"enabled": False})
+    client.report("your second factor has been removed", {"enabled": False})
 
 
 @totp.command(epilog=examples("plasma iam totp status"))
@@ -83,7 +81,9 @@ def disable(client: IamClient, password_file: Path | None, code: str | None) -> 
 def status(client: IamClient) -> None:
     """Show whether you have a second factor, and how many recovery codes are left."""
     said = client.call("GET", _PATH)
-    done(client, f"enabled; {said['recovery_codes_left']} recovery codes left" if said["enabled"] else "disabled", said)
+    client.report(
+        f"enabled; {said['recovery_codes_left']} recovery codes left" if said["enabled"] else "disabled", said
+    )
 
 
 @totp.command(epilog=examples("plasma iam totp reset bob"))
@@ -92,18 +92,15 @@ def status(client: IamClient) -> None:
 def reset(client: IamClient, name: str) -> None:
     """As an administrator, remove the second factor of a user who has lost it."""
     client.call("DELETE", at("users", name, "second-factor"))
-    done(client, f"{name} can log in with the password alone", {"name": name, "second_factor": False})
+    client.report(f"{name} can log in with the password alone", {"name": name, "second_factor": False})
 
 
 def _confirm(client: IamClient, code: str) -> None:
     said: Any = client.call("POST", f"{_PATH}/confirm", {"code": code})
     say("Logins now need a code. Store these recovery codes safely; each works once, and they are not shown again.")
-    done(client, "\n".join(said["recovery_codes"]), said)
+    client.report("\n".join(said["recovery_codes"]), said)
 
 
 def _password(file: Path | None) -> str:
-    if file is not None:
-        return read_password(file)
-    if sys.stdin.isatty():
-        return str(click.prompt("your password", hide_input=True, err=True))
-    raise ConfigError("your password is required", hint="pass --password-file FILE, or use a terminal")
+    hint = "pass --password-file FILE, or use a terminal"
+    return ask_password(file, "your password", "your password is required", hint=hint)

@@ -1,18 +1,14 @@
 """`plasma iam user`: add, delete, disable, enable, passwd, list."""
 
-import sys
 from pathlib import Path
 
 import click
 
-from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.iam_session import IamClient, iam_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.password_input import read_password
+from plasmacloud.cli.common.password_input import ask_password
 from plasmacloud.cli.common.user_options import new_password
-from plasmacloud.cli.iam.commands import done
 from plasmacloud.iam.client.session import at, read_credentials
 
 _NEW_PASSWORD = option(
@@ -42,7 +38,7 @@ def add(client: IamClient, name: str, machine: bool, provider: str | None, new_p
         body["machine"] = True
     elif not provider or new_password_file:
         body["password"] = new_password(name, new_password_file)
-    done(client, f"user {name} added", client.call("POST", at("users", name), body))
+    client.report(f"user {name} added", client.call("POST", at("users", name), body))
 
 
 @user.command(epilog=examples("plasma iam user delete bob"))
@@ -51,7 +47,7 @@ def add(client: IamClient, name: str, machine: bool, provider: str | None, new_p
 def delete(client: IamClient, name: str) -> None:
     """Delete a user and their roles, sessions and API tokens."""
     client.call("DELETE", at("users", name))
-    done(client, f"user {name} deleted", {"name": name})
+    client.report(f"user {name} deleted", {"name": name})
 
 
 @user.command(epilog=examples("plasma iam user disable bob"))
@@ -60,7 +56,7 @@ def delete(client: IamClient, name: str) -> None:
 def disable(client: IamClient, name: str) -> None:
     """Disable a user. Within a second, all services reject their sessions and tokens."""
     client.call("POST", at("users", name, "disable"))
-    done(client, f"user {name} disabled", {"name": name, "disabled": True})
+    client.report(f"user {name} disabled", {"name": name, "disabled": True})
 
 
 @user.command(epilog=examples("plasma iam user enable bob"))
@@ -69,7 +65,7 @@ def disable(client: IamClient, name: str) -> None:
 def enable(client: IamClient, name: str) -> None:
     """Re-enable a disabled user."""
     client.call("POST", at("users", name, "enable"))
-    done(client, f"user {name} enabled", {"name": name, "disabled": False})
+    client.report(f"user {name} enabled", {"name": name, "disabled": False})
 
 
 @user.command(epilog=examples("plasma iam user link ann corp", "plasma iam user link ann   # unlink"))
@@ -79,7 +75,7 @@ def enable(client: IamClient, name: str) -> None:
 def link(client: IamClient, name: str, provider: str) -> None:
     """Link a user to an OpenID provider. The next account that logs in there as NAME is bound to the user."""
     client.call("PUT", at("users", name, "provider"), {"provider": provider})
-    done(client, f"{name} logs in with {provider or 'no provider'}", {"name": name, "provider": provider})
+    client.report(f"{name} logs in with {provider or 'no provider'}", {"name": name, "provider": provider})
 
 
 @user.command(epilog=examples("plasma iam user passwd", "plasma iam user passwd bob"))
@@ -93,35 +89,26 @@ def passwd(client: IamClient, name: str | None, old_password_file: Path | None, 
     whose = name or own
     body = {}
     if whose == own:
-        if old_password_file is not None:
-            body["old"] = read_password(old_password_file)
-        elif sys.stdin.isatty():
-            body["old"] = click.prompt("current password", hide_input=True, err=True)
-        else:
-            raise ConfigError("your current password is required", hint="pass --old-password-file, or use a terminal")
+        hint = "pass --old-password-file, or use a terminal"
+        body["old"] = ask_password(
+            old_password_file, "current password", "your current password is required", hint=hint
+        )
     body["new"] = new_password(whose, new_password_file)
     client.call("PUT", at("users", whose, "password"), body)
-    done(client, f"password of {whose} changed", {"name": whose})
+    client.report(f"password of {whose} changed", {"name": whose})
 
 
 @user.command("list", epilog=examples("plasma iam user list", "plasma iam user list -o json"))
 @iam_command
 def list_users(client: IamClient) -> None:
     """List the users and their directly granted roles."""
-    said = client.call("GET", "/v1/users")
-    if client.output != "table":
-        emit(said, client.output)
-        return
-    table(
-        ["USER", "STATE", "GROUPS", "ROLES", "TOTP"],
-        [
-            [
-                each["name"],
-                "disabled" if each["disabled"] else "machine" if each["machine"] else "active",
-                ", ".join(each["groups"]) or "-",
-                ", ".join(f"{role} of {project}" for project, role in each["roles"].items()) or "-",
-                "yes" if each.get("second_factor") else "-",
-            ]
-            for each in said
-        ],
+    client.print_list(
+        "/v1/users",
+        {
+            "USER": "name",
+            "STATE": lambda it: "disabled" if it["disabled"] else "machine" if it["machine"] else "active",
+            "GROUPS": lambda it: ", ".join(it["groups"]),
+            "ROLES": lambda it: ", ".join(f"{role} of {project}" for project, role in it["roles"].items()),
+            "TOTP": lambda it: "yes" if it.get("second_factor") else None,
+        },
     )

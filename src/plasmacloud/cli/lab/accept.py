@@ -14,9 +14,9 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.confirmation import confirm_at_terminal
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FOLDER, option
+from plasmacloud.cli.common.output import safe
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.lab.commands import evidence_directory, run_and_exit
-from plasmacloud.cli.vm.progress import safe
 from plasmacloud.cluster.acceptance.messages import MAX_FAULT_S
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.lab.targets.cluster.acceptance.observations import Step

@@ -162,6 +162,7 @@ def lab() -> None:
 @click.pass_context
 def run(
     ctx: click.Context,
+    /,
     scenarios: tuple[str, ...],
     targets: tuple[str, ...],
     preset: str,

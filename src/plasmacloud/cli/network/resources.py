@@ -204,8 +204,6 @@ def group_of(kind: str) -> click.Group:
 
 def show_kinds(settings: CloudSettings, kinds: Sequence[str]) -> None:
     """Print a table for the first kind, and for each other kind that has any resources."""
-    import msgspec
-
     from plasmacloud.common.network_model.tables import topology_tables
 
     state = read_networks(settings)
@@ -215,7 +213,6 @@ def show_kinds(settings: CloudSettings, kinds: Sequence[str]) -> None:
             click.echo(nl=bool(at))
             table([column.upper() for column in shown.columns], shown.rows)
     else:
-        plain = msgspec.json.decode(msgspec.json.encode({kind: state.topology.of(kind) for kind in kinds}))
-        emit(plain, settings.output)
+        emit({kind: state.topology.of(kind) for kind in kinds}, settings.output)
     if state.on_trial:
         say("the last change is unconfirmed: keep it with `plasma network confirm`", color="yellow")

@@ -13,6 +13,7 @@ from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.options import FOLDER, option
 from plasmacloud.cli.common.server_options import run_service
 from plasmacloud.cli.common.settings import Settings, cluster_command
+from plasmacloud.common.authorization.api_paths import at
 
 
 @click.command(
@@ -106,7 +107,7 @@ def remove_host(settings: CloudSettings, name: str) -> None:
     If it ran OVN's databases, another host takes its place.
     """
 
-    settings.run(lambda cloud: cloud.remove_network_host(name))
+    settings.call("DELETE", at("topology", "hosts", name), object)
     click.echo(f"{name} was removed from OVN")
 
 
@@ -119,10 +120,9 @@ def rebuild(settings: CloudSettings, *, yes: bool) -> None:
     Use this when two of the three database replicas are lost, or after upgrading OVN on all hosts. Rows that you
     created with ovn-nbctl are lost.
     """
-
     if not yes:
         raise click.UsageError(
             "a rebuild stops traffic for a few seconds and may break connections: confirm with --yes"
         )
-    settings.run(lambda cloud: cloud.rebuild_networks())
+    settings.call("POST", "/v1/topology/rebuild", object)
     click.echo("the hosts are rebuilding OVN's databases: see `plasma network status`")

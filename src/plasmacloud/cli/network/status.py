@@ -6,7 +6,7 @@ import msgspec
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.common.network_model import health
 from plasmacloud.common.network_model.records import DATABASES
 from plasmacloud.common.network_model.state import NetworkState
@@ -57,14 +57,13 @@ def trace(settings: CloudSettings, source: str, destination: str, service: str, 
     Between two VMs or ports, the result is checked against OVN's own trace. The exit code is 0 only if the packet is
     delivered.
     """
-    found = settings.run(lambda cloud: cloud.trace(source, destination, service, settings.project))
+    from plasmacloud.operations.api.networks import PacketTrace
+
+    query = {"from": source, "to": destination, "service": service, "project": settings.project}
+    found = settings.call("GET", "/v1/topology/checked-trace", PacketTrace, query=query)
     arrives, steps, remarks, text = found.passes, found.steps, found.remarks, found.flows if show_flows else ""
-    if settings.output == "table":
-        lines = [f"{'✓' if step.passes else '✗'} {step.text}" for step in steps]
-        click.echo("\n".join(filter(None, (text, *lines, *remarks, "packet passes" if arrives else "packet dropped"))))
-    else:
-        emit(
-            {"passes": arrives, "steps": msgspec.to_builtins(steps), "remarks": remarks, "flows": text}, settings.output
-        )
+    lines = [f"{'✓' if step.passes else '✗'} {step.text}" for step in steps]
+    shown = "\n".join(filter(None, (text, *lines, *remarks, "packet passes" if arrives else "packet dropped")))
+    print_result({"passes": arrives, "steps": steps, "remarks": remarks, "flows": text}, settings.output, shown)
     if not arrives:
         raise click.exceptions.Exit(ExitCode.FAILED)

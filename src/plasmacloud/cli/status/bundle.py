@@ -14,8 +14,7 @@ from plasmacloud.cli.cluster.maintenance import own_machine
 from plasmacloud.cli.cluster.startup import connect
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.local_endpoints import config_file
-from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cluster.machine_config import MachineConfig
 from plasmacloud.operations.backup.folder import private
 from plasmacloud.operations.health.bundle import Bundle

@@ -2,14 +2,14 @@
 
 import contextlib
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, json_text, on_terminal, print_result
+from plasmacloud.cli.common.output import emit_event, on_terminal, print_result, safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -58,7 +58,7 @@ async def _show(cloud: "Cloud", output: str) -> bool:
         click.echo("\n".join(screen(now)))
         return now.verdict.may_die
     report = await cloud.status()
-    print_result(_plain(report), output, "\n".join(report_lines(report)))
+    print_result(report, output, "\n".join(report_lines(report)))
     return report.may_die
 
 
@@ -111,20 +111,7 @@ def draw(lines: list[str]) -> None:
 
 
 def _tell(report: "StatusReport", output: str) -> None:
-    from plasmacloud.cli.vm.progress import safe
     from plasmacloud.operations.health.zones import zone_sentence
 
-    if output == "table":
-        zones = f". {zone_sentence(report.zones)}" if report.zones else ""
-        click.echo(f"{datetime.now():%H:%M:%S}  {report.level.sign} {safe(report.sentence + zones)}")
-    elif output == "json":
-        click.echo(json_text(_plain(report)))
-    else:
-        click.echo("---")
-        emit(_plain(report), output)
-
-
-def _plain(report: "StatusReport") -> Any:
-    import msgspec
-
-    return msgspec.to_builtins(report)
+    zones = f". {zone_sentence(report.zones)}" if report.zones else ""
+    emit_event(report, output, f"{datetime.now():%H:%M:%S}  {report.level.sign} {safe(report.sentence + zones)}")

@@ -7,7 +7,7 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result
 
 
 @click.command(epilog=examples("plasma doctor", "plasma doctor -o json", "plasma doctor --bundle"))
@@ -32,15 +32,9 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
 
         write_bundle(bundle, settings.output)
         return ExitCode.OK
-    import msgspec
 
     from plasmacloud.cli.status.screen import advice_lines
 
     found = settings.run(lambda cloud: cloud.doctor())
-    if settings.output != "table":
-        emit([msgspec.to_builtins(each) for each in found], settings.output)
-    elif found:
-        click.echo("\n".join(advice_lines(found, runbooks=True)))
-    else:
-        click.echo("✓ Nothing to do")
+    print_result(found, settings.output, "\n".join(advice_lines(found, runbooks=True)) or "✓ Nothing to do")
     return ExitCode.OK if all(each.optional for each in found) else ExitCode.FAILED

@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import safe
 from plasmacloud.cluster.monitoring import RUNBOOKS
 from plasmacloud.control.conditions import Effect
 from plasmacloud.operations.api.status import StatusReport

@@ -9,7 +9,7 @@ import click
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import on_terminal
+from plasmacloud.cli.common.output import on_terminal, safe
 from plasmacloud.cli.status.commands import draw
 
 if TYPE_CHECKING:
@@ -87,7 +87,6 @@ async def _project_lines(cloud: "Cloud", columns: int) -> list[str]:
 def _details(
     inventory: "Inventory", protection_of: "Callable[[Vm], Protection | None]", tasks: "list[Task]", columns: int
 ) -> list[str]:
-    from plasmacloud.cli.vm.progress import safe
     from plasmacloud.operations.health.verdict import is_down
     from plasmacloud.vmc.service.vm_state import state_of
 

@@ -62,8 +62,6 @@ def add(
 
     A new pool also accepts mon 'profile rbd'. Every QEMU then gets that key, instead of a key for its own disks.
     """
-    import msgspec
-
     from plasmacloud.vmc.model.ceph_pools import CephPool
     from plasmacloud.vmc.service.ceph_files import read_client_options, read_keyring
     from plasmacloud.vmc.service.ceph_pools import add_pool
@@ -83,7 +81,7 @@ def add(
     if record is None:
         raise PlasmaError(f"the pool {name} was added, but not every host serves it yet", hint="see `plasma pool list`")
     text = f"the pool {name} is ready ({record.health}); use it with `plasma vm create --pool {name}`"
-    print_result(msgspec.to_builtins(record), settings.output, text)
+    print_result(record, settings.output, text)
 
 
 @click.command(epilog=examples("plasma pool remove ceph"))

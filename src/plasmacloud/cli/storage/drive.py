@@ -7,7 +7,7 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, print_result, table
+from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import duration_option
 
 if TYPE_CHECKING:
@@ -34,7 +34,6 @@ def list_drives(settings: CloudSettings) -> None:
     import msgspec
 
     from plasmacloud.cli.storage.drive_progress import describe_moves
-    from plasmacloud.cli.vm.progress import safe
     from plasmacloud.vmc.model.replica_status import replica_status_in
 
     places = replica_status_in(settings.run(lambda cloud: cloud.state("inventory", "replicas")).view)
@@ -91,14 +90,13 @@ def undrain(settings: CloudSettings, server: str, path: str) -> None:
 
 
 def _set_draining(settings: CloudSettings, server: str, path: str, wait_s: float | None, *, draining: bool) -> None:
-    import msgspec
-
     from plasmacloud.cli.storage.drive_progress import wait_for_drain
     from plasmacloud.vmc.service.requests.pool_requests import DriveDrain
 
-    stored = settings.run(lambda cloud: cloud.drain_drive(DriveDrain(server=server, path=path, draining=draining)))
+    request = DriveDrain(server=server, path=path, draining=draining)
+    stored = settings.call("POST", "/v1/drives/drain", DriveDrain, request, repeatable=True)
     state = "being drained; see `plasma pool drive list`" if draining else "in use again"
     if wait_s is not None:
         settings.run(lambda cloud: wait_for_drain(cloud, stored.server, stored.path, wait_s))
         state = "drained"
-    print_result(msgspec.to_builtins(stored), settings.output, f"{path} on {server} is {state}")
+    print_result(stored, settings.output, f"{path} on {server} is {state}")

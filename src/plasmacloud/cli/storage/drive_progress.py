@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable
 
 from plasmacloud.cli.common.cloud.interface import Cloud
-from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.vm.disk_wait import DiskStays
-from plasmacloud.cli.vm.progress import WaitTimeout, safe
+from plasmacloud.cli.common.errors import Incomplete, say
+from plasmacloud.cli.common.output import safe
+from plasmacloud.cli.vm.progress import WaitTimeout
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import DiskServer
@@ -52,7 +52,7 @@ async def wait_for_classes(cloud: Cloud, disk: str, within_s: float) -> None:
 
 
 async def wait_for_drain(cloud: Cloud, server_name: str, path: str, within_s: float) -> None:
-    """Wait until a drive is empty. Raises `WaitTimeout` or `DiskStays`."""
+    """Wait until a drive is empty. Raises `WaitTimeout` or `Incomplete`."""
 
     def remaining(placement: Placement) -> list[str]:
         server = placement.places.servers.get(server_name)
@@ -62,7 +62,7 @@ async def wait_for_drain(cloud: Cloud, server_name: str, path: str, within_s: fl
         if not drive.files:
             return []
         if drive.problem:
-            raise DiskStays(safe(f"{path} cannot be drained, because it has failed: {drive.problem}"), hint=_HINT)
+            raise Incomplete(safe(f"{path} cannot be drained, because it has failed: {drive.problem}"), hint=_HINT)
         moves = (line for disk, line in describe_moves(placement.places, server).items() if disk in drive.volumes)
         return [f"volumes left on {path}: {drive.files}", *moves]
 

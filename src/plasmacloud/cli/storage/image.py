@@ -6,7 +6,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 from urllib.parse import urlsplit
@@ -20,15 +20,14 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, print_result, table
+from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
-from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.service.importing.ova import Appliance
-    from plasmacloud.vmc.service.requests.image_requests import UploadedImages
+    from plasmacloud.vmc.service.requests.image_requests import ListedImage, UploadedImages
     from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
 
 _READ_BYTES: Final = 1 << 20
@@ -148,15 +147,12 @@ def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str
 
     The image contains everything on that disk, including SSH host keys and other secrets.
     """
-
     name = settings.qualify(name, beside=vm)
     began_s, tell = time.monotonic(), TransferProgress().tell
     pool, done = settings.run(lambda cloud: cloud.save_image(vm, name, snapshot, disk, tell, replace=replace))
-    if settings.output != "table":
-        emit(_document(done, pool), settings.output)
-        return
     took = format_duration(time.monotonic() - began_s)
-    click.echo(f"{done.name}: {done.format}, {format_size(done.file_bytes)}, in pool {pool} after {took}")
+    text = f"{done.name}: {done.format}, {format_size(done.file_bytes)}, in pool {pool} after {took}"
+    print_result(_document(done, pool), settings.output, text)
 
 
 @image.command("list", epilog=examples("plasma image list", "plasma image list --pool fast -o json"))
@@ -164,18 +160,17 @@ def create(settings: CloudSettings, name: str, vm: str, snapshot: str, disk: str
 @project_command()
 def list_images(settings: CloudSettings, pool: str) -> None:
     """List the images of all pools. All projects can use those of the project default."""
-    import msgspec
+    from plasmacloud.vmc.service.requests.image_requests import ListedImage
 
-    found = settings.run(lambda cloud: cloud.images(pool))
-    rows = msgspec.to_builtins([it for it in found if "@" not in it.name or settings.selects(it.name)])
-    if settings.output != "table":
-        emit(rows, settings.output)
-        return
-    cells = [
-        [safe(row["name"]), safe(row["pool"]), row["format"] or "-", format_size(row["file_bytes"]), safe(_note(row))]
-        for row in rows
-    ]
-    table(["NAME", "POOL", "FORMAT", "SIZE", "NOTE"], cells)
+    found = settings.call("GET", "/v1/images", list[ListedImage], query={"pool": pool})
+    columns: Columns[ListedImage] = {
+        "NAME": lambda it: safe(it.name),
+        "POOL": lambda it: safe(it.pool),
+        "FORMAT": lambda it: it.format,
+        "SIZE": lambda it: format_size(it.file_bytes),
+        "NOTE": lambda it: safe(_note(it)),
+    }
+    print_listing([it for it in found if "@" not in it.name or settings.selects(it.name)], settings.output, columns)
 
 
 @image.command("delete", epilog=examples("plasma image delete debian"))
@@ -191,11 +186,11 @@ def delete(settings: CloudSettings, name: str, pool: str, force: bool, yes: bool
     print_result({"name": name, "pool": pool, "state": "deleted"}, settings.output, f"{name}: deleted")
 
 
-def _note(row: Mapping[str, Any]) -> str:
-    missing = f"missing on {', '.join(row['missing_at'])} until it has been copied there" if row["missing_at"] else ""
-    if re.search(r" has no boot (sector|code)\b", row["problem"] or ""):  # It may have been imported with --data-disk.
+def _note(row: "ListedImage") -> str:
+    missing = f"missing on {', '.join(row.missing_at)} until it has been copied there" if row.missing_at else ""
+    if re.search(r" has no boot (sector|code)\b", row.problem or ""):  # It may have been imported with --data-disk.
         return missing or "not bootable; usable as a data disk"
-    return row["problem"] or missing or ("needs UEFI" if row["needs_uefi"] else "-")
+    return row.problem or missing or ("needs UEFI" if row.needs_uefi else "-")
 
 
 @contextlib.asynccontextmanager

@@ -18,6 +18,7 @@ from plasmacloud.cli.storage.ceph import add, remove
 from plasmacloud.cli.storage.drive import drive
 from plasmacloud.cli.storage.promote import promote
 from plasmacloud.cli.storage.scrub import scrub
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -220,8 +221,10 @@ def rebalance(settings: CloudSettings, name: str, dry_run: bool, wait_s: float |
     """
     from plasmacloud.cli.storage.pool_listing import print_moves
     from plasmacloud.cli.vm.disk_wait import wait_for_disks
+    from plasmacloud.vmc.service.requests.pool_requests import RebalancePlan
 
-    plan = settings.run(lambda cloud: cloud.rebalance(name, dry_run=dry_run))
+    path = at("pools", name, "rebalance")
+    plan = settings.call("POST", path, RebalancePlan, query={"dry_run": dry_run}, repeatable=True)
     placement, moves, running = settings.run(_read_placement), plan.moves, plan.already_running
     print_moves(placement, name, moves, settings.output)
     if not moves or dry_run:

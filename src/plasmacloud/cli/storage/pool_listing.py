@@ -7,8 +7,7 @@ import click
 import msgspec
 
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, safe, table
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.model.replica_status import ReplicaMove
 from plasmacloud.vmc.model.scrubs import describe_scrub

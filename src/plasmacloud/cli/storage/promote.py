@@ -8,6 +8,7 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import Copies
@@ -28,11 +29,12 @@ def promote(settings: CloudSettings, vm: str, server: str, accept_data_loss: boo
     that have diverged: the data on --server is kept, and the others are overwritten. With the current primary as
     --server, it cancels a rollback that cannot finish.
     """
+    from plasmacloud.vmc.model.replica_status import replica_status_in
+    from plasmacloud.vmc.service.requests.pool_requests import PromotionAnswer, PromotionRequest
 
-    chosen = settings.run(lambda cloud: cloud.promote(vm, server, accept_data_loss=accept_data_loss))
+    request = PromotionRequest(server=server, accept_data_loss=accept_data_loss)
+    chosen = settings.call("POST", at("vms", vm, "promote-replica"), PromotionAnswer, request).server
     if not accept_data_loss:
-        from plasmacloud.vmc.model.replica_status import replica_status_in
-
         disks = replica_status_in(settings.run(lambda cloud: cloud.state("replicas")).view).copies.values()
         loss, advice = _describe_loss(vm, chosen, next((each for each in disks if each.vm == vm), None))
         raise ConfigError(f"{loss}, so nothing was changed", hint=f"{advice} pass --accept-data-loss")

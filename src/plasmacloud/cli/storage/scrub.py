@@ -7,6 +7,7 @@ from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.common.settings import duration_option
+from plasmacloud.common.authorization.api_paths import at
 
 
 @click.command(epilog=examples("plasma pool scrub", "plasma pool scrub fast --wait 12h", "plasma pool scrub --status"))
@@ -25,11 +26,14 @@ def scrub(settings: CloudSettings, name: str, wait_s: float | None, status: bool
     With --wait or --status, the exit code is 7 if damage remains. With --wait, it is 9 if some data was not checked.
     """
     from plasmacloud.cli.storage.scrub_report import read_report, wait_for_scrub
+    from plasmacloud.vmc.model.scrubs import ScrubRequest
 
     if cancel and (status or wait_s is not None):
         raise click.UsageError("--cancel cannot be combined with --status or --wait")
-    request = "" if status else settings.run(lambda cloud: cloud.scrub(name, cancel=cancel)).id
-    if request:
+    request = ""
+    if not status:
+        path = at("pools", name, "scrub")
+        request = settings.call("POST", path, ScrubRequest, query={"cancel": cancel}, repeatable=True).id
         say(f"asked the servers of the pool {name} to {'stop scrubbing' if cancel else 'scrub it'}")
     if wait_s is not None:
         report = settings.run(lambda cloud: wait_for_scrub(cloud, name, request, wait_s))

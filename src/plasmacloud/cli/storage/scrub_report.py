@@ -3,22 +3,15 @@
 import time
 
 import click
-import msgspec
 
-from plasmacloud.base.errors import ExitCode, PlasmaError, StorageError
+from plasmacloud.base.errors import StorageError
 from plasmacloud.cli.common.cloud.interface import Cloud
-from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import WaitTimeout, safe
+from plasmacloud.cli.common.errors import Incomplete, say
+from plasmacloud.cli.common.output import emit, safe, table
+from plasmacloud.cli.vm.progress import WaitTimeout
 from plasmacloud.vmc.model.replica_status import ReplicaStatus, replica_status_in
 from plasmacloud.vmc.model.scrubs import describe_scrub
 from plasmacloud.vmc.service.vms import NoSuchPool
-
-
-class ScrubIncomplete(PlasmaError):
-    """A scrub has ended without checking all data."""
-
-    exit_code = ExitCode.INCOMPLETE
 
 
 class ScrubReport:
@@ -42,7 +35,7 @@ class ScrubReport:
 
     def print(self, output: str) -> None:
         if output != "table":
-            emit({"pool": self.pool, "servers": msgspec.to_builtins(self.servers), "unchecked": self.unchecked}, output)
+            emit({"pool": self.pool, "servers": self.servers, "unchecked": self.unchecked}, output)
             return
         table(["SERVER", "SCRUB"], [[safe(name), describe_scrub(status)] for name, status in self.servers.items()])
         if self.damage:
@@ -58,12 +51,12 @@ class ScrubReport:
                 click.echo(safe(f"  {line}"))
 
     def check(self, *, must_be_complete: bool) -> None:
-        """Raise `StorageError` if damage remains, and `ScrubIncomplete`."""
+        """Raise `StorageError` if damage remains, and `Incomplete`."""
         if self.damage:
             hint = "start any offline storage server and scrub again, or see docs/cluster/pools-and-drives.md"
             raise StorageError(f"the pool {self.pool} has damaged data that could not be repaired", hint=hint)
         if self.unchecked and must_be_complete:
-            raise ScrubIncomplete("the scrub did not check all data", hint="remove the cause, and scrub again")
+            raise Incomplete("the scrub did not check all data", hint="remove the cause, and scrub again")
 
 
 async def read_report(cloud: Cloud, pool: str) -> ScrubReport:

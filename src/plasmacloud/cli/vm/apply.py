@@ -8,8 +8,8 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.vm.progress import safe, warn_of_risk
+from plasmacloud.cli.common.output import emit, safe
+from plasmacloud.cli.vm.progress import warn_of_risk
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -128,12 +128,9 @@ def _settings(device: "WantedDisk | WantedNic") -> str:
 
 
 def _plain(step: "Step") -> dict[str, Any]:
-    import msgspec
-
-    changes = msgspec.json.decode(msgspec.json.encode(step.changes))
     return {
         "name": step.vm,
         "action": step.action.name.lower(),
-        "changes": {field: {"from": before, "to": after} for field, (before, after) in changes.items()},
+        "changes": {field: {"from": before, "to": after} for field, (before, after) in step.changes.items()},
         "restart_needed": step.restart,
     }

@@ -5,14 +5,14 @@ from typing import Any
 
 import click
 
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe
 from plasmacloud.cli.vm.options import vm_argument
-from plasmacloud.cli.vm.progress import safe
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma vm backup create web1", "plasma vm backup list web1"))
@@ -29,22 +29,15 @@ def backup() -> None:
 @project_command("vm")
 def list_backups(settings: CloudSettings, vm: str) -> None:
     """List a VM's backups at all destinations and under its former names, newest first. It may be deleted."""
-    found = _call(settings, "GET", vm)
-    if settings.output != "table":
-        emit(found, settings.output)
-        return
-    rows = [
-        [
-            safe(each["name"]),
-            format_time(each["taken_ns"] / 1e9),
-            format_size(each["size_bytes"]),
-            _verification(each),
-            safe(each.get("destination", "default")),
-            safe(_contents(each)),
-        ]
-        for each in found
-    ]
-    table(["BACKUP", "TAKEN", "SIZE", "TEST RESTORE", "DESTINATION", "DISKS"], rows)
+    columns: Columns[Any] = {
+        "BACKUP": lambda it: safe(it["name"]),
+        "TAKEN": lambda it: format_time(it["taken_ns"] / 1e9),
+        "SIZE": lambda it: format_size(it["size_bytes"]),
+        "TEST RESTORE": _verification,
+        "DESTINATION": lambda it: safe(it.get("destination", "default")),
+        "DISKS": lambda it: safe(_contents(it)),
+    }
+    print_listing(_call(settings, "GET", vm), settings.output, columns)
 
 
 @backup.command(epilog=examples("plasma vm backup create web1"))
@@ -55,17 +48,11 @@ def create(settings: CloudSettings, vm: str) -> int:
 
     The exit code is 7 if the backup cannot be restored. Ctrl-C ends the command but not the backup.
     """
-    from plasmacloud.base.errors import ExitCode
-
     began_s = time.monotonic()
     made = _call(settings, "POST", vm)
-    if settings.output != "table":
-        emit(made, settings.output)
-    else:
-        took = format_duration(time.monotonic() - began_s)
-        click.echo(
-            f"{vm}: {safe(made['name'])}, {format_size(made['size_bytes'])}, {_verification(made)}, after {took}"
-        )
+    took = format_duration(time.monotonic() - began_s)
+    text = f"{vm}: {safe(made['name'])}, {format_size(made['size_bytes'])}, {_verification(made)}, after {took}"
+    print_result(made, settings.output, text)
     return ExitCode.OK if made["verified"] else ExitCode.STORAGE
 
 
@@ -130,10 +117,7 @@ def _call(settings: CloudSettings, method: str, vm: str, *below: str, body: obje
 
 
 def _verification(backup: dict[str, Any]) -> str:
-    return (
-        "verified"
-        if backup["verified"]
-        else safe(f"{'failed' if backup.get('available', True) else 'unavailable'}: {backup['problem']}")
-        if backup["problem"]
-        else "not verified"
-    )
+    if backup["verified"]:
+        return "verified"
+    state = "failed" if backup.get("available", True) else "unavailable"
+    return safe(f"{state}: {backup['problem']}") if backup["problem"] else "not verified"

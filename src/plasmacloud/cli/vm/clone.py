@@ -12,15 +12,14 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FILE, option
-from plasmacloud.cli.common.output import emit, print_result
+from plasmacloud.cli.common.output import print_result
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.options import vm_argument
-from plasmacloud.cli.vm.progress import follow, warn_of_risk
+from plasmacloud.cli.vm.progress import follow_start
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.vmc.model.records import VmSpec
 
 _FORMATS: Final = {"qcow2": "qcow2", "raw": "raw", "vmdk": "vmdk", "vhdx": "vhdx", "vdi": "vdi", "vhd": "vpc"}
 """QEMU's name of each format."""
@@ -44,21 +43,11 @@ def clone(settings: CloudSettings, vm: str, name: str, snapshot: str, stopped: b
     The clone has the same settings and data, but its own MAC addresses and cloud-init instance ID. It does not depend
     on the original or on the snapshot, and has no snapshots of its own.
     """
-
     name = settings.qualify(name, beside=vm)
 
     async def work(cloud: "Cloud") -> str | None:
         ordered = await cloud.clone(vm, name, snapshot, errors.say, TransferProgress().tell, running=not stopped)
-        if stopped or not wait:
-            return None
-
-        async def already_ordered(_cloud: "Cloud") -> "VmSpec":
-            return ordered
-
-        inventory, _ = await follow(cloud, name, already_ordered, within, None)
-        await warn_of_risk(cloud)
-        owner = inventory.vms[name].owner
-        return None if owner is None else owner.host
+        return None if stopped or not wait else await follow_start(cloud, name, ordered, within)
 
     began_s = time.monotonic()
     host = settings.run(work)
@@ -105,9 +94,6 @@ def export_disk(
 
     began_s = time.monotonic()
     size_bytes = settings.run(work)
-    if settings.output != "table":
-        emit({"vm": vm, "disk": disk, "file": str(file), "format": kind, "size_bytes": size_bytes}, settings.output)
-        return
-    click.echo(
-        f"{file}: {kind}, a disk of {format_size(size_bytes)}, after {format_duration(time.monotonic() - began_s)}"
-    )
+    text = f"{file}: {kind}, a disk of {format_size(size_bytes)}, after {format_duration(time.monotonic() - began_s)}"
+    result = {"vm": vm, "disk": disk, "file": str(file), "format": kind, "size_bytes": size_bytes}
+    print_result(result, settings.output, text)

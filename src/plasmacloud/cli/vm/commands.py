@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -14,18 +14,19 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, print_result
+from plasmacloud.cli.common.output import emit, print_result, safe
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import (
     DEFAULT_WITHIN_S,
     shutdown_wait_options,
     wait_options,
 )
-from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
+from plasmacloud.cli.vm.progress import Arrived, Order, follow, warn_of_risk
 from plasmacloud.cli.vm.selection import Batch, Selection, selection_options
 
 if TYPE_CHECKING:
-    from plasmacloud.cli.common.cloud.interface import Cloud, Power
+    from plasmacloud.cli.common.cloud.interface import Cloud
+    from plasmacloud.cli.common.cloud.operations.base import Power
     from plasmacloud.common.network_model.references import Reference
     from plasmacloud.vmc.model.inventory import Vm
     from plasmacloud.vmc.model.records import VmSpec
@@ -112,20 +113,13 @@ def _power(
     """Submit the requests for all selected VMs, then wait for each. A failure does not affect the other VMs."""
     shuts_down = action != "start" and not force
     timeout_s = _shutdown_timeout_s(within_s) if shuts_down else 0.0
+    waiting: dict[str, Any] = {"wait": wait, "within": within_s, "shuts_down": shuts_down}
 
     def order(name: str, cloud: "Cloud") -> "Awaitable[VmSpec]":
         return cloud.power(name, action, force=force, shutdown_timeout_s=timeout_s)
 
     if name := selection.single(settings):
-        carry_out(
-            settings,
-            name,
-            partial(order, name),
-            within_s,
-            wait=wait,
-            takes_room=action == "start",
-            shuts_down=shuts_down,
-        )
+        carry_out(settings, name, partial(order, name), takes_room=action == "start", **waiting)
         return ExitCode.OK
 
     async def work(cloud: "Cloud") -> int:
@@ -134,14 +128,7 @@ def _power(
         specs = await batch.each(lambda name: order(name, cloud))
         results = await batch.each(
             lambda name: _complete(
-                settings,
-                cloud,
-                name,
-                lambda _: asyncio.sleep(0, specs[name]),
-                within_s,
-                began_s=began_s,
-                wait=wait,
-                shuts_down=shuts_down,
+                settings, cloud, name, lambda _: asyncio.sleep(0, specs[name]), began_s=began_s, **waiting
             )
         )
         if action == "start":
@@ -160,23 +147,23 @@ def _power(
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
 @project_command("name")
-def pause(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
+def pause(settings: CloudSettings, name: str, **waiting: Any) -> None:
     """Pause a VM's CPUs until `plasma vm resume`. The VM keeps its memory and its host.
 
     If its host dies, the VM boots on another host and is paused there immediately.
     """
 
-    carry_out(settings, name, lambda cloud: cloud.power(name, "pause"), within, wait=wait)
+    carry_out(settings, name, lambda cloud: cloud.power(name, "pause"), **waiting)
 
 
 @vm.command(epilog=examples("plasma vm resume web1"))
 @click.argument("name", shell_complete=completion.vms)
 @wait_options
 @project_command("name")
-def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> None:
+def resume(settings: CloudSettings, name: str, **waiting: Any) -> None:
     """Resume a paused VM."""
 
-    carry_out(settings, name, lambda cloud: cloud.power(name, "resume"), within, wait=wait)
+    carry_out(settings, name, lambda cloud: cloud.power(name, "resume"), **waiting)
 
 
 @vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
@@ -185,7 +172,7 @@ def resume(settings: CloudSettings, name: str, within: float, wait: bool) -> Non
 @yes_option
 @wait_options
 @project_command("name")
-def delete(settings: CloudSettings, name: str, force: bool, yes: bool, within: float, wait: bool) -> None:
+def delete(settings: CloudSettings, name: str, force: bool, yes: bool, **waiting: Any) -> None:
     """Permanently delete a stopped VM with its disks and snapshots.
 
     Its name stays in the security groups, load balancers and floating addresses in which you have declared it.
@@ -208,7 +195,7 @@ def delete(settings: CloudSettings, name: str, force: bool, yes: bool, within: f
     def is_gone(vm: "Vm | None", ordered: "VmSpec") -> bool:
         return has_converged(vm, ordered) if ordered.uuid else vm is None  # The mirror may lag behind the response.
 
-    carry_out(settings, name, order, within, wait=wait, arrived=is_gone)
+    carry_out(settings, name, order, arrived=is_gone, **waiting)
 
 
 async def _references(cloud: "Cloud", name: str) -> "set[Reference] | None":
@@ -235,9 +222,7 @@ async def _references(cloud: "Cloud", name: str) -> "set[Reference] | None":
 @click.option("--cancel", is_flag=True, help="Cancel the migration in progress.")
 @wait_options
 @project_command("name")
-def migrate(
-    settings: CloudSettings, name: str, to: str, with_disk: bool, cancel: bool, within: float, wait: bool
-) -> None:
+def migrate(settings: CloudSettings, name: str, to: str, with_disk: bool, cancel: bool, **waiting: Any) -> None:
     """Live-migrate a VM to another host.
 
     Its memory is copied, then the guest is paused briefly and resumes on the target. If anything fails before the
@@ -248,20 +233,13 @@ def migrate(
     if cancel and to:
         raise click.UsageError("--to and --cancel cannot be used together")
     if cancel:
-        carry_out(settings, name, lambda cloud: cloud.cancel_migration(name), within, wait=wait, arrived=has_stayed)
+        carry_out(settings, name, lambda cloud: cloud.cancel_migration(name), arrived=has_stayed, **waiting)
         return
-    carry_out(
-        settings,
-        name,
-        lambda cloud: cloud.migrate(name, to, with_disk=with_disk),
-        within,
-        wait=wait,
-        arrived=has_moved,
-    )
-    if with_disk and wait:
+    carry_out(settings, name, lambda cloud: cloud.migrate(name, to, with_disk=with_disk), arrived=has_moved, **waiting)
+    if with_disk and waiting["wait"]:
         from plasmacloud.cli.vm.disk_wait import follow_disk
 
-        settings.run(lambda cloud: follow_disk(cloud, name, within))
+        settings.run(lambda cloud: follow_disk(cloud, name, waiting["within"]))
 
 
 @vm.command(epilog=examples("plasma vm stop web1 && plasma vm rename web1 shop1"))
@@ -298,25 +276,14 @@ def _shutdown_timeout_s(within_s: float) -> float:
     return 0.0 if within_s == DEFAULT_WITHIN_S else within_s
 
 
-def carry_out(
-    settings: CloudSettings,
-    name: str,
-    order: "Callable[[Cloud], Awaitable[VmSpec]]",
-    within_s: float,
-    *,
-    wait: bool,
-    arrived: "Callable[[Vm | None, VmSpec], bool] | None" = None,
-    takes_room: bool = False,
-    shuts_down: bool = False,
-) -> None:
+def carry_out(settings: CloudSettings, name: str, order: Order, *, takes_room: bool = False, **waiting: Any) -> None:
     """Submit a request, print its progress, and print the result.
 
-    ``arrived`` decides when the request is complete, and defaults to `has_converged`. With ``takes_room``, warn if the
-    cluster can no longer survive the loss of a host. With ``shuts_down``, the default wait covers the guest's shutdown.
+    With ``takes_room``, warn if the cluster can no longer survive the loss of a host. `_complete` takes ``waiting``.
     """
 
     async def work(cloud: "Cloud") -> None:
-        result = await _complete(settings, cloud, name, order, within_s, arrived, wait=wait, shuts_down=shuts_down)
+        result = await _complete(settings, cloud, name, order, **waiting)
         if takes_room:
             await warn_of_risk(cloud)
         if settings.output != "table":
@@ -329,21 +296,24 @@ async def _complete(
     settings: CloudSettings,
     cloud: "Cloud",
     name: str,
-    order: "Callable[[Cloud], Awaitable[VmSpec]]",
-    within_s: float,
-    arrived: "Callable[[Vm | None, VmSpec], bool] | None" = None,
+    order: Order,
     *,
     wait: bool,
-    shuts_down: bool,
+    within: float,
+    arrived: Arrived | None = None,
+    shuts_down: bool = False,
     began_s: float | None = None,
 ) -> dict[str, object]:
-    """Submit a request and follow it. Return the result as plain data, and print it if the output is a table."""
+    """Submit a request and follow it. Return the result as plain data, and print it if the output is a table.
+
+    ``arrived`` defaults to `has_converged`. With ``shuts_down``, the default wait covers the guest's shutdown.
+    """
     from plasmacloud.vmc.service.vm_state import state_of, was_powered_off
 
     result: dict[str, object]
     if wait:
-        add_stop_timeout = shuts_down and not _shutdown_timeout_s(within_s)
-        inventory, took_s = await follow(cloud, name, order, within_s, arrived, add_stop_timeout=add_stop_timeout)
+        add_stop_timeout = shuts_down and not _shutdown_timeout_s(within)
+        inventory, took_s = await follow(cloud, name, order, within, arrived, add_stop_timeout=add_stop_timeout)
         took_s = took_s if began_s is None else time.monotonic() - began_s
         vm = inventory.vms.get(name)
         state = "deleted" if vm is None else state_of(vm, inventory)

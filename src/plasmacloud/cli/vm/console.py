@@ -17,9 +17,8 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import raw
+from plasmacloud.cli.common.output import raw, safe
 from plasmacloud.cli.common.settings import Size
-from plasmacloud.cli.vm.progress import safe
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 

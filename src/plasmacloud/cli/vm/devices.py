@@ -1,6 +1,6 @@
 """`plasma vm disk`, `plasma vm nic` and `plasma vm cdrom`: change the devices of a VM, also while it runs."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -11,16 +11,17 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, print_result, table
+from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC, NIC_MODEL, VLAN, GivenNic
 from plasmacloud.cli.vm.options import vm_argument, wait_options
-from plasmacloud.cli.vm.progress import change_devices, safe
+from plasmacloud.cli.vm.progress import Order, change_devices
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
     from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.service.vm_devices import DiskAnswer
 
 
 @click.group(
@@ -45,27 +46,17 @@ def disk() -> None:
 @project_command("vm")
 def list_disks(settings: CloudSettings, vm: str) -> None:
     """List a VM's disks."""
-    import msgspec
-
     disks = settings.run(lambda cloud: cloud.disks(vm))
-    if settings.output != "table":
-        emit(msgspec.to_builtins(disks), settings.output)
-        return
-    has_classes = any(it.drive_class for it in disks)
-    table(
-        ["NAME", "SIZE", "BUS", "STATE", "IMAGE", *["CLASS"] * has_classes],
-        [
-            [
-                safe(it.name),
-                format_size(it.size_bytes) if it.size_bytes else "-",
-                it.bus or "-",
-                it.state,
-                safe(it.image or "-"),
-                *[safe(it.drive_class or "any")] * has_classes,
-            ]
-            for it in disks
-        ],
-    )
+    columns: Columns[DiskAnswer] = {
+        "NAME": lambda it: safe(it.name),
+        "SIZE": lambda it: format_size(it.size_bytes) if it.size_bytes else None,
+        "BUS": lambda it: it.bus,
+        "STATE": lambda it: it.state,
+        "IMAGE": lambda it: safe(it.image or ""),
+    }
+    if any(it.drive_class for it in disks):
+        columns["CLASS"] = lambda it: safe(it.drive_class or "any")
+    print_listing(disks, settings.output, columns)
 
 
 @disk.command(
@@ -79,31 +70,20 @@ def list_disks(settings: CloudSettings, vm: str) -> None:
 @option("--class", "drive_class", metavar="CLASS", help="Keep it on drives of this class, such as ssd.")
 @wait_options
 @project_command("vm")
-def add_disk(
-    settings: CloudSettings,
-    vm: str,
-    size: int | None,
-    name: str,
-    image: str,
-    bus: Any,
-    drive_class: str | None,
-    **waiting: Any,
-) -> None:
+def add_disk(settings: CloudSettings, vm: str, size: int | None, wait: bool, within: float, **fields: Any) -> None:
     """Add a blank disk of SIZE to a VM."""
     from plasmacloud.vmc.service.requests.vm_requests import NewDisk
 
-    if size is None and not image:
+    if size is None and not fields["image"]:
         raise click.UsageError("give the disk's SIZE, such as 20GiB, or an --image")
     names: list[str] = []
 
     async def order(cloud: "Cloud") -> "VmSpec":
-        spec, added = await cloud.add_disk(
-            vm, NewDisk(name=name, size_bytes=size or 0, image=image, bus=bus, drive_class=drive_class), errors.say
-        )
+        spec, added = await cloud.add_disk(vm, NewDisk(size_bytes=size or 0, **fields), errors.say)
         names.append(added)
         return spec
 
-    _run(settings, vm, order, lambda _: f"added the disk {names[-1]}", **waiting)
+    _run(settings, vm, order, lambda _: f"added the disk {names[-1]}", wait=wait, within=within)
 
 
 @disk.command("grow", epilog=examples("plasma vm disk grow db1 root 40GiB", "plasma vm disk grow db1 data +10GiB"))
@@ -117,7 +97,6 @@ def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting:
 
     A running guest sees the new size at once. Its partitions and file systems are for you to grow.
     """
-
     size_bytes = Size().convert(size.removeprefix("+"), None, click.get_current_context())
     if not size_bytes:
         raise click.UsageError("SIZE must be more than 0")
@@ -126,11 +105,7 @@ def grow_disk(settings: CloudSettings, vm: str, name: str, size: str, **waiting:
         now_bytes = next((volume.size_bytes for volume in spec.volumes if volume.name == name), spec.disk_bytes)
         return f"the disk {name} has {format_size(now_bytes)}"
 
-    async def order(cloud: "Cloud") -> "VmSpec":
-        return await _patch_disk(
-            cloud, vm, name, **{"grow_bytes" if size.startswith("+") else "size_bytes": size_bytes}
-        )
-
+    order = _patch_disk(vm, name, **{"grow_bytes" if size.startswith("+") else "size_bytes": size_bytes})
     _run(settings, vm, order, result, **waiting)
 
 
@@ -147,7 +122,7 @@ def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wai
     """
     from plasmacloud.cli.storage.drive_progress import wait_for_classes
 
-    spec = settings.run(lambda cloud: _patch_disk(cloud, vm, name, drive_class=drive_class))
+    spec = settings.run(_patch_disk(vm, name, drive_class=drive_class))
     if wait_s is not None:
         settings.run(lambda cloud: wait_for_classes(cloud, spec.disk, wait_s))
     text = f"{vm}: the disk {name} {'now asks for' if wait_s is None else 'is on'} the class {drive_class}"
@@ -163,13 +138,7 @@ def move_disk(settings: CloudSettings, vm: str, name: str, drive_class: str, wai
 def attach_disk(settings: CloudSettings, vm: str, name: str, bus: Any, **waiting: Any) -> None:
     """Give a detached disk back to the guest."""
 
-    _run(
-        settings,
-        vm,
-        lambda it: _patch_disk(it, vm, name, attached=True, bus=bus),
-        lambda _: f"attached {name}",
-        **waiting,
-    )
+    _run(settings, vm, _patch_disk(vm, name, attached=True, bus=bus), lambda _: f"attached {name}", **waiting)
 
 
 @disk.command("detach", epilog=examples("plasma vm disk detach db1 data"))
@@ -180,7 +149,7 @@ def attach_disk(settings: CloudSettings, vm: str, name: str, bus: Any, **waiting
 def detach_disk(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> None:
     """Take a disk from the guest, and keep its data. Unmount it in the guest first."""
 
-    _run(settings, vm, lambda it: _patch_disk(it, vm, name, attached=False), lambda _: f"detached {name}", **waiting)
+    _run(settings, vm, _patch_disk(vm, name, attached=False), lambda _: f"detached {name}", **waiting)
 
 
 @disk.command("delete", epilog=examples("plasma vm disk delete db1 data"))
@@ -211,8 +180,6 @@ def nic() -> None:
 @project_command("vm")
 def list_nics(settings: CloudSettings, vm: str) -> None:
     """List a VM's NICs."""
-    import msgspec
-
     from plasmacloud.vmc.service import vm_devices
     from plasmacloud.vmc.service.vms import no_such_vm
 
@@ -221,7 +188,7 @@ def list_nics(settings: CloudSettings, vm: str) -> None:
         raise no_such_vm(vm, found)
     nics = vm_devices.list_nics(found[vm])
     if settings.output != "table":
-        emit(msgspec.to_builtins(nics), settings.output)
+        emit(nics, settings.output)
         return
     table(
         ["NAME", "NETWORK", "MAC", "VLAN", "MODEL", "ADDRESS", "STATE"],
@@ -244,7 +211,6 @@ def add_nic(
     settings: CloudSettings, vm: str, network: GivenNic, mac: str | None, vlan: int | None, model: Any, **waiting: Any
 ) -> None:
     """Add a NIC on NETWORK: a VM network, bridge:NAME or user."""
-
     wanted = GivenNic(network.network, mac or network.mac, vlan or network.vlan, model or network.model).wanted()
     names: list[str] = []
 
@@ -286,7 +252,7 @@ def cdrom() -> None:
 @project_command("vm")
 def insert(settings: CloudSettings, vm: str, image: str, **waiting: Any) -> None:
     """Put IMAGE into the CD drive, in place of any other."""
-    _run(settings, vm, lambda cloud: _change_cd(cloud, vm, image), lambda _: f"inserted {image}", **waiting)
+    _run(settings, vm, _change_cd(vm, image), lambda _: f"inserted {image}", **waiting)
 
 
 @cdrom.command(epilog=examples("plasma vm cdrom eject win1"))
@@ -295,29 +261,23 @@ def insert(settings: CloudSettings, vm: str, image: str, **waiting: Any) -> None
 @project_command("vm")
 def eject(settings: CloudSettings, vm: str, **waiting: Any) -> None:
     """Empty the CD drive, even if the guest has locked it."""
-    _run(settings, vm, lambda cloud: _change_cd(cloud, vm, ""), lambda _: "the CD drive is empty", **waiting)
+    _run(settings, vm, _change_cd(vm, ""), lambda _: "the CD drive is empty", **waiting)
 
 
-async def _change_cd(cloud: "Cloud", vm: str, image: str) -> "VmSpec":
+def _change_cd(vm: str, image: str) -> Order:
     from plasmacloud.vmc.service.requests.vm_requests import VmPatch
 
-    return await cloud.patch(vm, VmPatch(cdrom=image), errors.say)
+    return lambda cloud: cloud.patch(vm, VmPatch(cdrom=image), errors.say)
 
 
-async def _patch_disk(cloud: "Cloud", vm: str, name: str, **changes: Any) -> "VmSpec":
+def _patch_disk(vm: str, name: str, **changes: Any) -> Order:
     from plasmacloud.vmc.service.requests.vm_requests import DiskPatch
 
-    return await cloud.patch_disk(vm, name, DiskPatch(**changes), errors.say)
+    return lambda cloud: cloud.patch_disk(vm, name, DiskPatch(**changes), errors.say)
 
 
 def _run(
-    settings: CloudSettings,
-    vm: str,
-    order: "Callable[[Cloud], Awaitable[VmSpec]]",
-    result: "Callable[[VmSpec], str]",
-    *,
-    wait: bool,
-    within: float,
+    settings: CloudSettings, vm: str, order: Order, result: "Callable[[VmSpec], str]", *, wait: bool, within: float
 ) -> None:
     spec, later = settings.run(lambda cloud: change_devices(cloud, vm, order, within if wait else None))
     _print(settings, vm, result(spec) if wait else "requested", later)

@@ -3,19 +3,13 @@
 import asyncio
 from collections.abc import Callable, Iterable
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common.cloud.interface import Cloud
-from plasmacloud.cli.common.errors import say
-from plasmacloud.cli.vm.progress import WaitTimeout, safe
+from plasmacloud.cli.common.errors import Incomplete, say
+from plasmacloud.cli.common.output import safe
+from plasmacloud.cli.vm.progress import WaitTimeout
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
-
-
-class DiskStays(PlasmaError):
-    """A disk cannot move because there is no storage server to move it to."""
-
-    exit_code = ExitCode.INCOMPLETE
 
 
 async def wait_for_disks(
@@ -48,7 +42,7 @@ async def wait_for_disks(
 
 
 async def follow_disk(cloud: Cloud, vm: str, within_s: float) -> None:
-    """Wait until a VM's disk is on the VM's host. Raises `WaitTimeout` or `DiskStays`."""
+    """Wait until a VM's disk is on the VM's host. Raises `WaitTimeout` or `Incomplete`."""
 
     def own(moves: Placement) -> list[str]:
         return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
@@ -59,9 +53,11 @@ async def follow_disk(cloud: Cloud, vm: str, within_s: float) -> None:
         if owner is not None and moves.machines.get(copies.server) != owner.host:
             if owner.host in map(moves.machines.get, moves.places.active(copies.pool)):
                 problem = "the new host's storage server is full, failing or drained"
-                raise DiskStays(f"{vm} has moved, but its disk has not: {problem}", hint="see `plasma pool list`")
+                raise Incomplete(f"{vm} has moved, but its disk has not: {problem}", hint="see `plasma pool list`")
             hint = "run a storage server on that host with `plasma pool serve --host NAME`"
-            raise DiskStays(f"{vm} has moved, but its disk has not: the new host has no server for its pool", hint=hint)
+            raise Incomplete(
+                f"{vm} has moved, but its disk has not: the new host has no server for its pool", hint=hint
+            )
 
 
 async def wait_for_drained_disks(cloud: Cloud, host: str, within_s: float) -> list[str]:

@@ -12,10 +12,9 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, safe
 from plasmacloud.cli.common.param_type import Parsed
 from plasmacloud.cli.vm.port_forwarder import forward_connections, listen
-from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 
 if TYPE_CHECKING:

@@ -15,16 +15,15 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, table
+from plasmacloud.cli.common.output import emit, safe, table
 from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.device_options import BUS, NIC
-from plasmacloud.cli.vm.progress import follow, safe, warn_of_risk
+from plasmacloud.cli.vm.progress import follow_start
 from plasmacloud.vmc.model.adopted_images import ADOPTED
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.vmc.model.devices import Bus
     from plasmacloud.vmc.service.importing.description import GuestFamily
     from plasmacloud.vmc.service.importing.disk_data import DiskData
     from plasmacloud.vmc.service.importing.plan import NicTarget, Plan
@@ -123,11 +122,8 @@ def import_vm(
     selected: str,
     tolerated: tuple[str, ...],
     notes: str | None,
-    networks: "dict[str, NicTarget]",
     disks: dict[str, Path | None],
-    disk_bus: "Bus | None",
     nic_names: str | None,
-    new_identity: bool,
     family: "GuestFamily | None",
     cpus: int | None,
     memory: int | None,
@@ -136,6 +132,7 @@ def import_vm(
     dry_run: bool,
     start: bool,
     within: float,
+    **chosen: Any,
 ) -> None:
     """Create a VM from an OVA, an OVF folder, a VMX file or a Proxmox configuration. Shut the original down first.
 
@@ -153,7 +150,7 @@ def import_vm(
 
     began_s = time.monotonic()
     names = None if nic_names is None else [] if nic_names == "none" else nic_names.replace(",", " ").split()
-    choices = Choices(networks=networks, disk_bus=disk_bus, nic_names=names, new_identity=new_identity)
+    choices = Choices(nic_names=names, **chosen)
     with contextlib.ExitStack() as stack:
         with _reading(path):
             source = stack.enter_context(open_source(path, lambda text: errors.say(safe(text)), selected))
@@ -175,7 +172,9 @@ def import_vm(
             with _reading(path):
                 source.verify(TransferProgress().tell)
             settings.run(lambda cloud: _copy(cloud, plan, contents, source.vm.uefi_variables))
-    host = settings.run(lambda cloud: _start(cloud, plan.vm.name, within)) if start and not dry_run else None
+    host, vm = None, plan.vm.name
+    if start and not dry_run:
+        host = settings.run(lambda cloud: follow_start(cloud, vm, lambda _: cloud.power(vm, "start"), within))
     state, took_s = "planned" if dry_run else "running" if start else "stopped", time.monotonic() - began_s
     if settings.output != "table":
         outcome = {"files": source.files_read, "state": state, "host": host, "seconds": round(took_s, 3)}
@@ -223,14 +222,6 @@ async def _copy(cloud: "Cloud", plan: "Plan", contents: "Mapping[str, DiskData]"
         errors.say(f"{name} has adopted and renamed {', '.join(plan.adopted.values())}")
     else:
         errors.say(f"{name} is imported; keep the source until `plasma vm show {name}` lists all its replicas")
-
-
-async def _start(cloud: "Cloud", name: str, within_s: float) -> str | None:
-    """Start the VM, and return its host."""
-    inventory, _ = await follow(cloud, name, lambda cloud: cloud.power(name, "start"), within_s, None)
-    await warn_of_risk(cloud)
-    owner = inventory.vms[name].owner
-    return None if owner is None else owner.host
 
 
 def _print_plan(plan: "Plan", files: Mapping[str, list[str]]) -> None:

@@ -80,17 +80,13 @@ def launch(
     async def order(cloud: "Cloud") -> VmSpec:
         spec = await cloud.launch(new, errors.say)
         if new.hardware is None and spec.hardware < NEWEST:
-            errors.say(
-                f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}"
-                + (
-                    ""
-                    if VERSIONS[spec.hardware].display_adapter
-                    else "; an image that needs a display adapter needs --screen"
-                )
-            )
+            text = f"{name} gets hardware version {spec.hardware}, because not every host supports version {NEWEST}"
+            if not VERSIONS[spec.hardware].display_adapter:
+                text += "; an image that needs a display adapter needs --screen"
+            errors.say(text)
         return spec
 
-    carry_out(settings, name, order, within, wait=wait and not stopped, takes_room=not stopped)
+    carry_out(settings, name, order, within=within, wait=wait and not stopped, takes_room=not stopped)
 
 
 def _disk_settings(disks: tuple[tuple[str, WantedDisk], ...]) -> dict[str, Any]:

@@ -8,8 +8,7 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, emit_event, safe, table
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -46,7 +45,6 @@ def list_vms(settings: CloudSettings, host: str | None, tags: tuple[str, ...], a
     GEN        generation: incremented on every start and every change of host
     PROTECTED  whether the VM would restart elsewhere if its host died; `show` says why not
     """
-
     if watch:
         settings.run(lambda cloud: _watch(cloud, settings, host, tags, addresses))
         return
@@ -175,16 +173,5 @@ async def _watch(
 
 def _tell(each: "InventoryEvent", output: str) -> None:
     now = datetime.now().astimezone()
-    if output == "table":
-        click.echo(
-            f"{now:%H:%M:%S}.{now.microsecond // 1000:03d}  {each.kind:<4}  {safe(each.name):<12}  {safe(each.what)}"
-        )
-        return
-    import json
-
-    said = {"time": now.isoformat(), "kind": each.kind, "name": each.name, "what": each.what}
-    if output == "json":
-        click.echo(json.dumps(said))
-    else:
-        click.echo("---")
-        emit(said, output)
+    text = f"{now:%H:%M:%S}.{now.microsecond // 1000:03d}  {each.kind:<4}  {safe(each.name):<12}  {safe(each.what)}"
+    emit_event({"time": now.isoformat(), "kind": each.kind, "name": each.name, "what": each.what}, output, text)

@@ -1,6 +1,7 @@
 """`plasma vm move`: move a VM's disks to another pool."""
 
 import time
+from typing import Any
 
 import click
 
@@ -8,10 +9,10 @@ from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import print_result, safe
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm.options import vm_argument
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.common.authorization.api_paths import at
 
 
 @click.command(epilog=examples("plasma vm stop db1 && plasma vm move db1 --pool ceph && plasma vm start db1"))
@@ -24,10 +25,14 @@ def move(settings: CloudSettings, vm: str, pool: str) -> None:
     The VM keeps its old disks until the new pool has stored and replicated their copies, so an interruption loses
     nothing. Repeat the command to resume the move, or end it with `plasma task cancel move/VM`.
     """
+    from plasmacloud.cli.common.cloud.transport import COPY_S
+    from plasmacloud.vmc.service.requests.vm_requests import VmChange
+
     began_s = time.monotonic()
-    settings.run(lambda cloud: cloud.move(vm, pool, lambda text: errors.say(safe(text)), TransferProgress().tell))
+    observers: dict[str, Any] = {"progress": TransferProgress().tell, "say": lambda text: errors.say(safe(text))}
+    moved = settings.call("POST", at("vms", vm, "move"), VmChange, query={"pool": pool}, within_s=COPY_S, **observers)
+    for warning in moved.warnings:
+        errors.say(safe(warning))
     took_s = time.monotonic() - began_s
-    if settings.output != "table":
-        emit({"name": vm, "pool": pool, "seconds": round(took_s, 3)}, settings.output)
-    else:
-        click.echo(f"{vm} is in the pool {pool} after {format_duration(took_s)}")
+    text = f"{vm} is in the pool {pool} after {format_duration(took_s)}"
+    print_result({"name": vm, "pool": pool, "seconds": round(took_s, 3)}, settings.output, text)

@@ -11,7 +11,7 @@ from websockets.exceptions import ConnectionClosed, WebSocketException
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import safe
 from plasmacloud.vmc.host.agent.websocket_relay import relay
 
 

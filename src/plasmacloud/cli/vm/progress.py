@@ -1,13 +1,13 @@
-"""Wait for a VM request and print its progress, with text from the store made safe for a terminal."""
+"""Wait for a VM request and print its progress."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.output import printable
+from plasmacloud.cli.common.output import safe as safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud, LiveState
@@ -15,15 +15,14 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.model.records import VmSpec
 
 
+Order = Callable[["Cloud"], Awaitable["VmSpec"]]
+"""Submits a request, and returns the spec that it has written."""
+Arrived = Callable[["Vm | None", "VmSpec"], bool]
+"""Decides whether a VM has reached the requested spec."""
+
+
 class WaitTimeout(PlasmaError):
     """The wait timed out. The request is stored and is still being carried out."""
-
-    exit_code = ExitCode.FAILED
-
-
-def safe(text: str) -> str:
-    """Make untrusted text safe to print by neutralizing terminal control characters."""
-    return printable(text.encode(errors="surrogateescape"))
 
 
 async def warn_of_risk(cloud: "Cloud") -> None:
@@ -41,14 +40,14 @@ async def warn_of_risk(cloud: "Cloud") -> None:
 async def follow(
     cloud: "Cloud",
     name: str,
-    order: "Callable[[Cloud], Awaitable[VmSpec]]",
+    order: "Order | VmSpec",
     within_s: float,
-    arrived: "Callable[[Vm | None, VmSpec], bool] | None",
+    arrived: Arrived | None = None,
     unfinished: str = "",
     *,
     add_stop_timeout: bool = False,
 ) -> "tuple[Inventory, float]":
-    """Submit a request and wait for it to complete. Return the inventory and the elapsed seconds.
+    """Submit a request, unless it is a stored spec, and wait for it. Return the inventory and the elapsed seconds.
 
     Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
     ``add_stop_timeout`` extends the wait by the VM's own stop timeout.
@@ -61,7 +60,7 @@ async def follow(
         telling = asyncio.create_task(progress.run())
         ordered, spec_before = None, progress.spec
         try:
-            ordered = await order(cloud)
+            ordered = await order(cloud) if callable(order) else order
             within_s += ordered.guest_timeout_s() if add_stop_timeout else 0.0
             while True:
                 revision, now = mirror.revision, progress.tell()
@@ -83,9 +82,15 @@ async def follow(
             await asyncio.gather(telling, return_exceptions=True)
 
 
-async def change_devices(
-    cloud: "Cloud", name: str, order: "Callable[[Cloud], Awaitable[VmSpec]]", within_s: float | None
-) -> "tuple[VmSpec, list[str]]":
+async def follow_start(cloud: "Cloud", name: str, order: "Order | VmSpec", within_s: float) -> str | None:
+    """Follow a request that starts a VM, and return the VM's host."""
+    inventory, _ = await follow(cloud, name, order, within_s)
+    await warn_of_risk(cloud)
+    owner = inventory.vms[name].owner
+    return None if owner is None else owner.host
+
+
+async def change_devices(cloud: "Cloud", name: str, order: Order, within_s: float | None) -> "tuple[VmSpec, list[str]]":
     """Submit a change, and wait until a running guest has it, unless ``within_s`` is None.
 
     Return the spec that was written, and the settings that wait for a restart. Raises `WaitTimeout`.

@@ -9,6 +9,7 @@ from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.param_type import ParamType
 from plasmacloud.cli.common.settings import Size
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.vmc.service.projects.limits import ProjectQuota
@@ -53,10 +54,12 @@ def show(settings: CloudSettings, name: str | None) -> None:
 
     Stopped VMs count like running ones. Disks count with their full size, and images with that of their files.
     """
+    from plasmacloud.vmc.service.projects.limits import ProjectQuota
+
     if name is None:
-        _print(settings.run(lambda cloud: cloud.quotas()), settings.output, many=True)
+        _print(settings.call("GET", "/v1/quotas", list[ProjectQuota]), settings.output, many=True)
     else:
-        _print([settings.run(lambda cloud: cloud.quota(name))], settings.output, many=False)
+        _print([settings.call("GET", at("quotas", name), ProjectQuota)], settings.output, many=False)
 
 
 @quota.command(
@@ -99,7 +102,7 @@ def set_limits(settings: CloudSettings, name: str, **flags: Any) -> None:
     The value "unlimited" removes a quota. Lower limits take nothing away: VMs keep their size and their networks, and
     only further growth and new attachments are refused.
     """
-    from plasmacloud.vmc.service.projects.limits import LimitsChange
+    from plasmacloud.vmc.service.projects.limits import LimitsChange, ProjectQuota
 
     if isinstance(flags["memory"], int):
         flags["memory"] >>= 20
@@ -108,12 +111,10 @@ def set_limits(settings: CloudSettings, name: str, **flags: Any) -> None:
     change = LimitsChange(**values)
     if change == LimitsChange():
         raise click.UsageError("nothing to change: pass a limit such as --cpus or --allow-network")
-    _print([settings.run(lambda cloud: cloud.change_limits(name, change))], settings.output, many=False)
+    _print([settings.call("PATCH", at("quotas", name), ProjectQuota, change)], settings.output, many=False)
 
 
 def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
-    import msgspec
-
     from plasmacloud.common.authorization.records import DEFAULT_PROJECT
     from plasmacloud.vmc.model.quotas import format_amount
 
@@ -133,7 +134,7 @@ def _print(quotas: "list[ProjectQuota]", output: str, *, many: bool) -> None:
         return ", ".join((*own, *each.limits.networks, *each.limits.uplink_addresses, *priority)) or "-"
 
     if output != "table":
-        emit(msgspec.json.decode(msgspec.json.encode(quotas if many else quotas[0])), output)
+        emit(quotas if many else quotas[0], output)
         return
     fields = ("vms", "cpus", "memory_mib", "disk_bytes", "snapshot_bytes")
     rows = [[each.project, *(cell(each, field) for field in fields), *ceilings(each), allowed(each)] for each in quotas]

@@ -14,9 +14,8 @@ from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import FILE, PORT, option
-from plasmacloud.cli.common.output import print_result
+from plasmacloud.cli.common.output import print_result, safe
 from plasmacloud.cli.vm.port_forwarder import forward_connections, listen, why_closed
-from plasmacloud.cli.vm.progress import safe
 from plasmacloud.vmc.service.console_location import NoConsole, VmLocation
 
 if TYPE_CHECKING:

@@ -10,9 +10,8 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common import completion
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit, format_time, table
+from plasmacloud.cli.common.output import emit, format_time, safe, table
 from plasmacloud.cli.vm.listing import MIB, vm_plain
-from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud

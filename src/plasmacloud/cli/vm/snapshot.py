@@ -14,16 +14,17 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, format_time, print_result, table
+from plasmacloud.cli.common.output import Columns, format_time, print_listing, print_result, safe
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import vm_argument
-from plasmacloud.cli.vm.progress import follow, safe
+from plasmacloud.cli.vm.progress import follow
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
-    from plasmacloud.vmc.model.records import VmSpec
+    from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
 
 
 @click.group(
@@ -50,19 +51,18 @@ def create(settings: CloudSettings, vm: str, name: str, description: str) -> Non
     copied. Elsewhere it is, while the guest keeps running; with direct access to the store, Ctrl-C then discards the
     snapshot.
     """
+    from plasmacloud.cli.common.cloud.transport import COPY_S
+    from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
 
     began_s, tell = time.monotonic(), TransferProgress().tell
-    done = settings.run(lambda cloud: cloud.create_snapshot(vm, name, description, tell))
+    body = {"name": name, "description": description}
+    done = settings.call("POST", at("vms", vm, "snapshots"), SnapshotStatus, body, within_s=COPY_S, progress=tell)
     took_s = time.monotonic() - began_s
     if done.state != "ready":
         errors.say(f"a replica does not have the snapshot yet; see `plasma vm snapshot list {vm}`")
-    if settings.output != "table":
-        emit(msgspec.to_builtins(done) | {"seconds": round(took_s, 3)}, settings.output)
-        return
     where = safe(", ".join(done.servers))
-    click.echo(
-        f"{vm}: took the snapshot {name} ({_consistency(done.quiesced)}) on {where} in {format_duration(took_s)}"
-    )
+    text = f"{vm}: took the snapshot {name} ({_consistency(done.quiesced)}) on {where} in {format_duration(took_s)}"
+    print_result(msgspec.to_builtins(done) | {"seconds": round(took_s, 3)}, settings.output, text)
 
 
 @snapshot.command("list", epilog=examples("plasma vm snapshot list web1", "plasma vm snapshot list web1 -o json"))
@@ -70,24 +70,16 @@ def create(settings: CloudSettings, vm: str, name: str, description: str) -> Non
 @project_command("vm")
 def list_snapshots(settings: CloudSettings, vm: str) -> None:
     """List a VM's snapshots, oldest first."""
-
-    found = settings.run(lambda cloud: cloud.snapshots(vm))
-    if settings.output != "table":
-        emit(msgspec.to_builtins(found), settings.output)
-        return
-    rows = [
-        [
-            safe(each.name),
-            format_time(each.created_ns / 1e9),
-            each.state,
-            format_size(sum(each.disks.values())),
-            _consistency(each.quiesced),
-            str(len(each.servers)),
-            safe(each.description) or "-",
-        ]
-        for each in found
-    ]
-    table(["NAME", "CREATED", "STATE", "DISK SIZE", "CONSISTENCY", "COPIES", "DESCRIPTION"], rows)
+    columns: Columns[SnapshotStatus] = {
+        "NAME": lambda it: safe(it.name),
+        "CREATED": lambda it: format_time(it.created_ns / 1e9),
+        "STATE": lambda it: it.state,
+        "DISK SIZE": lambda it: format_size(sum(it.disks.values())),
+        "CONSISTENCY": lambda it: _consistency(it.quiesced),
+        "COPIES": lambda it: len(it.servers),
+        "DESCRIPTION": lambda it: safe(it.description),
+    }
+    print_listing(settings.run(lambda cloud: cloud.snapshots(vm)), settings.output, columns)
 
 
 @snapshot.command(
@@ -113,12 +105,8 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
         ordered = await cloud.roll_back(
             vm, name, within, lambda message: errors.say(safe(message)), force=force, start=start
         )
-
-        async def already_ordered(_cloud: "Cloud") -> "VmSpec":
-            return ordered
-
         if ordered.running:
-            await follow(cloud, vm, already_ordered, within, None)
+            await follow(cloud, vm, ordered, within)
         return ordered.running
 
     confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name, "everything written since "), yes=yes)
@@ -136,7 +124,6 @@ def rollback(settings: CloudSettings, vm: str, name: str, force: bool, start: bo
 @project_command("vm")
 def delete(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
     """Permanently delete a snapshot. The VM, its other snapshots and its clones are unaffected."""
-
     from plasmacloud.vmc.model.ceph_pools import FULL_POOL_REMEDY
 
     async def run(cloud: "Cloud") -> bool:
@@ -148,15 +135,12 @@ def delete(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
         return False
 
     confirm_loss(settings, lambda cloud: losses.of_snapshot(cloud, vm, name), yes=yes)
-    is_pending = settings.run(run)
-    if settings.output != "table":
-        emit({"vm": vm, "name": name, "state": "deleted", **({"pending": True} if is_pending else {})}, settings.output)
-    elif is_pending:
-        click.echo(
-            f"{vm}: the deletion of the snapshot {name} is pending, because the pool is full; {FULL_POOL_REMEDY}"
-        )
+    result = {"vm": vm, "name": name, "state": "deleted"}
+    if settings.run(run):
+        text = f"{vm}: the deletion of the snapshot {name} is pending, because the pool is full; {FULL_POOL_REMEDY}"
+        print_result({**result, "pending": True}, settings.output, text)
     else:
-        click.echo(f"{vm}: deleted the snapshot {name}")
+        print_result(result, settings.output, f"{vm}: deleted the snapshot {name}")
 
 
 def _consistency(quiesced: bool) -> str:

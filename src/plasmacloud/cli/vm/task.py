@@ -1,7 +1,7 @@
 """`plasma task`: list, watch and cancel long-running operations, and read their history."""
 
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,9 +11,10 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, format_time, print_result, table
+from plasmacloud.cli.common.output import Columns, emit, format_time, print_listing, print_result, safe, table
 from plasmacloud.cli.common.settings import duration_option
-from plasmacloud.cli.vm.progress import WaitTimeout, safe
+from plasmacloud.cli.vm.progress import WaitTimeout
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -38,19 +39,13 @@ def task() -> None:
 @project_command()
 def list_tasks(settings: CloudSettings) -> None:
     """List running tasks and their progress."""
-    import msgspec
-
     found = [
         it
         for it in settings.run(lambda cloud: cloud.tasks())
         if it.kind in _OF_CLUSTER or not it.in_project or settings.selects(it.subject)
     ]
-    if settings.output != "table":
-        emit(msgspec.to_builtins(found), settings.output)
-    elif found:
-        table(["TASK", "PROGRESS"], [[safe(each.id), safe(each.says)] for each in found])
-    else:
-        click.echo("no tasks are running")
+    columns: Columns[Any] = {"TASK": lambda it: safe(it.id), "PROGRESS": lambda it: safe(it.says)}
+    print_listing(found, settings.output, columns, empty="no tasks are running")
 
 
 @task.command(epilog=examples("plasma task history web1", "plasma task history --kind backup --state failed"))
@@ -62,22 +57,20 @@ def list_tasks(settings: CloudSettings) -> None:
 @project_command()
 def history(settings: CloudSettings, subject: str, kind: str, started_by: str, state: str | None, limit: int) -> None:
     """List running and finished tasks, newest first. OBJECT is a VM, image, host, pool, bucket or backup job."""
-    import msgspec
-
-    from plasmacloud.vmc.service.task_history import TaskFilter
+    from plasmacloud.common.tasks.records import TaskRecord
 
     project = "" if "@" in subject else settings.project
-    wanted = TaskFilter(
-        project=project, subject=subject.removesuffix("@default"), kind=kind, user=started_by, state=state or ""
-    )
-    tasks = settings.run(lambda cloud: cloud.task_history(wanted, limit))
+    subject = subject.removesuffix("@default")
+    filters = {"project": project, "subject": subject, "kind": kind, "user": started_by, "state": state}
+    query = {name: value for name, value in filters.items() if value}
+    tasks = settings.call("GET", "/v1/tasks/history", list[TaskRecord], query={**query, "limit": limit})
     if settings.output != "table":
-        emit(msgspec.to_builtins(tasks), settings.output)
+        emit(tasks, settings.output)
     elif tasks:
         rows = [_fields(each) for each in tasks]
         table([label.upper() for label in rows[0]], [list(row.values()) for row in rows])
     else:
-        click.echo("no tasks match" if wanted != TaskFilter() else "no tasks have been recorded")
+        click.echo("no tasks match" if query else "no tasks have been recorded")
 
 
 @task.command(epilog=examples("plasma task show 2594e6d43dd6"))
@@ -85,13 +78,13 @@ def history(settings: CloudSettings, subject: str, kind: str, started_by: str, s
 @project_command()
 def show(settings: CloudSettings, task_id: str) -> None:
     """Show a task with its log. `plasma task history` lists the IDs."""
-    import msgspec
+    from plasmacloud.common.tasks.records import TaskDetails
 
     if not task_id.isalnum():
         raise click.BadParameter("take it from the first column of `plasma task history`", param_hint="ID")
-    details = settings.run(lambda cloud: cloud.task(task_id))
+    details = settings.call("GET", at("tasks", "history", task_id), TaskDetails)
     if settings.output != "table":
-        emit(msgspec.to_builtins(details), settings.output)
+        emit(details, settings.output)
         return
     for label, value in _fields(details.task).items():
         click.echo(f"{label + ':':<15}{value}")

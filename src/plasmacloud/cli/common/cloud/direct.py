@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, LiveState, State
+from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, LiveState
+from plasmacloud.cli.common.cloud.operations.base import State
 from plasmacloud.cli.common.cloud.transport import ApiRefused, Query, Transport
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.operations.api.state import Part, prefixes_of

@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Protocol
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration
-from plasmacloud.cli.common.cloud.operations.base import Power, Progress, Say, State, VmResponse
+from plasmacloud.cli.common.cloud.operations.base import Say, VmResponse
 from plasmacloud.cli.common.cloud.operations.cluster import ClusterOperations
 from plasmacloud.cli.common.cloud.operations.hosts import HostOperations
 from plasmacloud.cli.common.cloud.operations.networks import NetworkOperations
-from plasmacloud.cli.common.cloud.operations.pools import PoolOperations
 from plasmacloud.cli.common.cloud.operations.snapshots import SnapshotOperations
 from plasmacloud.cli.common.cloud.operations.vms import VmOperations
 from plasmacloud.common.authorization.api_paths import at
@@ -30,8 +29,6 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.service.console_location import VmLocation
     from plasmacloud.vmc.service.protection import Protections
     from plasmacloud.vmc.storage.shared.images.volume_io import VolumeSource
-
-__all__ = ["Cloud", "LiveHealth", "LiveState", "Power", "Progress", "Say", "State"]
 
 
 class LiveState(Protocol):
@@ -59,7 +56,7 @@ class LiveHealth(Protocol):
         """Wait for a change since the last `current`. Return False on timeout."""
 
 
-class Cloud(VmOperations, SnapshotOperations, PoolOperations, HostOperations, ClusterOperations, NetworkOperations):
+class Cloud(VmOperations, SnapshotOperations, HostOperations, ClusterOperations, NetworkOperations):
     """A cluster. Names are full names. All methods raise `PlasmaError`.
 
     A method that returns a `VmSpec` has stored a request; the predicates of `vmc.service.convergence` take that spec.

@@ -11,7 +11,8 @@ from websockets.asyncio.client import ClientConnection
 
 from plasmacloud.cli.common.cloud.api_connection import ApiConnection
 from plasmacloud.cli.common.cloud.api_mirror import ApiHealth, ApiMirror
-from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth, State
+from plasmacloud.cli.common.cloud.interface import Cloud, LiveHealth
+from plasmacloud.cli.common.cloud.operations.base import State
 from plasmacloud.cli.common.cloud.transport import ANSWER_S, ApiRefused
 from plasmacloud.client.errors import Unavailable
 from plasmacloud.common.authorization.api_paths import at

@@ -12,7 +12,6 @@ from plasmacloud.common.authorization.api_paths import at
 if TYPE_CHECKING:
     from plasmacloud.common.network_model.changes import Change
     from plasmacloud.common.network_model.topology import Topology
-    from plasmacloud.operations.api.networks import PacketTrace
 
 _EDIT_ATTEMPTS: Final = 10
 
@@ -50,17 +49,3 @@ class NetworkOperations(CloudAccess):
             return await self._api.get("/v1/topology/hosts-behind", list[str], query)
         except Unavailable:  # The change is stored even if the wait fails.
             return ["any host"]
-
-    async def trace(self, source: str, destination: str, service: str, project: str) -> "PacketTrace":
-        from plasmacloud.operations.api.networks import PacketTrace
-
-        query = {"from": source, "to": destination, "service": service, "project": project}
-        return await self._api.get("/v1/topology/checked-trace", PacketTrace, query)
-
-    async def remove_network_host(self, host: str) -> None:
-
-        await self._api.call("DELETE", at("topology", "hosts", host), object)
-
-    async def rebuild_networks(self) -> None:
-
-        await self._api.call("POST", "/v1/topology/rebuild", object)

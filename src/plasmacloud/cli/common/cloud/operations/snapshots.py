@@ -10,7 +10,7 @@ from plasmacloud.common.authorization.projects import project_of, relative_name
 from plasmacloud.vmc.model.records import VmSpec
 
 if TYPE_CHECKING:
-    from plasmacloud.vmc.service.requests.image_requests import ImageUpload, ListedImage, UploadedImages
+    from plasmacloud.vmc.service.requests.image_requests import ImageUpload, UploadedImages
     from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
     from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo
 
@@ -22,14 +22,6 @@ class SnapshotOperations(CloudAccess):
         from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
 
         return await self._api.get(at("vms", vm, "snapshots"), list[SnapshotStatus])
-
-    async def create_snapshot(self, vm: str, name: str, description: str, progress: Progress) -> "SnapshotStatus":
-        from plasmacloud.vmc.service.snapshots.operations import SnapshotStatus
-
-        body = {"name": name, "description": description}
-        return await self._api.call(
-            "POST", at("vms", vm, "snapshots"), SnapshotStatus, body, within_s=COPY_S, progress=progress
-        )
 
     async def delete_snapshot(self, vm: str, name: str) -> None:
 
@@ -43,15 +35,6 @@ class SnapshotOperations(CloudAccess):
         )
         return await self._stored(response, warn, running=running)
 
-    async def move(self, vm: str, pool: str, say: Say, progress: Progress) -> None:
-        """Move a VM's disks to another pool."""
-        from plasmacloud.vmc.service.requests.vm_requests import VmChange
-
-        path, query = at("vms", vm, "move"), {"pool": pool}
-        moved = await self._api.call("POST", path, VmChange, query=query, within_s=COPY_S, progress=progress, say=say)
-        for warning in moved.warnings:
-            say(warning)
-
     async def save_image(
         self, vm: str, name: str, snapshot: str, disk: str, progress: Progress, *, replace: bool
     ) -> "tuple[str, ImageInfo]":
@@ -63,11 +46,6 @@ class SnapshotOperations(CloudAccess):
         return pool, await self._api.call(
             "POST", at("vms", vm, "image"), ImageInfo, body, within_s=COPY_S, progress=progress
         )
-
-    async def images(self, pool: str) -> "list[ListedImage]":
-        from plasmacloud.vmc.service.requests.image_requests import ListedImage
-
-        return await self._api.get("/v1/images", list[ListedImage], {"pool": pool})
 
     async def upload_image(self, upload: "ImageUpload", data: AsyncIterator[bytes]) -> "UploadedImages":
         from plasmacloud.vmc.service.requests.image_requests import UploadedImages

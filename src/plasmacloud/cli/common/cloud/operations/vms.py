@@ -1,7 +1,7 @@
 """Operations on VMs and their devices."""
 
 from collections.abc import AsyncIterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from plasmacloud.cli.common.cloud.operations.base import CloudAccess, Power, Say, VmResponse
 from plasmacloud.common.authorization.api_paths import at
@@ -10,9 +10,6 @@ from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.apply import Action, Step
 from plasmacloud.vmc.service.requests.vm_requests import DiskPatch, ImportResult, NewDisk, NewVm, VmChange, VmPatch
 from plasmacloud.vmc.service.vm_devices import DiskAnswer
-
-if TYPE_CHECKING:
-    from plasmacloud.cli.common.cloud.transport import Query, Transport
 
 _REQUESTED: Final[Mapping[Power, Mapping[str, bool]]] = {
     "start": {"running": True, "paused": False},
@@ -37,8 +34,9 @@ class VmOperations(CloudAccess):
 
     async def power(self, vm: str, action: Power, *, force: bool = False, shutdown_timeout_s: float = 0.0) -> VmSpec:
         timeout = {"shutdown_timeout": f"{shutdown_timeout_s:.3f}s"} if shutdown_timeout_s else None
-        response = await _request_action(
-            self._api, vm, action, {"force": True} if force else timeout, repeatable=action != "restart"
+        query = {"force": True} if force else timeout
+        response = await self._api.call(
+            "POST", at("vms", vm, action), VmResponse, query=query, repeatable=action != "restart"
         )
         return await self._stored(response, None, **_REQUESTED[action])
 
@@ -53,10 +51,11 @@ class VmOperations(CloudAccess):
         await self._api.call("POST", at("vms", vm, "rename"), object, query={"to": name})
 
     async def migrate(self, vm: str, to: str, *, with_disk: bool = False) -> VmSpec:
-        return await self._stored(await _request_action(self._api, vm, "migrate", {"to": to, "with_disk": with_disk}))
+        query = {"to": to, "with_disk": with_disk}
+        return await self._stored(await self._api.call("POST", at("vms", vm, "migrate"), VmResponse, query=query))
 
     async def cancel_migration(self, vm: str) -> VmSpec:
-        return await self._stored(await _request_action(self._api, vm, "cancel-migration"))
+        return await self._stored(await self._api.call("POST", at("vms", vm, "cancel-migration"), VmResponse))
 
     async def patch(self, vm: str, patch: VmPatch, warn: Say) -> VmSpec:
         response = await self._api.call(
@@ -100,9 +99,3 @@ class VmOperations(CloudAccess):
 
     async def remove_nic(self, vm: str, nic: str) -> VmSpec:
         return await self._stored(await self._api.call("DELETE", at("vms", vm, "nics", nic), VmResponse))
-
-
-async def _request_action(
-    api: "Transport", vm: str, action: str, query: "Query | None" = None, *, repeatable: bool = False
-) -> VmResponse:
-    return await api.call("POST", at("vms", vm, action), VmResponse, query=query, repeatable=repeatable)
