@@ -438,7 +438,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 BASIC_SETTINGS: Final = declared_in(VmSettings)
-"""The settings that are arguments of their own in `vmc.service.vms`."""
+"""The settings that `vmc.service.vms` applies itself, and not through `configure`."""
 CONFIGURATION_SETTINGS: Final = declared_in(Configuration)
 SETTINGS: Final = BASIC_SETTINGS | CLOUD_INIT_OPTIONS | CONFIGURATION_SETTINGS
 CHANGEABLE_SETTINGS: Final = {

@@ -4,48 +4,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
-from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_files, with_options
-from plasmacloud.vmc.model.configuration import Configuration, WantedDisk
-from plasmacloud.vmc.model.declarations import given_values, optional_fields
+from plasmacloud.vmc.model.configuration import WantedDisk
 from plasmacloud.vmc.model.devices import Bus
-from plasmacloud.vmc.model.records import CloudInit, VmSpec
-from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS, Memory, VmSettings
+from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service import vm_devices, vms
 from plasmacloud.vmc.service.vms import Warn
+from plasmacloud.vmc.service.vms.changes import VmPatch as VmPatch
+from plasmacloud.vmc.service.vms.creation import NewVm as NewVm
+from plasmacloud.vmc.service.vms.creation import launch_vm as launch_vm
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-    class _OptionalSettings(Configuration, frozen=True, kw_only=True):
-        cloud_init: CloudInit | None = None
-
-else:
-    _OptionalSettings = msgspec.defstruct(
-        "_OptionalSettings", optional_fields(CHANGEABLE_SETTINGS.values()), bases=(Configuration,), kw_only=True
-    )
-
 _Positive = Annotated[int, Meta(ge=1)]
-
-
-class NewVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A VM to create. Without ``memory_mib``, it gets as much memory as its image and firmware need."""
-
-    name: str
-    memory_mib: Memory | None = None  # type: ignore[assignment]
-
-
-class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Changes to a VM. Omitted settings are unchanged.
-
-    ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
-    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys.
-    """
-
-    add_tags: tuple[str, ...] = ()
-    remove_tags: tuple[str, ...] = ()
 
 
 class NewDisk(WantedDisk, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -81,28 +54,9 @@ class ImportResult(VmChange, frozen=True, kw_only=True):
     cannot_start: str = ""
 
 
-async def launch_vm(client: "Client", new: NewVm, warn: Warn = None, *, dry_run: bool = False) -> VmSpec:
-    """Create a VM. Raises `VmError` or `ConfigError`."""
-    basic = given_values(new, BASIC_SETTINGS)
-    return await vms.launch(client, name=new.name, **basic, configuration=new.configuration, warn=warn, dry_run=dry_run)
-
-
 async def patch_vm(client: "Client", name: str, patch: VmPatch, warn: Warn = None) -> VmSpec:
     """Change the given settings without undoing concurrent changes to others. Raises `VmError` or `ConfigError`."""
-
-    def configuration(spec: VmSpec) -> Configuration:
-        tags = {*(spec.tags if patch.tags is None else patch.tags), *patch.add_tags} - {*patch.remove_tags}
-        return replace(patch.configuration, tags=tuple(tags))
-
-    files, options = patch.cloud_init, CloudInitOptions(**given_values(patch, CLOUD_INIT_OPTIONS))
-
-    def seed(before: CloudInit | None) -> CloudInit | None:
-        return with_options(with_files(before, files) if files else before, options)
-
-    basic = given_values(patch, BASIC_SETTINGS)
-    if files or options != CloudInitOptions():
-        basic["cloud_init"] = seed
-    return await vms.change(client, name, **basic, configuration=configuration, warn=warn)
+    return await vms.change(client, name, patch, warn=warn)
 
 
 async def add_disk(client: "Client", vm: str, new: NewDisk, warn: Warn = None) -> tuple[VmSpec, str]:

@@ -1,7 +1,7 @@
 """Changes a VM's settings."""
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -11,16 +11,18 @@ from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, seed_warnings, stored_seed
+from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_files, with_options
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model
+from plasmacloud.vmc.model.declarations import given_values, optional_fields
 from plasmacloud.vmc.model.guest_network import has_network_settings
 from plasmacloud.vmc.model.hardware_changes import keep_nic_address
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.actions import may_run
 from plasmacloud.vmc.service.vms.checks import (
-    UNCHANGED,
     Warn,
     admit,
     allocate_address,
@@ -37,50 +39,76 @@ from plasmacloud.vmc.service.vms.writes import Also, join_transactions, write_sp
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
+    class _OptionalSettings(Configuration, frozen=True, kw_only=True):
+        cloud_init: CloudInit | None = None
+
+else:
+    _OptionalSettings = msgspec.defstruct(
+        "_OptionalSettings", optional_fields(CHANGEABLE_SETTINGS.values()), bases=(Configuration,), kw_only=True
+    )
+
+
+class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Changes to a VM. Omitted settings are unchanged.
+
+    ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
+    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys.
+    """
+
+    add_tags: tuple[str, ...] = ()
+    remove_tags: tuple[str, ...] = ()
+
+    def configuration_for(self, spec: VmSpec) -> Configuration:
+        """Return the configuration in which the added and removed tags are applied to those of ``spec``."""
+        if not (self.add_tags or self.remove_tags):
+            return self.configuration
+        tags = {*(spec.tags if self.tags is None else self.tags), *self.add_tags} - {*self.remove_tags}
+        return msgspec.structs.replace(self.configuration, tags=tuple(tags))
+
+    def seed_edit(self) -> Callable[[CloudInit | None], CloudInit | None] | None:
+        """Return the function that changes the stored cloud-init data, or None if that data is unchanged."""
+        files, options = self.cloud_init, CloudInitOptions(**given_values(self, CLOUD_INIT_OPTIONS))
+        if not files and options == CloudInitOptions():
+            return None
+        return lambda before: with_options(with_files(before, files) if files else before, options)
+
 
 async def change(
     client: "Client",
     name: str,
+    patch: VmPatch | None = None,
     *,
-    cpus: int | None = None,
-    memory_mib: int | None = None,
-    priority: int | None = None,
-    after: Iterable[str] | None = None,
-    spread: str | None = None,
-    network: str | None = None,
-    screen: bool | None = None,
-    hardware: int | None = None,
-    cpu_model: str | None = None,
-    disk_bytes: int | None = None,
     cloud_init: CloudInit | Callable[[CloudInit | None], CloudInit | None] | None = None,
-    configuration: Configuration | Callable[[VmSpec], Configuration] = UNCHANGED,
+    configuration: Configuration | Callable[[VmSpec], Configuration] | None = None,
     warn: Warn = None,
     dry_run: bool = False,
     also: Also = None,
+    **fields: Any,
 ) -> VmSpec:
-    """Change the given settings. Raises `VmError` or `ConfigError`.
+    """Apply ``patch``, whose fields may also be keyword arguments. Raises `VmError` or `ConfigError`.
 
-    ``cloud_init`` and ``configuration`` may be functions of the stored state, which are called again after a conflict.
+    ``cloud_init`` and ``configuration`` replace those parts of the patch. They may be functions of the stored state,
+    which are called again after a conflict.
+
     A running guest gets new disk sizes and hot-pluggable devices at once, and other hardware at its next start.
     """
     project = project_of(name)
-    card = None if network is None else stored_network(network, project)
-    wanted = {
-        "cpus": cpus,
-        "memory_mib": memory_mib,
-        "priority": priority,
-        "after": None if after is None else await check_after(client, name, after),
-        "spread": spread,
-        "network": None if card is None else card.network,
-        "segment": None if card is None else card.segment,
-        "screen": screen,
-        "hardware": None if hardware is None else check_hardware(hardware),
-    }
+    patch = msgspec.structs.replace(patch or VmPatch(), **fields)
+    cloud_init, configuration = cloud_init or patch.seed_edit(), configuration or patch.configuration_for
+    wanted = given_values(msgspec.structs.replace(patch, cloud_init=None), BASIC_SETTINGS)
+    cpu_model, disk_bytes = wanted.pop("cpu_model", None), wanted.pop("disk_bytes", None)
+    card = stored_network(wanted["network"], project) if "network" in wanted else None
+    if card is not None:
+        wanted |= {"network": card.network, "segment": card.segment}
+    if "after" in wanted:
+        wanted["after"] = await check_after(client, name, wanted["after"])
+    if "hardware" in wanted:
+        wanted["hardware"] = check_hardware(wanted["hardware"])
 
     async def changed(before: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
         now = await read_allocator(client, project)  # It is read after the spec, so it has every volume of the spec.
         copies = now.placement.places.copies.get(before.disk)
-        spec = msgspec.structs.replace(before, **{field: value for field, value in wanted.items() if value is not None})
+        spec = msgspec.structs.replace(before, **wanted)
         if card is not None:  # First, so that the allocation cannot tell about a network that is not allowed.
             check_network(now, before, card.segment)
         segment, txn = await allocate_address(client, name, card.segment if card is not None else "")

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -29,6 +29,7 @@ from plasmacloud.vmc.model.network_names import network_of, new_uuid
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, moved_to
+from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Memory, VmSettings
 from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.checks import (
@@ -77,41 +78,43 @@ _NOT_COPIED: Final = (
 """The fields of `VmSpec` that a clone does not inherit, most of which describe one VM's history."""
 
 
+class NewVm(VmSettings, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A VM to create. Without ``memory_mib``, it gets as much memory as its image and firmware need."""
+
+    name: str
+    memory_mib: Memory | None = None  # type: ignore[assignment]
+
+
 async def launch(
+    client: "Client", image: str, name: str, *, configuration: Configuration = UNCHANGED, **arguments: Any
+) -> VmSpec:
+    """Work like `launch_vm`, but take the basic settings as keyword arguments."""
+    basic = {field: arguments.pop(field) for field in BASIC_SETTINGS if field in arguments}
+    new = NewVm(name=name, image=image, **basic, **msgspec.structs.asdict(configuration.configuration))
+    return await launch_vm(client, new, **arguments)
+
+
+async def launch_vm(
     client: "Client",
-    image: str,
-    name: str,
-    *,
-    cpus: int = 1,
-    memory_mib: int | None = None,
-    disk_bytes: int = 0,
-    pool: str = "default",
-    running: bool = True,
-    priority: int = 0,
-    after: Iterable[str] = (),
-    spread: str = "",
-    network: str = "none",
-    preferred_address: str = "",
-    screen: bool = False,
-    hardware: int | None = None,
-    cpu_model: str | None = None,
-    cloud_init: CloudInit | None = None,
-    configuration: Configuration = UNCHANGED,
+    new: NewVm,
     warn: Warn = None,
+    *,
     dry_run: bool = False,
     also: Also = None,
+    preferred_address: str = "",
 ) -> VmSpec:
-    """Create a VM. The arguments are those of `WantedVm`. Raises `VmError` or `ConfigError`.
+    """Create a VM. Raises `VmError` or `ConfigError`.
 
     Without ``memory_mib`` the VM gets `DEFAULT_MEMORY_MIB`, or more if its image or firmware needs more. Without
     ``hardware`` and ``cpu_model`` it gets the best that all hosts support. ``dry_run`` only checks the request.
     """
+    name, pool, memory_mib = new.name, new.pool, new.memory_mib
     project = project_of(check_name(name))
-    card = stored_network(network, project)
+    card = stored_network(new.network, project)
     inventory = await read_inventory(client)
-    image = full_image(image, project, inventory.pools[pool].images if pool in inventory.pools else ())
-    hosts, record = hosts_that_count(inventory), _check_image(inventory, image, pool, disk_bytes, project)
-    configuration = with_guest_defaults(configuration)
+    image = full_image(new.image, project, inventory.pools[pool].images if pool in inventory.pools else ())
+    hosts, record = hosts_that_count(inventory), _check_image(inventory, image, pool, new.disk_bytes, project)
+    configuration = with_guest_defaults(new.configuration)
     if image in record.uefi_only and configuration.firmware == "bios":
         raise UnbootableImage(
             f"the image {image!r} boots only with UEFI", hint="leave the firmware out, or choose uefi"
@@ -123,33 +126,33 @@ async def launch(
         large = WINDOWS_MEMORY_MIB if configuration.guest_type == "windows" else large
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
-    hardware = default_version(host.hardware for host in hosts) if hardware is None else check_hardware(hardware)
-    with_flags = hardware >= FIRST_FOR_SERVERS
+    hardware = default_version(it.hardware for it in hosts) if new.hardware is None else check_hardware(new.hardware)
+    model, with_flags = new.cpu_model, hardware >= FIRST_FOR_SERVERS
     wanted = VmSpec(
         name=name,
         uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
         image=image,
-        cpus=cpus,
+        cpus=new.cpus,
         memory_mib=memory_mib,
-        disk_bytes=disk_bytes,
+        disk_bytes=new.disk_bytes,
         pool=pool,
-        running=running,
-        priority=priority,
-        after=await check_after(client, name, after),
-        spread=spread,
+        running=new.running,
+        priority=new.priority,
+        after=await check_after(client, name, new.after),
+        spread=new.spread,
         near_disk=True,
         network=card.network,
         segment=card.segment,
-        screen=screen,
+        screen=new.screen,
         hardware=hardware,
-        cpu_model=default_model(hosts, with_flags=with_flags) if cpu_model is None else check_model(cpu_model, hosts),
+        cpu_model=default_model(hosts, with_flags=with_flags) if model is None else check_model(model, hosts),
         created_ns=time.time_ns(),
     )
     wanted = configure(wanted, configuration, images=record.images)
     for refusal in image_refusals(None, wanted, await snapshot_projects(client, None, wanted)):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     return await create(
-        client, wanted, cloud_init, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
+        client, wanted, new.cloud_init, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
     )
 
 
