@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partialmethod
 from pathlib import Path
 
 import msgspec
@@ -13,6 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from plasmacloud.cli.common.cloud.api_connection import ApiConnection, ApiRefused
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.client.errors import OutcomeUnknown, Unavailable
+from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
 from plasmacloud.common.http_api.http_session import open_session
 from plasmacloud.iam.client.credentials import Credentials, read_credentials, write_credentials
 
@@ -42,10 +44,10 @@ async def _server(behaviour: str, got: list[str], answer: object = None) -> Asyn
 @pytest.mark.parametrize(
     ("first", "repeatable", "error", "reached"),
     [
-        ("dies", True, None, ["dies", "works"]),
+        ("dies", True, None, ["dies", "works", "works"]),
         ("dies", False, OutcomeUnknown, ["dies"]),
         ("outcome-unknown", False, OutcomeUnknown, ["outcome-unknown"]),
-        ("store-unavailable", False, None, ["store-unavailable", "works"]),
+        ("store-unavailable", False, None, ["store-unavailable", "works", "works"]),
         ("forbidden", True, ApiRefused, ["forbidden"]),
     ],
 )
@@ -54,16 +56,15 @@ def test_a_request_is_repeated_only_if_that_is_safe(
 ) -> None:
     got: list[str] = []
 
-    async def in_order(_self: ApiConnection, servers: list[object]) -> object:
-        return servers[0]  # On a loaded machine, the second server could win the health check.
-
-    monkeypatch.setattr(ApiConnection, "_first_alive", in_order)
+    # On a loaded machine, the second server could win the health check.
+    monkeypatch.setattr(CircuitBreaker, "first_alive", partialmethod(CircuitBreaker.first_alive, stagger_s=600))
 
     async def main() -> None:
         async with _server(first, got) as one, _server("works", got) as two, open_session() as session:
             api = ApiConnection(ApiTarget((one, two), timeout_s=30), session)
             with pytest.raises(error) if error else contextlib.nullcontext():
                 await api.call("POST", "/v1/vms/web/restart", object, repeatable=repeatable)
+                await api.get("/v1/vms", object)  # The server that has failed is not tried first again.
 
     asyncio.run(main())
     assert got == reached

@@ -2,14 +2,10 @@
 
 A request goes to a server that has just answered a health check, so a dead or frozen server gets none. It is sent to
 another server only if it certainly changed nothing. Otherwise the error says that the outcome is unknown.
-
-The health checks race, unlike those of `CircuitBreaker`. A command is too short-lived to remember a frozen server, and
-its user may be too far away for the breaker's short probe.
 """
 
 import asyncio
 import contextlib
-import functools
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, TypeVar
@@ -20,7 +16,7 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
-from plasmacloud.base.staggered_race import AllFailed, first_of
+from plasmacloud.base.staggered_race import AllFailed
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.cli.common.cloud.transport import ANSWER_S, COPY_S, ApiRefused, Query, Transport
 from plasmacloud.client.errors import OutcomeUnknown, Unavailable
@@ -212,7 +208,7 @@ class ApiConnection(Transport):
                 hint = hint or "check the network, and that `plasma vm serve` is running"
                 raise Unavailable(f"no API server answers: {'; '.join(problems)}", hint=hint)
             try:
-                server = await self._first_alive(left)
+                server = await self._target.breaker.first_alive(left, self._check)
             except AllFailed as failed:
                 problems += map(str, failed.errors)
                 if any(isinstance(error, HttpFailed) and error.hint for error in failed.errors):
@@ -220,7 +216,7 @@ class ApiConnection(Transport):
                 left = []
                 continue
             try:
-                answer = await send(server, token)
+                return await send(server, token)
             except HttpFailed as failed:
                 if failed.sent and not repeatable():
                     raise OutcomeUnknown(str(failed), hint="check whether the request took effect") from None
@@ -234,16 +230,11 @@ class ApiConnection(Transport):
                     raise
                 problems.append(f"{server.netloc}: {refused}")
                 hint = "the API is running, but cannot reach the store; see `plasma status`"
-            else:
-                self._target.prefer(server)
-                return answer
+            self._target.breaker.skip(server)
             left.remove(server)
 
-    async def _first_alive(self, servers: list[Url]) -> Url:
-        return await first_of([functools.partial(self._check, server) for server in servers], lambda _: None)
-
-    async def _check(self, server: Url) -> Url:
-        """Return the server if it answers a health check. Raises `HttpFailed`."""
+    async def _check(self, server: Url) -> None:
+        """Raise `HttpFailed` unless the server answers a health check."""
         attempt = Attempt(server.netloc)
         try:
             async with (
@@ -255,7 +246,6 @@ class ApiConnection(Transport):
             raise attempt.timed_out(self.timeout_s) from None
         if it.status != 200:
             raise attempt.failed(f"the health check has status {it.status}")
-        return server
 
     @contextlib.asynccontextmanager
     async def _while_alive(self, server: Url, attempt: Attempt, within_s: float) -> AsyncIterator[None]:

@@ -1,11 +1,13 @@
 """Which API servers a command calls, and with which credentials."""
 
 import asyncio
+import math
 import ssl
 from pathlib import Path
 from typing import Final
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.common.http_api.circuit_breaker import CircuitBreaker
 from plasmacloud.common.http_api.http_client import Url, client_tls, parse_url
 from plasmacloud.iam.client.discovery import refresh_servers
 from plasmacloud.iam.client.session import good_credentials
@@ -14,7 +16,7 @@ API_PORT: Final = 7380
 
 
 class ApiTarget:
-    """The API servers of one invocation, with the one that answered last at the front.
+    """The API servers of one invocation. A server that has failed is tried last for the rest of it.
 
     The caller is identified by ``token``, or else by the certificate ``cert``, or else with ``login`` by the stored
     login. With ``discovered``, the servers came from that login, which is asked again if none of them answers.
@@ -34,15 +36,13 @@ class ApiTarget:
         project: str = "",
     ) -> None:
         self.servers = [parse_url(server, what="--api") for server in servers]
+        self.breaker = CircuitBreaker(self.servers, open_s=math.inf)
         self.timeout_s = timeout_s
         self.tls: ssl.SSLContext = client_tls(ca=ca, cert=cert, key=key)
         self.project = project
         self._token = token
         self._login = login and not token and cert is None
         self._discovered = discovered
-
-    def prefer(self, server: Url) -> None:
-        self.servers.sort(key=lambda each: each != server)
 
     async def token(self, lock: asyncio.Lock, *, refused: str = "") -> str:
         """Return the bearer token, or an empty string. A login renews the token that a server has ``refused``."""
