@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
-from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.options import FILE, Command, option, options
 from plasmacloud.cli.common.settings import FORMATS, duration_option
@@ -129,16 +129,15 @@ class HaClient:
         answers = await asyncio.gather(*map(ask, self.urls))
         return list(zip(self.urls, answers, strict=True))
 
-    async def ask_any(self, path: str, *, timeout_s: float | None = None) -> Any:
-        """Return the first successful response to a GET. Raises the last error if all servers fail."""
-        problem: PlasmaError | None = None
-        for url in self.urls:
+    async def call_any(self, method: str, path: str, body: Mapping[str, Any] | None = None, **more: Any) -> Any:
+        """Return the first response, or raise the last error. A change that may have arrived is not resent."""
+        for url in self.urls[:-1]:
             try:
-                return await self.call(url, "GET", path, timeout_s=timeout_s)
+                return await self.call(url, method, path, body, **more)
             except PlasmaError as error:
-                problem = error
-        assert problem is not None, "the server list is never empty"
-        raise problem
+                if method != "GET" and error.exit_code is not ExitCode.UNAVAILABLE:
+                    raise
+        return await self.call(self.urls[-1], method, path, body, **more)
 
 
 def ha_options(*, root: bool) -> Callable[[Command], Command]:

@@ -148,7 +148,7 @@ def quorum_status(settings: HaSettings, watch: bool, interval: float) -> None:
 
 
 def _show_quorum(settings: HaSettings) -> int:
-    said = settings.run(lambda client: client.ask_any("/v1/ha/quorum"))
+    said = settings.run(lambda client: client.call_any("GET", "/v1/ha/quorum"))
     if settings.output != "table":
         emit(said, settings.output)
     else:

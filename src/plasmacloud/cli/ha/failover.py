@@ -110,7 +110,7 @@ def detect(settings: HaSettings) -> None:
 
     Exit codes: 0 no split brain; 1 split brain detected; 5 no server answers.
     """
-    said = settings.run(lambda client: client.ask_any("/v1/ha/split-brain", timeout_s=DETECT_TIMEOUT_S))
+    said = settings.run(lambda client: client.call_any("GET", "/v1/ha/split-brain", timeout_s=DETECT_TIMEOUT_S))
     if settings.output != "table":
         emit(said, settings.output)
     else:
@@ -170,7 +170,8 @@ def release(settings: HaSettings, operator: str | None, reason: str) -> None:
 
 
 def _order(settings: HaSettings, body: dict[str, Any]) -> None:
-    said = settings.run(lambda client: _to_any(client, body))
+    path, headers = "/v1/ha/split-brain/recover", {"idempotency-key": secrets.token_hex(16)}
+    said = settings.run(lambda client: client.call_any("POST", path, body, headers=headers, timeout_s=ACTION_TIMEOUT_S))
     if settings.output != "table":
         emit(said, settings.output)
         return
@@ -181,19 +182,3 @@ def _order(settings: HaSettings, body: dict[str, Any]) -> None:
         click.echo(f"{said['leader_id']} leads with epoch {said['epoch']}")
     else:
         errors.say("there is no leader", color="yellow")
-
-
-async def _to_any(client: HaClient, body: dict[str, Any]) -> Any:
-    """Send a recovery request to the first reachable server. A request that may have arrived is not resent."""
-    problem: PlasmaError | None = None
-    headers = {"idempotency-key": secrets.token_hex(16)}
-    for url in client.urls:
-        try:
-            path = "/v1/ha/split-brain/recover"
-            return await client.call(url, "POST", path, body, headers=headers, timeout_s=ACTION_TIMEOUT_S)
-        except PlasmaError as error:
-            problem = error
-            if error.exit_code is not ExitCode.UNAVAILABLE:
-                break
-    assert problem is not None, "the client must have at least one server URL"
-    raise problem

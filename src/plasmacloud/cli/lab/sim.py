@@ -88,7 +88,7 @@ def run(
         click.echo(case.options.describe())
         totals.add(run_case(case))
     else:
-        given = iter(seeds) if seeds is not None else _fresh_seeds()
+        given = iter(seeds) if seeds is not None else itertools.count(int.from_bytes(os.urandom(6), "big"))
         limit_s = 60 * (minutes or 1.0) if seeds is None else None if minutes is None else 60 * minutes
         _run_many(given, totals, jobs or os.cpu_count() or 1, dask, limit_s, keep_going)
     _report(totals)
@@ -99,10 +99,6 @@ def run(
         _shrink(read_case(case_file) if case_file is not None else case_of_seed(first.seed), first)
     if totals.failures:
         ctx.exit(ExitCode.FAILED)
-
-
-def _fresh_seeds() -> Iterator[int]:
-    return itertools.count(int.from_bytes(os.urandom(6), "big"))
 
 
 def _run_many(

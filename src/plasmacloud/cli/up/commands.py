@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -24,22 +24,17 @@ from plasmacloud.operations.local_cluster.plan import (
     load_plan,
     save_plan,
 )
-from plasmacloud.operations.local_cluster.reporter import Reporter, Table
+from plasmacloud.operations.local_cluster.reporter import Table
 from plasmacloud.operations.local_cluster.supervisor import Supervisor
-
-if TYPE_CHECKING:
-    from plasmacloud.operations.local_cluster.election import ElectionServices
 
 
 class TerminalReporter:
     """Prints messages to standard error, and the cluster's description in the format ``output``."""
 
+    say = staticmethod(say)
+
     def __init__(self, output: str) -> None:
         self._output = output
-
-    def say(self, text: str, *, color: str | None = None) -> None:
-        """Print a message to standard error."""
-        say(text, color=color)
 
     def describe(self, document: Mapping[str, Any], tables: Sequence[Table]) -> None:
         """Print the tables or the document, and flush, since scripts wait for it while the command keeps running."""
@@ -144,7 +139,11 @@ def up(
     with _only_one(data_dir):
         plan, existed = load_plan(data_dir, port_base, tls=tls)
         check_ports(plan, fixed=existed)
-        election = _election_services(data_dir, port_base, reporter) if with_election else None
+        election = None
+        if with_election:
+            from plasmacloud.operations.local_cluster.election import ElectionServices
+
+            election = ElectionServices(data_dir, port_base, reporter)
         if not existed or tls:
             save_plan(plan, data_dir)
         files = prepare(plan, data_dir) if plan.tls else None
@@ -163,12 +162,6 @@ def up(
         )
         code = asyncio.run(supervisor.run())
     click.get_current_context().exit(code)
-
-
-def _election_services(data_dir: Path, port_base: int | None, reporter: Reporter) -> "ElectionServices":
-    from plasmacloud.operations.local_cluster.election import ElectionServices
-
-    return ElectionServices(data_dir, port_base, reporter)
 
 
 @contextmanager
