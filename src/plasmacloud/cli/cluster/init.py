@@ -1,11 +1,10 @@
 """`plasma cluster init`: create a cluster on its first machine."""
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.base import pki
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY
@@ -20,18 +19,10 @@ from plasmacloud.cli.cluster.startup import (
     start,
 )
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.client import Client, Txn, missing, put
-from plasmacloud.cluster import bootstrap
-from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
-from plasmacloud.cluster.join.token_store import make_token
-from plasmacloud.cluster.links.interfaces import check_networks
 from plasmacloud.cluster.machine_config import MachineConfig, read_machine
-from plasmacloud.cluster.records import MACHINES
-from plasmacloud.cluster.roles import CONSOLE_PORT, IDENTITY_PORT, STORE_PORT, address_of
-from plasmacloud.cluster.supervisor.machine_state import running_supervisor
-from plasmacloud.control.zone_records import ZONES, encode_zone
-from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
-from plasmacloud.vmc.model.records import ASK_KEY
+
+if TYPE_CHECKING:
+    from plasmacloud.client import Client
 
 _ENOUGH = 3
 """The number of machines that a cluster needs to survive the loss of one."""
@@ -82,6 +73,10 @@ def init(
 
     From an encrypted backup, the CA and this machine's roles and settings are restored as well.
     """
+    from plasmacloud.cluster import bootstrap
+    from plasmacloud.cluster.supervisor.machine_state import running_supervisor
+    from plasmacloud.control.zone_records import ZONES, encode_zone
+
     given = MachineOptions(**flags)
     if given.from_backup is None and (disks_lost or backup_name):
         raise click.UsageError("--disks-lost and --backup need --from-backup")
@@ -118,6 +113,8 @@ def init(
 
 def _existing(given: MachineOptions) -> tuple[MachineConfig, tuple[str, ...]]:
     """Return the machine and the roles of an earlier run. Raises `ConfigError` if the options contradict them."""
+    from plasmacloud.cluster import bootstrap
+
     machine, roles = read_machine(given.config, lambda _roles: ())
     if (given.name or machine.name, given.address or machine.address) != (machine.name, machine.address):
         raise ConfigError(
@@ -135,6 +132,11 @@ def _existing(given: MachineOptions) -> tuple[MachineConfig, tuple[str, ...]]:
 
 def _configure(given: MachineOptions, backup_name: str | None, insecure: bool) -> tuple[MachineConfig, tuple[str, ...]]:
     """Write the configuration and the certificates, restore any backup, and return the machine and its roles."""
+    from plasmacloud.cluster import bootstrap
+    from plasmacloud.cluster.join.admission import ALL_ROLES, STORE
+    from plasmacloud.cluster.links.interfaces import check_networks
+    from plasmacloud.cluster.roles import STORE_PORT
+
     name, settings, tables = given.name or own_name(), dict[str, Any](), None
     if given.from_backup is not None:
         from plasmacloud.cli.cluster.from_backup import ClusterBackup, saved_settings, write_files
@@ -158,8 +160,13 @@ def _configure(given: MachineOptions, backup_name: str | None, insecure: bool) -
     return machine, roles
 
 
-async def _set_defaults(client: Client, machine: MachineConfig) -> None:
+async def _set_defaults(client: "Client", machine: MachineConfig) -> None:
     """Write the settings that only new clusters get. Repeating the command on an existing one changes nothing."""
+    from plasmacloud.client import Txn, missing, put
+    from plasmacloud.cluster.records import MACHINES
+    from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, AutoRepair, HostStop
+    from plasmacloud.vmc.model.records import ASK_KEY
+
     is_new = Txn().when(missing(MACHINES + machine.name), missing(HOST_STOP_KEY)).then(put(ASK_KEY, "true"))
     await client.txn(
         is_new.then(put(HOST_STOP_KEY, HostStop.MIGRATE.record), put(AUTO_REPAIR_KEY, AutoRepair.FULL.record))
@@ -167,6 +174,8 @@ async def _set_defaults(client: Client, machine: MachineConfig) -> None:
 
 
 def _ways_to_sign_in(machine: MachineConfig, roles: tuple[str, ...], user: str) -> list[str]:
+    from plasmacloud.cluster.roles import CONSOLE_PORT, IDENTITY_PORT, address_of
+
     if not machine.closed:
         return []
     if "identity" not in roles:
@@ -181,6 +190,10 @@ def _ways_to_sign_in(machine: MachineConfig, roles: tuple[str, ...], user: str) 
 
 async def _invite(machine: MachineConfig, *, systemd: bool) -> None:
     """Print join commands for the machines still needed to survive the loss of one."""
+    from plasmacloud.base import pki
+    from plasmacloud.cluster.join.token_store import make_token
+    from plasmacloud.cluster.records import MACHINES
+
     async with connect(machine) as client:
         needed = _ENOUGH - (await client.get(MACHINES, prefix=True, count_only=True)).count
         authority = pki.fingerprint((Path(machine.pki) / "ca.crt").read_bytes())

@@ -7,7 +7,6 @@ from typing import Any
 
 import click
 
-from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.backup.options import CREDENTIALS, KEY
 from plasmacloud.cli.cluster.startup import (
@@ -21,17 +20,8 @@ from plasmacloud.cli.cluster.startup import (
 )
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cluster.closing import with_sign_in
-from plasmacloud.cluster.endpoint_list import write_endpoints
-from plasmacloud.cluster.join.admission import STORE, STORES, check_witness_roles
-from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
 from plasmacloud.cluster.join.token import JoinToken, decode_token
 from plasmacloud.cluster.machine_config import MachineConfig, read_machine
-from plasmacloud.cluster.machine_file import render, write_machine
-from plasmacloud.cluster.roles import PORTS, WITNESS_PORTS
-from plasmacloud.cluster.store_discovery import CONTACTS_FILE
-from plasmacloud.common.tasks.records import OpenTask, TaskState, new_task
-from plasmacloud.common.tasks.store import commit, saving
 
 
 @click.command(
@@ -61,6 +51,8 @@ def join(*, token: str, witness: bool, **flags: Any) -> None:
 
     With zones, the store runs on the first machine in each of the first three zones.
     """
+    from plasmacloud.base import pki
+
     given, known = MachineOptions(**flags), decode_token(token)
     began_ns, is_repeated = time.time_ns(), given.config.exists()
     if is_repeated:
@@ -82,6 +74,14 @@ def join(*, token: str, witness: bool, **flags: Any) -> None:
 
 def _configure(given: MachineOptions, known: JoinToken, *, witness: bool) -> None:
     """Ask the cluster to admit this machine, and write its configuration."""
+    from plasmacloud.cluster.closing import with_sign_in
+    from plasmacloud.cluster.endpoint_list import write_endpoints
+    from plasmacloud.cluster.join.admission import STORE, STORES, check_witness_roles
+    from plasmacloud.cluster.join.client import JoiningMachine, ask_to_join
+    from plasmacloud.cluster.machine_file import render, write_machine
+    from plasmacloud.cluster.roles import PORTS, WITNESS_PORTS
+    from plasmacloud.cluster.store_discovery import CONTACTS_FILE
+
     if (given.data_dir / "store").exists():
         raise ConfigError(
             f"{given.data_dir} contains the store of an earlier cluster", hint="remove it, or choose another --data-dir"
@@ -126,6 +126,9 @@ def _configure(given: MachineOptions, known: JoinToken, *, witness: bool) -> Non
 
 async def _record_join(machine: MachineConfig, began_ns: int) -> None:
     """Add the finished join to the task history, which a machine cannot write before it has joined."""
+    from plasmacloud.common.tasks.records import OpenTask, TaskState, new_task
+    from plasmacloud.common.tasks.store import commit, saving
+
     task = OpenTask(new_task("join", machine.name, "host", at_ns=began_ns))
     async with connect(machine) as client:
         await commit(

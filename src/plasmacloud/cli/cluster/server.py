@@ -1,5 +1,6 @@
 """`plasma server`: run all roles of this machine."""
 
+import contextlib
 import os
 import sys
 from collections.abc import Sequence
@@ -8,6 +9,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from plasmacloud import __version__
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.base.units import parse_size
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.options import FILE, option
@@ -136,7 +140,6 @@ def server(config: Path | None, check: bool, reload: bool, example: bool, log_le
 
 def make_supervisor(machine: "MachineConfig", file: Path, flags: Sequence[str] = ()) -> "Supervisor":
     """Return the machine's supervisor. Under systemd, it keeps the unit in line with the configuration."""
-    from plasmacloud.base.errors import PlasmaError
     from plasmacloud.base.logging import get_logger
     from plasmacloud.cli.cluster.roles import read_server, unit_drop_in
     from plasmacloud.cluster import systemd
@@ -168,7 +171,6 @@ def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
 
     After `plasma upgrade`, the systemd unit still points to the original installation. Raises `ConfigError`.
     """
-    from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.machine_config import read_machine
     from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
     from plasmacloud.cluster.supervisor.releases import LINK
@@ -189,9 +191,7 @@ def _check_upgrade_path(machine: "MachineConfig") -> None:
     The `plasma upgrade` of every release runs the new release's ``--check`` before it drains the machine.
     """
     import asyncio
-    import contextlib
 
-    from plasmacloud import __version__
     from plasmacloud.cluster.supervisor.machine_state import read_state, running_supervisor
 
     async def check() -> None:
@@ -215,7 +215,6 @@ def _check_upgrade_path(machine: "MachineConfig") -> None:
 def _reload(machine: "MachineConfig") -> None:
     import signal
 
-    from plasmacloud.base.errors import PlasmaError
     from plasmacloud.cluster.supervisor.machine_state import running_supervisor
 
     pid = running_supervisor(machine.run_dir)
@@ -226,7 +225,6 @@ def _reload(machine: "MachineConfig") -> None:
 
 def prepare(machine: "MachineConfig") -> None:
     """Create the run directory, the store endpoints file and the machine's release if missing. Raises `ConfigError`."""
-    from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.endpoint_list import read_endpoints, write_endpoints
     from plasmacloud.operations.maintenance.installation import adopt_packaged_release
 
@@ -244,7 +242,5 @@ def prepare(machine: "MachineConfig") -> None:
 
 def log_bytes(machine: "MachineConfig") -> int:
     """Return the size limit for each role's log, or 0 if roles inherit this process's output."""
-    from plasmacloud.base.units import parse_size
-
     journal = machine.logs == "journal" or (machine.logs == "auto" and "JOURNAL_STREAM" in os.environ)
     return 0 if journal else parse_size(machine.log_size)

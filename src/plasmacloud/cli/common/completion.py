@@ -8,6 +8,10 @@ from pathlib import Path
 
 import click
 
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.local_endpoints import own_cluster
+from plasmacloud.cli.common.settings import DEFAULT_ENDPOINTS, make_settings
+
 _ANSWER_S = 0.5
 
 
@@ -38,10 +42,7 @@ def hosts(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[
 
 def _names(ctx: click.Context) -> tuple[list[str], list[str]]:
     """Return the names of the VMs, as they are typed in the chosen project, and those of the hosts."""
-    from plasmacloud.base.errors import PlasmaError
     from plasmacloud.cli.common.cloud.command import CloudSettings
-    from plasmacloud.cli.common.local_endpoints import own_cluster
-    from plasmacloud.cli.common.settings import DEFAULT_ENDPOINTS, make_settings
     from plasmacloud.common.authorization.projects import relative_name
 
     said = ctx.find_root().params

@@ -4,6 +4,7 @@ import os
 from functools import partial
 from pathlib import Path
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.settings import Settings
 
@@ -19,7 +20,6 @@ def own_cluster(settings: Settings) -> Settings:
     file = config_file()
     if not os.access(file, os.R_OK):
         return settings
-    from plasmacloud.base.errors import ConfigError
     from plasmacloud.cluster.machine_config import read_machine
 
     try:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from plasmacloud.base.errors import ExitCode
+from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import write_page
 from plasmacloud.cli.common.options import EXISTING_FILE, FILE, option
@@ -77,7 +78,6 @@ def check_history(
 
 
 def _load(file: Path, model_name: str | None) -> "tuple[list[Operation], Model]":
-    from plasmacloud.base.files.text_file import decode_text
     from plasmacloud.verify.files import decode_lines
     from plasmacloud.verify.history_import import UnreadableHistory, guess_model, read_history
     from plasmacloud.verify.models import MODELS

@@ -2,6 +2,7 @@
 
 import click
 
+from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit, print_result, safe, table
@@ -17,7 +18,6 @@ def adopt(settings: CloudSettings, disk: str | None, name: str) -> None:
     After a restore of the store, these are the disks of the VMs that were created after its backup. Without DISK, they
     are listed. An adopted VM is stopped, and has its last settings, cloud-init data and security groups.
     """
-    from plasmacloud.base.units import format_size
     from plasmacloud.vmc.service.requests.pool_requests import AdoptionRequest, OrphanedDisk
 
     if disk:

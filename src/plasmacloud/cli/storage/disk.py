@@ -1,5 +1,6 @@
 """`plasma disk`: tell the services that a physical disk was replaced."""
 
+import os
 from pathlib import Path
 
 import click
@@ -22,8 +23,6 @@ def replaced(directory: Path) -> None:
     usually means that a disk is not mounted. Mount the new disk first, and then run this command on the same machine.
     It deletes nothing. The service rebuilds the missing data from the other machines, where they have it.
     """
-    import os
-
     from plasmacloud.base.files.identity import accept_replacement
 
     accept_replacement(directory)

@@ -23,6 +23,7 @@ from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import Columns, emit, print_listing, print_result, safe
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.storage.transfer_progress import TransferProgress
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -181,8 +182,11 @@ def list_images(settings: CloudSettings, pool: str) -> None:
 @project_command("name")
 def delete(settings: CloudSettings, name: str, pool: str, force: bool, yes: bool) -> None:
     """Delete an image. Disks created from it are unaffected."""
+    from plasmacloud.vmc.storage.shared.images.protocol import check_image_name
+
     confirm_loss(settings, f"the image {name} in the pool {pool}", yes=yes)
-    settings.run(lambda cloud: cloud.delete_image(name, pool, force=force))
+    check_image_name(name)
+    settings.call("DELETE", at("images", name), object, query={"pool": pool, "force": force})
     print_result({"name": name, "pool": pool, "state": "deleted"}, settings.output, f"{name}: deleted")
 
 

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
+from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
@@ -61,7 +62,6 @@ def apply(settings: CloudSettings, file: BinaryIO, dry_run: bool) -> None:
     unless the whole file is acceptable. Some keys, such as memory, are reset to their defaults if the file omits them;
     the command names each reset, also with --dry-run.
     """
-    from plasmacloud.base.files.text_file import decode_text
     from plasmacloud.vmc.service.spec_file import read_descriptions
 
     in_file = read_descriptions(decode_text(file.read()), "stdin" if file.name == "<stdin>" else str(file.name))

@@ -17,6 +17,7 @@ from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.device_options import BUS, BUS_HELP, NIC, NIC_MODEL, VLAN, GivenNic
 from plasmacloud.cli.vm.options import vm_argument, wait_options
 from plasmacloud.cli.vm.progress import Order, change_devices
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -161,7 +162,7 @@ def delete_disk(settings: CloudSettings, vm: str, name: str, yes: bool) -> None:
     """Permanently delete a detached disk. A stopped VM frees the space at its next start."""
 
     confirm_loss(settings, lambda cloud: losses.of_disk(cloud, vm, name), yes=yes)
-    settings.run(lambda cloud: cloud.delete_disk(vm, name))
+    settings.call("DELETE", at("vms", vm, "disks", name), object)
     _print(settings, vm, f"deleted the disk {name}", [])
 
 

@@ -54,9 +54,3 @@ class SnapshotOperations(CloudAccess):
         check_image_name(upload.name)
         query = {field: getattr(upload, field) for field in ("pool", "sha256", "replace", "data_disk", "max_bytes")}
         return await self._api.upload(at("images", upload.name), UploadedImages, data, upload.size_bytes, query)
-
-    async def delete_image(self, name: str, pool: str, *, force: bool) -> None:
-        from plasmacloud.vmc.storage.shared.images.protocol import check_image_name
-
-        check_image_name(name)
-        await self._api.call("DELETE", at("images", name), object, query={"pool": pool, "force": force})

@@ -89,9 +89,6 @@ class VmOperations(CloudAccess):
             await self._api.call("PATCH", path, VmChange, patch, repeatable=not patch.grow_bytes), warn
         )
 
-    async def delete_disk(self, vm: str, disk: str) -> None:
-        await self._api.call("DELETE", at("vms", vm, "disks", disk), object)
-
     async def add_nic(self, vm: str, nic: WantedNic) -> tuple[VmSpec, str]:
         """Add a NIC, and also return its name."""
         response = await self._api.call("POST", at("vms", vm, "nics"), VmChange, nic)
