@@ -1,17 +1,33 @@
 """A fence completes only when the old writer can change nothing more, and no reply outruns a replica."""
 
 import asyncio
+import contextlib
 import errno
-from unittest.mock import AsyncMock, Mock
+import threading
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from disk_rig import DISK, DiskServer, first_bytes, intercepted, stalled
+from disk_rig import DISK, SIZE, DiskServer, first_bytes, intercepted, stalled
 from nbd_client import Failed, Gone
+from replica_rig import write
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, CloseIncoming, Detach, MirrorState, StepDown
+from plasmacloud.vmc.storage.builtin.decisions.state import (
+    Adopt,
+    Attach,
+    CloseIncoming,
+    Detach,
+    MirrorState,
+    OpenIncoming,
+    StepDown,
+)
+from plasmacloud.vmc.storage.builtin.disk import volume_tasks
+from plasmacloud.vmc.storage.builtin.engine.link import dial
+from plasmacloud.vmc.storage.builtin.replication.resync import VolumeResync
 from plasmacloud.vmc.storage.shared.disks import steps
-from support.wait import wait_until_async
+from plasmacloud.vmc.storage.shared.disks.volume_changes import Restore
+from plasmacloud.vmc.storage.shared.nbd import wire
+from support.wait import DEADLINE_S, wait_until_async
 
 FIRST = frozenset({1})
 _OBSERVE_S = 0.1
@@ -167,3 +183,84 @@ def test_a_restarted_server_reopens_an_export_only_if_nothing_can_have_supersede
             assert bool(restarted.pool.exports) == (not doubt)
 
     asyncio.run(main())
+
+
+def test_a_write_waits_for_a_reconnected_secondary_from_the_start_of_its_comparison(run, monkeypatch):
+    async def test(guest, primary, secondary):
+        await primary.do(Detach("secondary"))
+        await secondary.do(CloseIncoming(FIRST), OpenIncoming(2, SIZE, in_sync=True))
+        monkeypatch.setattr(VolumeResync, "run", Mock(side_effect=ConnectionResetError))
+        await primary.do(Attach(2, "secondary", str(secondary.address), in_sync=True))
+        await wait_until_async(lambda: VolumeResync.run.called)
+        await wait_until_async(lambda: primary.disk.mirrors()["secondary"].state is MirrorState.BROKEN)
+        reply = asyncio.create_task(guest.write(0, b"a"))
+        assert await is_waiting(reply)
+        await primary.do(Detach("secondary"))
+        await reply
+
+    run(test)
+
+
+def test_a_joining_secondary_is_ready_only_after_it_has_synced_the_writes_at_the_end_of_its_resync(tmp_path):
+    async def main():
+        async with DiskServer(tmp_path / "a") as primary, DiskServer(tmp_path / "b") as secondary:
+            await primary.serve()
+            with contextlib.ExitStack() as stack:
+
+                def after_last_sync():
+                    write(primary.files.group, 0, b"a")
+                    stalls.append(stack.enter_context(stalled("fdatasync", secondary.path)))
+
+                stalls, secondary.files.discard_unavailable = [], after_last_sync
+                joining = asyncio.create_task(primary.replicate_to(secondary))
+                await wait_until_async(lambda: stalls and stalls[0].is_set())
+                assert await is_waiting(joining)
+            await joining
+
+    asyncio.run(main())
+
+
+def test_a_fua_write_is_synced_although_an_ordinary_write_arrives_with_it(run):
+    async def test(guest, primary, secondary):
+        requests = (
+            wire.REQUEST.pack(wire.REQUEST_MAGIC, flags, wire.WRITE, flags, 0, 1) + b"a" for flags in (wire.FUA, 0)
+        )
+        with (
+            contextlib.closing(dial(primary.address, *primary.pool.exports, None)) as channel,
+            failing("fdatasync", primary),
+        ):
+            channel.send(*requests)
+            replies = await asyncio.to_thread(channel.read, 2 * wire.REPLY.size)
+        assert (wire.REPLY_MAGIC, errno.EIO, wire.FUA) in wire.REPLY.iter_unpack(replies)
+
+    run(test)
+
+
+def test_a_step_down_cuts_the_guest_off_before_it_releases_the_writes_that_the_secondary_lacks(run):
+    async def test(guest, primary, secondary):
+        (export,), was_closed = primary.disk.exports(), []
+        unlink = primary.files.group.unlink
+        primary.files.group.unlink = lambda *link: (was_closed.append(export.closed), unlink(*link))
+        await primary.do(StepDown(FIRST))
+        assert was_closed == [True]
+
+    run(test)
+
+
+def test_a_rollback_writes_nothing_after_its_primary_has_stepped_down(run, tmp_path):
+    async def test(guest, primary, secondary):
+        (saved := tmp_path / "saved").write_bytes(b"x" * SIZE)
+        primary.pool.snapshot_source = AsyncMock(return_value=({"": saved}, ""))
+        writers, stepped_down = [], threading.Event()
+        with patch.object(
+            volume_tasks,
+            "restore_volume",
+            lambda _, writer, *_rest: (writers.append(writer), stepped_down.wait(DEADLINE_S)),
+        ):
+            await primary.do(Restore("1:snapshot"))
+            await wait_until_async(lambda: writers)
+            await primary.do(StepDown(FIRST))
+            stepped_down.set()
+        assert (writers[0].closed, primary.disk.replica_state().restored) == (True, "")
+
+    run(test)

@@ -12,7 +12,7 @@ from site_rig import LINK, Connection, content, open_disk, write
 
 from plasmacloud.vmc.model.records import Copies, Owner, Phase, VmSpec
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role
-from plasmacloud.vmc.storage.builtin.decisions.state import StepDown
+from plasmacloud.vmc.storage.builtin.decisions.state import Adopt, OpenIncoming, StepDown
 from plasmacloud.vmc.storage.builtin.server import site_sessions
 from plasmacloud.vmc.storage.builtin.sites.journal import Journal
 from plasmacloud.vmc.storage.builtin.sites.standby import Standby
@@ -47,11 +47,14 @@ def test_a_round_is_withheld_after_a_takeover_a_rollback_or_a_new_volume(change)
 def test_a_round_is_the_last_only_if_the_guest_was_fenced_before_it_began():
     assert begin_round(STOPPED, STOPPED).drained == LINK.term
     assert not begin_round(STOPPED, STOPPED, is_closed=False).drained
+    assert not begin_round(STOPPED._replace(spec=replace(STOPPED.spec, rollback="1:snapshot")), STOPPED).drained
     assert not begin_round(STOPPED._replace(owner=replace(STOPPED.owner, host="h1")), STOPPED).drained
 
 
-@pytest.mark.parametrize("steps", [[StepDown(frozenset())], [Note(1), Open(1)]])
-def test_a_step_down_or_a_guest_cuts_the_connection_of_a_standby(tmp_path, steps):
+@pytest.mark.parametrize(
+    "steps", [[StepDown(frozenset())], [Note(1), Open(1)], [OpenIncoming(1, 4096)], [Adopt(frozenset(), 1)]]
+)
+def test_a_new_role_or_a_guest_cuts_the_connection_of_a_standby(tmp_path, steps):
     async def main():
         async with DiskServer(tmp_path) as server:
             server.disk.replace_site_end("key", standby := Standby(server.files.group, threading.Lock()))

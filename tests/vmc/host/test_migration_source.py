@@ -1,6 +1,7 @@
 """The source of a live migration: cancellation, refusals, a store outage and auto-converge."""
 
 import asyncio
+import contextlib
 import json
 from pathlib import Path
 from typing import Any, cast
@@ -14,11 +15,13 @@ from plasmacloud.base.logging import kept_events
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import Client, ClientError
+from plasmacloud.vmc.host.agent import migration_source
 from plasmacloud.vmc.host.agent.migration_source import OutgoingMigrations
 from plasmacloud.vmc.host.agent.tls import HostTls
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.host.qemu.monitor import connect
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, decode_record
+from support.virtual_time import in_virtual_time
 from support.wait import wait_until, wait_until_async
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
@@ -214,3 +217,25 @@ def test_a_guest_that_writes_faster_than_the_network_is_throttled(
     with running(machine("source"), machine("target", "-incoming", "defer")):
         wait_until(lambda: Path("source.out").read_bytes() and Path("target").exists(), "the guest has booted")
         asyncio.run(main())
+
+
+@pytest.mark.parametrize("end", ["completed", "failed", "cancelled"])
+@pytest.mark.parametrize(("accelerator", "major", "pauses"), [("tcg", 8, True), ("tcg", 9, False), ("kvm", 8, False)])
+@in_virtual_time
+async def test_a_migration_is_complete_only_when_the_target_has_confirmed_every_page(
+    monkeypatch, accelerator, major, pauses, end
+):
+    statuses, commands, store = ["setup", "active", "device", end], {}, Store()
+
+    async def execute(command, arguments=None):
+        commands[command] = arguments
+        return {"qemu": {"major": major, "minor": 0}, "status": "running"}
+
+    monitor = Mock(execute=execute, migration_status=lambda within_s: asyncio.sleep(2, {"status": statuses.pop(0)}))
+    monkeypatch.setattr(migration_source, "connect", lambda _: contextlib.nullcontext(monitor))
+    async with asyncio.TaskGroup() as tasks:
+        source = OutgoingMigrations(store, "h1", str, asyncio.Event(), accelerator=accelerator, tls=PLAIN)
+        source.begin(GUEST, ARRIVAL, None, tasks)
+    assert [each.complete for each in store.said] == [False] * 4 + [end == "completed"]
+    assert {"capability": "return-path", "state": True} in commands["migrate-set-capabilities"]["capabilities"]
+    assert ("stop" in commands) == pauses, "an emulator before version 9 loses the pages that a running guest writes"

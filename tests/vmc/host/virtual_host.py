@@ -13,7 +13,7 @@ from unittest import mock
 
 import msgspec
 import pytest
-from memory_client import MemoryClient
+from virtual_client import VirtualClient
 
 from plasmacloud.vmc.host.agent import guest_loop
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
@@ -113,7 +113,7 @@ class VirtualHost(contextlib.AsyncExitStack):
 
     def __init__(self, directory, records=None):
         super().__init__()
-        self.client = MemoryClient(
+        self.client = VirtualClient(
             {VMS + "web": SPEC, OWNERS + "web": OWNER, EXPORTS + "web": EXPORT, **(records or {})}
         )
         self.qemu, self._changed = FakeQemu(), asyncio.Event()

@@ -215,3 +215,29 @@ def test_a_plain_key_is_refused_during_an_upgrade_and_for_a_confined_pool(monkey
         add(4, None)
     with pytest.raises(ceph_pools.VmError, match=CANNOT_CREATE_USERS):
         add(5, pool)
+
+
+def test_a_disk_is_fenced_once_its_vm_has_no_host_and_deleted_only_after_that():
+    deleted = replace(VM, spec=replace(VM.spec, deleted=True))
+    released = replace(deleted, owner=replace(VM.owner, host=""))
+    assert step(deleted, open_generation=2).export.name
+    assert step(released, open_generation=2) is step(released, users=(2,)) is Action.CLOSE
+    assert step(released).copies.deleted
+
+
+def test_a_disk_without_the_spec_of_its_vm_is_neither_opened_nor_deleted():
+    for spec in (None, replace(VM.spec, uuid="other", deleted=True)):
+        for host in ("", "h1"):
+            export = step(replace(VM, spec=spec, owner=replace(VM.owner, host=host))).export
+            assert (export.name, export.disk_removed) == ("", False)
+
+
+def test_a_deletion_in_a_restored_store_spares_a_newer_disk_of_that_name():
+    deleted = replace(VM, spec=replace(VM.spec, deleted=True), copies=replace(VM.copies, deleted=True))
+    assert step(deleted) is Action.REMOVE
+    assert step(deleted, since_ns=5).export.disk_removed
+
+
+def test_no_guest_is_admitted_to_a_half_restored_disk_or_for_an_earlier_generation():
+    assert step(replace(VM, copies=replace(VM.copies, restoring="1:s")), restoring="1:s") is None
+    assert step(generation=3).export.name == ""

@@ -1,16 +1,29 @@
 """Fences, claims and deletions in a Ceph pool stop when a precondition fails. These tests need no Ceph."""
 
 import asyncio
+import contextlib
+import errno
+import os
+import time
 from types import SimpleNamespace
 from unittest import mock
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
-from plasmacloud.vmc.storage.rbd import ownership
-from plasmacloud.vmc.storage.rbd.data import disk_cleanup
+from plasmacloud.vmc.model.ceph_pools import Admission, CephPool
+from plasmacloud.vmc.model.grants import GRANT_S, GrantRequest, Instance
+from plasmacloud.vmc.storage.rbd import guest_socket, ownership
+from plasmacloud.vmc.storage.rbd.data import disk_cleanup, snapshots
+from plasmacloud.vmc.storage.rbd.disk import RbdDisk
+from plasmacloud.vmc.storage.rbd.grants import Grants
+from plasmacloud.vmc.storage.shared import workers
 from plasmacloud.vmc.storage.shared.ceph import fence
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record, update_record
 from plasmacloud.vmc.storage.shared.ceph.librados import PERMANENT_S, CephError
+from support.virtual_time import in_virtual_time, listen
 
 IMAGE = SimpleNamespace(id="id", name="image", namespace="ns", header="header")
 
@@ -82,3 +95,107 @@ def test_a_deleted_snapshot_is_removed_only_by_the_primary_and_only_when_unused(
     else:
         asyncio.run(run)
     assert delete_data.called == delete_record.called == (obstacle is None)
+
+
+@pytest.fixture
+def pool(monkeypatch, tmp_path):
+    """A pool whose objects are in a dictionary, and whose calls need no thread."""
+    objects = {}
+
+    def compare_and_swap(name, before, after):
+        if is_equal := objects.get(name) == before:
+            objects[name] = after
+        return is_equal
+
+    monkeypatch.setattr(workers, "spawn", lambda job: job())
+    config = CephPool(name="default", ceph_pool="vms", user="me", key="key", options={}, shared_key=True)
+    ceph = SimpleNamespace(read=objects.get, compare_and_swap=compare_and_swap, config=config)
+    return SimpleNamespace(ceph=ceph, config=config, server="a", directory=tmp_path, changed=str)
+
+
+async def disk_with(pool, **fields):
+    disk = RbdDisk(pool, "disk")
+    await disk.take_over(mock.AsyncMock(return_value=True))
+    await disk.update(lambda record: replace(record, **{"generation": 1, **fields}))
+    return disk
+
+
+@pytest.mark.parametrize("obstacle", [{}, {"generation": 2}, {"restoring": "1:s"}, {"revoked": ("old",)}], ids=str)
+@in_virtual_time
+async def test_a_generation_opens_only_if_the_record_in_ceph_still_allows_it(pool, obstacle):
+    disk = await disk_with(pool)
+    update_record(pool.ceph, disk.name, lambda record: replace(record, **obstacle))
+    await disk.open(1)
+    assert disk.record.open_generation == (not obstacle)
+
+
+@in_virtual_time
+async def test_a_server_that_the_store_does_not_name_takes_over_no_disk(pool):
+    with pytest.raises(Fenced):
+        await RbdDisk(pool, "disk").take_over(mock.AsyncMock(return_value=False))
+
+
+@in_virtual_time
+async def test_a_record_write_with_an_unknown_outcome_ends_the_term(pool):
+    disk = await disk_with(pool)
+    pool.ceph.compare_and_swap = mock.Mock(side_effect=CephError(errno.ETIMEDOUT, "write"))
+    with pytest.raises(CephError):
+        await disk.open(1)
+    assert disk.needs_takeover
+
+
+@pytest.mark.parametrize("may_still_write", [False, True])
+@in_virtual_time
+async def test_a_closed_writer_commits_nothing_and_is_revoked_if_its_writes_may_still_arrive(pool, may_still_write):
+    disk, client = await disk_with(pool), mock.Mock(address="writer", may_still_write=may_still_write)
+    with mock.patch(f"{RbdDisk.__module__}.Ceph", return_value=client):
+        async with disk.writer():
+            assert disk.record.writers == ("writer",)
+    assert disk.record.revoked == ("writer",) * may_still_write
+    with pytest.raises(Fenced):
+        await snapshots.commit(disk, client, lambda record: record)
+
+
+@in_virtual_time
+async def test_a_fence_keeps_a_client_that_is_revoked_meanwhile_for_the_next_one(pool, monkeypatch):
+    disk = await disk_with(pool, revoked=("first",))
+    monkeypatch.setattr(
+        fence, "fence_revoked", lambda *_: disk.update(lambda it: replace(it, revoked=("first", "late")))
+    )
+    await disk.fence()
+    assert disk.record.revoked == ("late",)
+
+
+@in_virtual_time
+async def test_a_host_is_told_only_of_recorded_grants_and_the_fence_outlasts_them(pool):
+    disk = await disk_with(pool, open_generation=1)
+    listen("grants:1", Grants(pool.ceph, 0, lambda _: disk.name).answer)
+    for generation, granted in ((2, {}), (1, {"web": []})):
+        reader, writer = await asyncio.open_connection("grants", 1)
+        with contextlib.closing(writer):
+            writer.write(msgspec.json.encode(GrantRequest((Instance("web", "u", generation),))) + b"\n")
+            assert msgspec.json.decode(await reader.read())["granted"] == granted
+    expires_s = time.monotonic() + GRANT_S
+    await disk.advance(2, 0, has_host=True)
+    assert time.monotonic() > expires_s
+
+
+@pytest.mark.parametrize("event", ["QEMU connects", "no client", "two clients", "fence", "long pause"])
+@in_virtual_time
+async def test_qemu_is_admitted_only_once_the_next_fence_knows_its_address(pool, monkeypatch, event):
+    disk, watchers = await disk_with(pool, open_generation=1), {"backup"}
+    image = contextlib.nullcontext(SimpleNamespace(watchers=watchers.copy))
+    monkeypatch.setattr(guest_socket, "open_image", mock.Mock(return_value=image))
+    monkeypatch.chdir(pool.directory)  # The path of a socket must be short.
+    async with await guest_socket.serve_guests(pool.ceph, pool.directory, "socket"):
+        reader, writer = await asyncio.open_unix_connection("socket")
+        with contextlib.closing(writer):
+            request = Admission(disk=disk.name, generation=1, namespace="", image="", pid=os.getpid())
+            writer.write(msgspec.json.encode(request) + b"\n")
+            await reader.readline()
+            watchers |= {"no client": set(), "two clients": {"qemu", "other"}}.get(event, {"qemu"})
+            await (disk.close() if event == "fence" else asyncio.sleep(30 if event == "long pause" else 0))
+            writer.write(b"\n")
+            is_admitted = not msgspec.json.decode(await reader.read())["problem"]
+    assert is_admitted == (event == "QEMU connects")
+    assert read_record(pool.ceph, disk.name).guests == ("qemu",) * is_admitted

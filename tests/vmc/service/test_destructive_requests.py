@@ -4,8 +4,9 @@ import asyncio
 import contextlib
 
 import pytest
-from memory_client import STORE_ID
-from memory_cloud import (
+from msgspec.structs import replace
+from virtual_client import STORE_ID
+from virtual_cloud import (
     COPIES,
     COPIES_KEY,
     EXPORT,
@@ -18,14 +19,13 @@ from memory_cloud import (
     SPEC_KEY,
     UUID,
     Guarded,
-    MemoryCloud,
+    VirtualCloud,
     both,
     edit,
     erase,
     servers,
     write,
 )
-from msgspec.structs import replace
 
 from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.vmc.ec2 import instance_changes, retained_volumes, snapshots, volumes
@@ -434,7 +434,7 @@ async def test_a_request_has_no_effect_after_any_of_its_obstacles(name, monkeypa
 @in_virtual_time
 async def test_an_adoption_continues_the_newest_replica_above_every_generation():
     newer = replace(ORPHAN, server="b", copies=replace(COPIES, epoch=2, server="b", replica="c"), generation=3)
-    cloud = MemoryCloud(remove_disk, erase(SPEC_KEY), report_orphan, write(f"{ORPHANS}b/{SPEC.disk}", newer))
+    cloud = VirtualCloud(remove_disk, erase(SPEC_KEY), report_orphan, write(f"{ORPHANS}b/{SPEC.disk}", newer))
     with pytest.raises(vms.BadName):
         await adopt_disk(cloud, SPEC.disk, "web@other")
     await adopt_disk(cloud, SPEC.disk)
@@ -444,14 +444,14 @@ async def test_an_adoption_continues_the_newest_replica_above_every_generation()
 
 @in_virtual_time
 async def test_a_dry_run_promotes_no_replica():
-    cloud = MemoryCloud(*REQUESTS["promote an outdated replica"].setup)
+    cloud = VirtualCloud(*REQUESTS["promote an outdated replica"].setup)
     assert await promote_replica(cloud, "web", dry_run=True) == "b"
     assert has(COPIES_KEY, server="a")(cloud)
 
 
 @in_virtual_time
 async def test_a_rollback_that_is_not_forced_leaves_a_guest_running():
-    cloud = MemoryCloud(take_snapshot, start, GUESTS["running"])
+    cloud = VirtualCloud(take_snapshot, start, GUESTS["running"])
     with pytest.raises(vms.VmRuns):
         await request_rollback(cloud, "web", "nightly", None)
     assert cloud.spec.running
@@ -460,7 +460,7 @@ async def test_a_rollback_that_is_not_forced_leaves_a_guest_running():
 @pytest.mark.parametrize(("delay_s", "state"), [(5, "ready"), (60, "replicating")])
 @in_virtual_time
 async def test_a_snapshot_is_reported_as_ready_only_once_every_replica_has_it(delay_s, state):
-    cloud = MemoryCloud(servers(snapshot_holders=("a",)))
+    cloud = VirtualCloud(servers(snapshot_holders=("a",)))
     asyncio.get_running_loop().call_later(delay_s, lambda: cloud.edit(*cloud.keys(SNAPSHOTS), holders=["a", "b"]))
     assert (await create_snapshot(cloud, "web", "nightly", None)).state == state
 
@@ -468,7 +468,7 @@ async def test_a_snapshot_is_reported_as_ready_only_once_every_replica_has_it(de
 @pytest.mark.parametrize("answer", ["frozen", "not_frozen", "none"])
 @in_virtual_time
 async def test_a_copy_counts_as_quiesced_only_if_the_guest_has_confirmed_this_request(answer):
-    cloud = MemoryCloud(write(REPORTS + "web", replace(REPORT, guest=GuestStatus(agent=True, frozen="earlier"))))
+    cloud = VirtualCloud(write(REPORTS + "web", replace(REPORT, guest=GuestStatus(agent=True, frozen="earlier"))))
 
     def respond():
         cloud.edit(REPORTS + "web", guest={"agent": True, answer: cloud.read(records.FREEZES + "web")["id"]})

@@ -8,8 +8,9 @@ from unittest import mock
 
 import msgspec
 import pytest
-from memory_client import STORE_ID
-from memory_cloud import (
+from msgspec.structs import replace
+from virtual_client import STORE_ID
+from virtual_cloud import (
     COPIES_KEY,
     EXPORT_KEY,
     OWNER_KEY,
@@ -19,14 +20,13 @@ from memory_cloud import (
     SPEC_KEY,
     UUID,
     Guarded,
-    MemoryCloud,
+    VirtualCloud,
     both,
     edit,
     erase,
     servers,
     write,
 )
-from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.client import missing
@@ -194,7 +194,7 @@ async def test_a_request_has_no_effect_after_any_of_its_obstacles(name):
 @pytest.mark.parametrize("name", ["switch over", "promote", "demote"])
 @in_virtual_time
 async def test_a_dry_run_changes_no_role(name):
-    cloud = MemoryCloud(*REQUESTS[name].setup)
+    cloud = VirtualCloud(*REQUESTS[name].setup)
     assert await getattr(operations, name.replace(" ", "_"))(cloud, NAMED, dry_run=True)
     assert not REQUESTS[name].effect(cloud)
 
@@ -202,7 +202,7 @@ async def test_a_dry_run_changes_no_role(name):
 @in_virtual_time
 async def test_a_promotion_seals_the_journal_and_uses_the_definition_of_the_last_round():
     last_round = rounds.Contents(SIZES, definition(cpus=2, volumes=(Volume(name="data", deleted=True),)))
-    await promote(cloud := MemoryCloud(*REQUESTS["finish a promotion"].setup, servers(standby=last_round)))
+    await promote(cloud := VirtualCloud(*REQUESTS["finish a promotion"].setup, servers(standby=last_round)))
     assert cloud.has_received(rounds.Seal)
     assert (cloud.spec.cpus, cloud.spec.volumes) == (2, SPEC.volumes)
 
@@ -210,7 +210,7 @@ async def test_a_promotion_seals_the_journal_and_uses_the_definition_of_the_last
 @in_virtual_time
 async def test_a_standby_takes_over_no_start_deletion_or_rollback_of_its_source():
     cloud, requests = (
-        MemoryCloud(link(STANDBY)),
+        VirtualCloud(link(STANDBY)),
         {"running": True, "deleted": True, "rollback": "5:s", "pool": "fast", "original_name": "old"},
     )
     await standbys.apply_definition(
@@ -251,7 +251,7 @@ async def coordinating(cloud, *replies, on_request=int):
 @pytest.mark.parametrize("reports", [1, 2])
 @in_virtual_time
 async def test_a_report_clears_only_the_hosts_that_were_up_before_it_was_requested(reports):
-    cloud = MemoryCloud(pair, link(PRIMARY))
+    cloud = VirtualCloud(pair, link(PRIMARY))
     async with coordinating(
         cloud, *[report(STANDBY)] * reports, on_request=lambda: cloud.write(ALIVE + "h1", {"incarnation": "new"})
     ):
@@ -260,7 +260,7 @@ async def test_a_report_clears_only_the_hosts_that_were_up_before_it_was_request
 
 @in_virtual_time
 async def test_without_the_peer_a_new_host_is_cleared_only_after_any_stale_lease_has_expired():
-    cloud = MemoryCloud(pair, link(PRIMARY), *(write(ALIVE + name, {"incarnation": name}) for name in ("old", "new")))
+    cloud = VirtualCloud(pair, link(PRIMARY), *(write(ALIVE + name, {"incarnation": name}) for name in ("old", "new")))
     async with coordinating(cloud):
         await asyncio.sleep(20)
         assert cloud.spec.site.hosts == ("old",)
@@ -271,7 +271,7 @@ async def test_without_the_peer_a_new_host_is_cleared_only_after_any_stale_lease
 @pytest.mark.parametrize(("term", "role"), [("standby", Role.STANDBY), ("earlier", Role.DRAINING)])
 @in_virtual_time
 async def test_a_switchover_trusts_only_the_progress_of_the_current_standby(term, role):
-    cloud = MemoryCloud(pair, link(PRIMARY, role=Role.DRAINING))
+    cloud = VirtualCloud(pair, link(PRIMARY, role=Role.DRAINING))
     async with coordinating(cloud, report(STANDBY, term=term, drained=PRIMARY.term)):
         assert cloud.spec.site.role is role
 
@@ -288,14 +288,14 @@ async def test_a_switchover_trusts_only_the_progress_of_the_current_standby(term
 )
 @in_virtual_time
 async def test_a_standby_follows_only_a_source_that_has_just_reported_its_history(change, source, follows):
-    async with coordinating(MemoryCloud(pair, link(STANDBY), change), *[report(source)] if source else ()) as follower:
+    async with coordinating(VirtualCloud(pair, link(STANDBY), change), *[report(source)] if source else ()) as follower:
         assert follower.called == follows
 
 
 @pytest.mark.parametrize("role", [Role.STANDBY, Role.DRAINING, Role.FENCED])
 @in_virtual_time
 async def test_a_role_from_a_restored_store_is_fenced_and_reported_as_restored(role):
-    cloud = MemoryCloud(pair, link(PRIMARY, role=role), servers(store_id=2))
+    cloud = VirtualCloud(pair, link(PRIMARY, role=role), servers(store_id=2))
     reported = (await operations.read_report(cloud, InventoryReader())).vms[UUID].link
     assert (reported.role, reported.is_restored) == (Role.FENCED, True)
     async with coordinating(cloud):
@@ -305,7 +305,7 @@ async def test_a_role_from_a_restored_store_is_fenced_and_reported_as_restored(r
 @pytest.mark.parametrize("role", [Role.STANDBY, Role.FENCED])
 @in_virtual_time
 async def test_unpairing_neither_deletes_nor_promotes_a_copy(role):
-    cloud = MemoryCloud(pair, erase(PEER), link(STANDBY, role=role))
+    cloud = VirtualCloud(pair, erase(PEER), link(STANDBY, role=role))
     before = cloud.spec
     async with coordinating(cloud):
         assert cloud.spec == before
@@ -313,7 +313,7 @@ async def test_unpairing_neither_deletes_nor_promotes_a_copy(role):
 
 @in_virtual_time
 async def test_a_replaced_coordinator_publishes_nothing():
-    async with coordinating(cloud := MemoryCloud(pair, link(STANDBY), write(FENCE.key, b""))):
+    async with coordinating(cloud := VirtualCloud(pair, link(STANDBY), write(FENCE.key, b""))):
         assert cloud.read(OBSERVATIONS) is None
 
 
@@ -331,7 +331,7 @@ async def test_a_replaced_coordinator_publishes_nothing():
 @in_virtual_time
 async def test_a_round_is_committed_and_reported_only_if_it_continues_the_standby(sent, change, is_committed):
     cloud, progress = (
-        MemoryCloud(pair, link(STANDBY), change),
+        VirtualCloud(pair, link(STANDBY), change),
         StandbyProgress(term="earlier", data_ns=1, drained="old"),
     )
     replies = rounds.Contents(SIZES, definition()), rounds.Round(definition=sent, drained="last")

@@ -201,3 +201,55 @@ def test_a_round_is_discarded_if_the_disk_was_rolled_back_or_changed_around_its_
     disk = mock.Mock(run=mock.AsyncMock(return_value=rounds.Round()))
     with pytest.raises(ImageRefused, match="have changed"):
         asyncio.run(site_sessions._Source(None, None, disk, "key", before).call(rounds.Begin()))
+
+
+@pytest.mark.parametrize("fault", ["step-down", "write error", "damaged journal"])
+def test_a_round_that_the_standby_may_not_have_stored_is_not_reported(disks, monkeypatch, fault):
+    source, target = disks
+
+    def before_call(call):
+        if not (connection.progress.data_ns and isinstance(call, rounds.Commit)):
+            return
+        if fault == "write error":
+            monkeypatch.setattr(target.volumes[""], "write_batch", mock.Mock(side_effect=OSError))
+        elif fault == "damaged journal":
+            write(target, JOURNAL, (2 << 20) + 4, b"\0\0\0\0")  # the checksum of the first part
+        else:
+            monkeypatch.setattr(target, "flush_and_wait", lambda _: connection.standby.close())
+
+    with Connection(source, target, before_call=before_call) as connection:
+        connection.round()
+        before = connection.progress.data_ns
+        write(source, "", 0, b"new")
+        with pytest.raises(OSError):
+            connection.round()
+        assert (connection.progress.data_ns, content(target)) == (before, (NOISE, NOISE))
+
+
+def test_a_seal_fails_if_the_primary_replica_steps_down_during_its_flush(disks, monkeypatch):
+    standby = open_standby(disks[0])
+    monkeypatch.setattr(disks[0], "flush_and_wait", lambda _: standby.close())
+    with pytest.raises(OSError, match="another primary"):
+        standby.call(rounds.Seal())
+
+
+def test_a_source_that_steps_down_during_a_read_sends_no_data(disks, monkeypatch):
+    with Connection(*disks) as connection:
+        connection.sender.call(rounds.Begin())
+
+        def read(_offset, length):
+            connection.sender.closed = True
+            return bytes(length)
+
+        monkeypatch.setattr(disks[0].volumes[""], "read_intact", read)
+        with pytest.raises(OSError, match="another primary"):
+            connection.sender.call(rounds.Read("", [0]))
+
+
+def test_a_round_has_the_writes_that_followed_the_closing_of_a_volume(disks):
+    with Connection(*disks) as connection:
+        connection.round()
+        disks[0].close()
+        write(disks[0], "", 0, b"new")
+        connection.round()
+    assert content(disks[1]) == content(disks[0])

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from virtual_client import VirtualClient
 from vm_cluster import Cluster
 
 from plasmacloud.base.boot_id import boot_id
@@ -15,6 +16,7 @@ from plasmacloud.vmc.storage.builtin.server.server import PoolServer
 from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
 from plasmacloud.vmc.storage.shared.disks.steps import Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
+from support.virtual_time import in_virtual_time
 
 UUID = "uuid-of-web"
 DISK = disk_name("web", UUID)
@@ -81,3 +83,27 @@ def test_a_write_waits_for_the_grants_of_the_previous_process(tmp_path, monkeypa
     monkeypatch.setattr(asyncio, "sleep", AsyncMock(side_effect=lambda s: waits.append((s, server.store.transactions))))
     assert server.commits(step)
     assert waits == [(1, 0)]
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {"server": "a"}, {"deleted": True}, {"awaited": ["a"]}, {"diverged": {"b": []}}], ids=str
+)
+@in_virtual_time
+async def test_a_server_has_a_term_only_while_a_current_record_makes_it_the_undisputed_primary(change):
+    server, client = Server(), VirtualClient({COPIES + DISK: TAKEN_OVER})
+    server._client, server._serials = client, SimpleNamespace(unchecked={})
+    client.stall_watches()
+    client.edit(COPIES + DISK, term=2, **change)
+    assert await server._read_term(DISK) == (None if change else 2)
+    server._serials.unchecked[DISK] = 1
+    assert await server._read_term(DISK) is None
+
+
+@in_virtual_time
+async def test_a_write_that_is_refused_or_unanswered_does_not_enter_the_servers_view():
+    client = VirtualClient()
+    records = RecordView(client, None)
+    client.write(COPIES + DISK, b"{}")
+    for client.is_reachable in (True, False):
+        assert not await records.put(COPIES + DISK, TAKEN_OVER, records.as_seen(COPIES + DISK))
+        assert records.copies(COPIES + DISK) is None

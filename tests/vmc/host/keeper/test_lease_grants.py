@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -10,14 +11,15 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from plasmacloud.client import ClientError, KeyValue
+from plasmacloud.client import ClientError, KeyValue, mod_revision
 from plasmacloud.sim.vms import grants
 from plasmacloud.vmc.host.keeper.guest_process import Guest
 from plasmacloud.vmc.host.keeper.lease_guard import FenceActions, GuardTimes, HeldLease, LeaseGuard
 from plasmacloud.vmc.host.protocol import Start
-from plasmacloud.vmc.model.grants import GrantReply, GrantRequest, Instance, is_covered
+from plasmacloud.vmc.model.grants import GRANT_S, GrantReply, GrantRequest, Instance, is_covered
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, Copies, Export, Owner, Phase
 from plasmacloud.vmc.storage.builtin.server.grant_server import GrantServer
+from support.virtual_time import in_virtual_time
 
 
 def test_the_old_guest_never_runs_after_the_fence_in_the_model() -> None:
@@ -104,11 +106,12 @@ class Store:
             raise ClientError("no leader")
 
 
-def server_with(store: Store, marker: Path | None) -> GrantServer:
+def server_with(store: Store, marker: Path | None, **copies: object) -> GrantServer:
     records = {
         OWNERS + "web": Owner(uuid="u", generation=1, phase=Phase.RUNNING),
         COPIES + "web-u": Copies(vm="web", uuid="u", pool="p", epoch=1, server="a", replica="b", in_sync=True),
     }
+    records[COPIES + "web-u"] = msgspec.structs.replace(records[COPIES + "web-u"], **copies)
     view = {key: KeyValue(key.encode(), msgspec.json.encode(each), 1, 1, 1, 0) for key, each in records.items()}
     server = GrantServer(cast(Any, store), "a", marker)
     server.follow(cast(Any, SimpleNamespace(current=view, revision=1)))
@@ -155,3 +158,42 @@ def test_no_grant_is_given_that_the_next_process_would_not_know_of(tmp_path: Pat
         assert b'"granted":{}' in await server_with(Store(up=False), tmp_path / "grants").answer(b"not JSON")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("restart", ["none", "with its marker", "with a torn marker"])
+@in_virtual_time
+async def test_a_fence_outlasts_the_last_of_many_grants(tmp_path, restart):
+    server = server_with(Store(up=False), tmp_path / "grants")
+    for _ in range(30):
+        await asyncio.sleep(3)
+        assert await ask(server)
+    expires_s = time.monotonic() + GRANT_S
+    if restart == "with a torn marker":
+        (tmp_path / "grants").write_text("")
+    if restart != "none":
+        server = server_with(Store(up=True), tmp_path / "grants")
+    await server.before_write(EXPORTS + "web", Export(uuid="u", generation=2, name="export"), ())
+    assert time.monotonic() > expires_s + GRANT_S / 1000, "the clocks of two machines may drift apart"
+
+
+@in_virtual_time
+async def test_a_new_replica_waits_for_earlier_grants_and_must_join_later_ones(tmp_path):
+    server, key = server_with(Store(up=False), tmp_path / "grants"), COPIES + "web-u"
+    assert await ask(server)
+    grown = Copies(vm="web", uuid="u", pool="p", epoch=2, server="a", replica="b", in_sync=True, others=("c",))
+    commit = asyncio.create_task(server.before_write(key, grown, [mod_revision(key) == 1]))
+    await asyncio.sleep(GRANT_S)
+    assert (await ask(server), commit.done()) == ({"web": ("a", "b", "c")}, False)
+    await commit
+
+
+@in_virtual_time
+async def test_a_restarted_primary_requires_grants_from_every_replica_that_it_may_have_proposed(tmp_path):
+    server = server_with(Store(up=False), tmp_path / "grants", newcomer="c", holders=("d",))
+    assert await ask(server) == {"web": ("a", "b", "c", "d")}
+
+
+@pytest.mark.parametrize("change", [{"deleted": True}, {"uuid": "other"}], ids=str)
+@in_virtual_time
+async def test_no_grant_is_given_for_a_deleted_or_foreign_disk(tmp_path, change):
+    assert await ask(server_with(Store(up=False), tmp_path / "grants", **change)) == {}

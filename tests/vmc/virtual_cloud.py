@@ -1,4 +1,4 @@
-"""A stopped VM with a replicated disk in a `MemoryClient`, and a way to change it at every step of a request."""
+"""A stopped VM with a replicated disk in a `VirtualClient`, and a way to change it at every step of a request."""
 
 import contextlib
 import itertools
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
-from memory_client import MemoryClient
+from virtual_client import VirtualClient
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.release_levels import LEVEL
@@ -59,7 +59,7 @@ SPEC_KEY, OWNER_KEY, EXPORT_KEY = (prefix + "web" for prefix in (records.VMS, re
 COPIES_KEY = records.COPIES + SPEC.disk
 
 
-class MemoryCloud(MemoryClient):
+class VirtualCloud(VirtualClient):
     """The servers a and b of the pool default, and c and d of the pool fast, accept every request by default."""
 
     def __init__(self, *changes):
@@ -134,13 +134,13 @@ class Guarded(NamedTuple):
     until_commit: dict = {}  # noqa: RUF012 - obstacles that count at any moment before the effect
 
     async def check(self):
-        await self.request(cloud := MemoryCloud(*self.setup))
+        await self.request(cloud := VirtualCloud(*self.setup))
         assert self.effect(cloud), "the request has no effect even without an obstacle"
         for name, obstacle in self.before.items():
-            assert not await self._has_effect(MemoryCloud(*self.setup, obstacle)), f"it ignores: {name}"
+            assert not await self._has_effect(VirtualCloud(*self.setup, obstacle)), f"it ignores: {name}"
         for name, obstacle in self.until_commit.items():
             for step in itertools.count():
-                cloud = MemoryCloud(*self.setup)
+                cloud = VirtualCloud(*self.setup)
                 pending = self._schedule(cloud, obstacle, step)
                 has_effect = await self._has_effect(cloud)
                 if pending:

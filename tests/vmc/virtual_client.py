@@ -1,4 +1,7 @@
-"""A store client whose records are in memory. Its mirrors and leases are the real ones."""
+"""A store client for tests in virtual time. Its records are in memory, and its mirrors and leases are the real ones.
+
+Unlike in `support.memory_store`, leases expire, watches can fall behind, and replies can be late.
+"""
 
 import asyncio
 import contextlib
@@ -24,7 +27,7 @@ def _select(records, key, end):
     return [records[each] for each in sorted(records) if key <= each and (each < end or end == b"\0")]
 
 
-class MemoryClient(Client):
+class VirtualClient(Client):
     """The test changes records with `write`, `edit` and `erase`, which stand for other clients."""
 
     def __init__(self, records=None):

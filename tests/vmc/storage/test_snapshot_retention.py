@@ -1,0 +1,85 @@
+"""A storage server deletes a snapshot, or changes its record, only on current records and while nothing uses it."""
+
+import asyncio
+import contextlib
+
+import pytest
+from msgspec.structs import replace
+from virtual_cloud import COPIES_KEY, SIZES, SNAPSHOT, SPEC, SPEC_KEY, VirtualCloud, edit, write
+
+from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
+from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import temporary_name
+from support.virtual_time import in_virtual_time, running
+
+
+@pytest.fixture
+def files(tmp_path):
+    files = SnapshotFiles(tmp_path)
+    files.begin(SNAPSHOT.id, SPEC.disk)
+    for volume, path in files.allocate(SNAPSHOT.id, SPEC.disk, SIZES).items():
+        with path.open("wb") as file:
+            file.truncate(SIZES[volume])
+    files.publish(SNAPSHOT.id)
+    return files
+
+
+async def follow(cloud, files, *, has_replica=True, is_in_use=False):
+    follower = SnapshotFollower(cloud, "default", "a", files, None, lambda _: has_replica)
+    with follower.in_use(SNAPSHOT.id) if is_in_use else contextlib.nullcontext():
+        async with running(follower.run()):
+            await asyncio.sleep(3)
+
+
+def before_first(cloud, is_match, change):
+    def before_request(txn):
+        if is_match(txn):
+            cloud.before_request = lambda _: None
+            change(cloud)
+
+    cloud.before_request = before_request
+
+
+@pytest.mark.parametrize("reason", [None, "replica", "reader", "new record", "unreadable record"])
+@in_virtual_time
+async def test_files_without_a_record_are_deleted_only_without_any_reason_to_keep_them(files, reason):
+    cloud = VirtualCloud()
+    if reason == "new record":
+        cloud.stall_watches()
+        before_first(cloud, lambda txn: txn.success[0].revision, write(SNAPSHOT.key, SNAPSHOT))
+    elif reason == "unreadable record":
+        cloud.write(SNAPSHOT.key, b"?")
+    await follow(cloud, files, has_replica=reason == "replica", is_in_use=reason == "reader")
+    assert bool(files.stored()) == bool(reason)
+
+
+@pytest.mark.parametrize("rollback", ["finished", "pending", "replaced meanwhile"])
+@in_virtual_time
+async def test_only_a_finished_rollback_is_removed_from_the_spec(files, rollback):
+    cloud = VirtualCloud(
+        edit(SPEC_KEY, rollback="2:s" if rollback == "pending" else "1:s"), edit(COPIES_KEY, restored="1:s")
+    )
+    cloud.write(SNAPSHOT.key, replace(SNAPSHOT, servers=SNAPSHOT.holders))
+    if rollback == "replaced meanwhile":
+        before_first(cloud, lambda txn: not txn.read_only, edit(SPEC_KEY, rollback="2:s"))
+    await follow(cloud, files)
+    assert cloud.spec.rollback == ("" if rollback == "finished" else "2:s")
+
+
+@in_virtual_time
+async def test_a_snapshot_that_is_completed_while_it_is_given_up_is_kept(files):
+    cloud = VirtualCloud(write(SNAPSHOT.key, replace(SNAPSHOT, sizes={})))
+    before_first(cloud, lambda txn: not txn.read_only, write(SNAPSHOT.key, SNAPSHOT))
+    await follow(cloud, files)
+    assert (list(files.stored()), cloud.read(SNAPSHOT.key)["deleted"]) == ([SNAPSHOT.id], False)
+
+
+@in_virtual_time
+async def test_a_temporary_snapshot_lasts_as_long_as_the_lease_of_its_request(files):
+    cloud = VirtualCloud()
+    async with cloud.lease(30) as lease:
+        cloud.write(SNAPSHOT.key, replace(SNAPSHOT, name=temporary_name(lease.id)))
+        await follow(cloud, files)
+        assert files.stored()
+    await follow(cloud, files)
+    assert not files.stored()
