@@ -20,7 +20,8 @@ def block_crcs(data: Buffer) -> bytes:
     if len(data) == BLOCK_BYTES:
         return _pack(crc32c(data) ^ _OF_ZEROS)
     view = memoryview(bytes(data) + bytes(-len(data) % BLOCK_BYTES) if len(data) % BLOCK_BYTES else data)
-    return b"".join([_pack(crc32c(view[at : at + BLOCK_BYTES]) ^ _OF_ZEROS) for at in range(0, len(view), BLOCK_BYTES)])
+    crcs = [crc32c(view[at : at + BLOCK_BYTES]) ^ _OF_ZEROS for at in range(0, len(view), BLOCK_BYTES)]
+    return struct.pack(f"<{len(crcs)}I", *crcs)
 
 
 def split(data: bytes, size_bytes: int = CRC_BYTES) -> list[bytes]:

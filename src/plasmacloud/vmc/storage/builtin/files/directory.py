@@ -318,11 +318,6 @@ class PoolDirectory:
             self.drives.links.discard(file)
         self.sync()
 
-    def space(self) -> tuple[int, int]:
-        """Return the bytes that are free for unprivileged users, and the capacity. Raises ``OSError``."""
-        space = os.statvfs(self._disks)
-        return space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize
-
     def sync(self) -> None:
         """Sync the directory, so that new file names are durable."""
         sync_directory(self._disks)

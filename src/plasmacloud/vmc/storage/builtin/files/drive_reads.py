@@ -4,8 +4,7 @@ import os
 from typing import Final
 
 from plasmacloud.vmc.storage.builtin.files.block_crcs import BLOCK_BYTES
-from plasmacloud.vmc.storage.builtin.files.checksum_file import hash_chunks
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, allocated_chunks, read_at
+from plasmacloud.vmc.storage.shared.chunks import read_at
 
 _FOLIO_BYTES: Final = 2 << 20
 """The page cache may read, fail and evict this much as one unit."""
@@ -24,14 +23,6 @@ def read_blocks(descriptor: int, offset: int, length: int) -> list[bytes | None]
             except OSError:
                 blocks.append(None)
     return blocks
-
-
-def hash_from_drive(descriptor: int, chunks: range, size_bytes: int) -> dict[int, bytes]:
-    """Return the digests of the allocated chunks, and leave nothing in the cache. Raises ``OSError``."""
-    evict(descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-    digests = hash_chunks(descriptor, allocated_chunks(descriptor, chunks), size_bytes, {})
-    evict(descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
-    return digests
 
 
 def evict(descriptor: int, offset: int, length: int) -> None:

@@ -4,15 +4,19 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
 
+import msgspec
+
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.scrubs import Problem, ScrubSubject
+from plasmacloud.vmc.storage.builtin.engine.link import ask_option
 from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy, correct_content
 from plasmacloud.vmc.storage.builtin.files.block_crcs import CRC_BYTES
 from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile, hash_chunks, mismatches, suspects
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
-from plasmacloud.vmc.storage.builtin.files.drive_reads import hash_from_drive, read_blocks
+from plasmacloud.vmc.storage.builtin.files.drive_reads import evict, read_blocks
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
@@ -27,13 +31,23 @@ from plasmacloud.vmc.storage.shared.chunks import (
     region_chunks,
     write_at,
 )
+from plasmacloud.vmc.storage.shared.nbd import wire
+from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
+
+_ANSWER_S: Final = 30.0
+_MAX_OTHER_COPIES: Final = 3
+
+T = TypeVar("T")
 
 
-class OtherCopies(Protocol):
-    """The copies of the same file on the servers that respond."""
+class Question(msgspec.Struct, frozen=True):
+    """Asks for the `ChunkCopy` of ``chunk``, or else for the checksums of ``region``."""
 
-    def chunks(self, chunk: int) -> Sequence[ChunkCopy]: ...
-    def checksums(self, region: int) -> Sequence[dict[int, bytes]]: ...
+    subject: ScrubSubject
+    version: str
+    size_bytes: int
+    chunk: int | None = None
+    region: int = 0
 
 
 class StoredFile:
@@ -41,20 +55,22 @@ class StoredFile:
 
     def __init__(
         self,
-        subject: ScrubSubject,
+        identity: Question,
         descriptor: int,
         status: os.stat_result,
         checksums: ChecksumFile,
-        others: OtherCopies,
         damage: DamageLog,
+        peers: Callable[[], Iterable[str]],
+        tls: PoolTls,
     ) -> None:
         self.size_bytes = status.st_size
-        self._subject = subject
+        self._identity = identity
         self._descriptor = descriptor
         self._scan = AllocationScan()
         self._status = status
         self._checksums = checksums
-        self._others = others
+        self._peers, self._tls = peers, tls
+        self._without_copy: set[str] = set()
         self._damage = damage
 
     def regions(self) -> list[int]:
@@ -119,9 +135,11 @@ class StoredFile:
         region = chunks.start // REGION_CHUNKS
         with contextlib.suppress(OSError):  # A full drive is scrubbed with the checksums that it has.
             self.update(region)
-        digests = hash_from_drive(self._descriptor, chunks, self.size_bytes)
+        evict(self._descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
+        digests = hash_chunks(self._descriptor, allocated_chunks(self._descriptor, chunks), self.size_bytes, {})
+        evict(self._descriptor, chunks.start * CHUNK_BYTES, len(chunks) * CHUNK_BYTES)
         doubtful = suspects(digests, self.checksums(chunks))
-        for theirs in self._others.checksums(region) if digests else ():
+        for theirs in self._ask_peers(dict[int, bytes], region=region) if digests else ():
             doubtful |= suspects(digests, {chunk: theirs[chunk] for chunk in chunks if chunk in theirs})
         for chunk in sorted(doubtful):
             self._repair(chunk, self.read_chunk(chunk))
@@ -131,12 +149,13 @@ class StoredFile:
         local = self.read_chunk(chunk)
         data = local.data if local.problem is None else self._repair(chunk, local)
         if data is None:
-            where = f"the {self._subject} is damaged at offset {chunk * CHUNK_BYTES}"
+            where = f"the {self._identity.subject} is damaged at offset {chunk * CHUNK_BYTES}"
             raise OSError(errno.EIO, f"{where}, and no online server has an intact copy")
         return data
 
     def _repair(self, chunk: int, local: ChunkCopy) -> bytes | None:
-        problem, correct = local.problem or Problem.CONFLICT, correct_content(local, self._others.chunks(chunk))
+        problem = local.problem or Problem.CONFLICT
+        correct = correct_content(local, self._ask_peers(ChunkCopy, chunk=chunk))
         try:
             if correct is not None and correct != local.data:
                 self._rewrite(chunk, correct)
@@ -147,6 +166,22 @@ class StoredFile:
             raise
         self._damage.record_state(chunk, problem if correct is None else None)
         return correct
+
+    def _ask_peers(self, kind: type[T], *, chunk: int | None = None, region: int = 0) -> list[T]:
+        """Return the answers of the servers that respond and have the same file."""
+        question = msgspec.structs.replace(self._identity, chunk=chunk, region=region)
+        answers: list[T] = []
+        for peer in sorted(set(self._peers()) - self._without_copy):
+            try:
+                address, is_secure = parse_server(peer)
+                context = self._tls.context() if is_secure else None
+                reply = ask_option(address, context, wire.OPT_STORED_FILE, wire.encode(question), _ANSWER_S)
+                answers.append(msgspec.msgpack.decode(reply, type=kind))
+            except (OSError, ConfigError, msgspec.MsgspecError):
+                self._without_copy.add(peer)
+            if len(answers) == _MAX_OTHER_COPIES:
+                break
+        return answers
 
     def _rewrite(self, chunk: int, data: bytes) -> None:
         with open(f"/proc/self/fd/{self._descriptor}", "r+b", buffering=0) as file:
@@ -169,4 +204,4 @@ class StoredFile:
     def _check_unchanged(self) -> None:
         now = os.fstat(self._descriptor)
         if not now.st_nlink or (now.st_size, now.st_mtime_ns) != (self.size_bytes, self._status.st_mtime_ns):
-            raise OSError(errno.ESTALE, f"the {self._subject} was replaced while it was being read")
+            raise OSError(errno.ESTALE, f"the {self._identity.subject} was replaced while it was being read")

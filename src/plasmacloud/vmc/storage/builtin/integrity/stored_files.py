@@ -9,40 +9,24 @@ import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.scrubs import ScrubSubject
-from plasmacloud.vmc.storage.builtin.engine.link import ask_option
-from plasmacloud.vmc.storage.builtin.engine.verdict import ChunkCopy
 from plasmacloud.vmc.storage.builtin.files.checksum_file import SNAPSHOT_IDENTITY, SUFFIX, ChecksumFile
 from plasmacloud.vmc.storage.builtin.files.damage_log import DamageLog
 from plasmacloud.vmc.storage.builtin.files.image_versions import read_versions
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles, volume_of_file
-from plasmacloud.vmc.storage.builtin.integrity.stored_file import StoredFile
+from plasmacloud.vmc.storage.builtin.integrity.stored_file import Question, StoredFile
 from plasmacloud.vmc.storage.shared.chunks import Range, region_chunks, runs
 from plasmacloud.vmc.storage.shared.images.formats import image_of_file
 from plasmacloud.vmc.storage.shared.nbd import wire
-from plasmacloud.vmc.storage.shared.tls import PoolTls, parse_server
+from plasmacloud.vmc.storage.shared.tls import PoolTls
 
-_ANSWER_S: Final = 30.0
-_MAX_OTHER_COPIES: Final = 3
 _READ_BEFORE_CLONE_BYTES: Final = 4 << 30
 """A file with less data is read before it is cloned, because other servers can then still repair it."""
-
-T = TypeVar("T")
-
-
-class _Question(msgspec.Struct, frozen=True):
-    """Asks for the `ChunkCopy` of ``chunk``, or else for the checksums of ``region``."""
-
-    subject: ScrubSubject
-    version: str
-    size_bytes: int
-    chunk: int | None = None
-    region: int = 0
 
 
 class StoredFiles:
@@ -103,10 +87,9 @@ class StoredFiles:
             version, checksums = self._identify(path, status)
             if only_version not in (None, version):
                 raise FileNotFoundError(errno.ENOENT, f"this server has another version of the {subject}")
-            question = _Question(subject, version, status.st_size)
-            others = _PeerCopies(question, self._peers if version else tuple, self._tls)
+            identity, peers = Question(subject, version, status.st_size), self._peers if version else tuple
             damage = self.damage.setdefault(subject, DamageLog(path))
-            yield StoredFile(subject, file.fileno(), status, checksums, others, damage)
+            yield StoredFile(identity, file.fileno(), status, checksums, damage, peers, self._tls)
 
     def extents(self, path: Path) -> list[Range]:
         """Return the ranges of a file that hold data, or that should."""
@@ -121,7 +104,7 @@ class StoredFiles:
     def respond(self, payload: bytes) -> bytes:
         """Answer another server's question, with nil if this server has no such file. This does not raise."""
         with contextlib.suppress(OSError, ValueError, OverflowError, msgspec.MsgspecError):
-            question = msgspec.msgpack.decode(payload, type=_Question)
+            question = msgspec.msgpack.decode(payload, type=Question)
             with self.open(self.path(question.subject), only_version=question.version) as file:
                 chunks = region_chunks(question.region, file.size_bytes)
                 if file.size_bytes == question.size_bytes and question.chunk is not None:
@@ -149,31 +132,3 @@ class StoredFiles:
         if path.parent == self._images:
             return ScrubSubject("image", path.name)
         return ScrubSubject("snapshot", path.parent.name, volume_of_file(path))
-
-
-class _PeerCopies:
-    def __init__(self, question: _Question, peers: Callable[[], Iterable[str]], tls: PoolTls) -> None:
-        self._question = question
-        self._peers = peers
-        self._tls = tls
-        self._without_copy: set[str] = set()
-
-    def chunks(self, chunk: int) -> list[ChunkCopy]:
-        return self._ask(msgspec.structs.replace(self._question, chunk=chunk), ChunkCopy)
-
-    def checksums(self, region: int) -> list[dict[int, bytes]]:
-        return self._ask(msgspec.structs.replace(self._question, region=region), dict[int, bytes])
-
-    def _ask(self, question: _Question, kind: type[T]) -> list[T]:
-        answers: list[T] = []
-        for peer in sorted(set(self._peers()) - self._without_copy):
-            try:
-                address, is_secure = parse_server(peer)
-                context = self._tls.context() if is_secure else None
-                reply = ask_option(address, context, wire.OPT_STORED_FILE, wire.encode(question), _ANSWER_S)
-                answers.append(msgspec.msgpack.decode(reply, type=kind))
-            except (OSError, ConfigError, msgspec.MsgspecError):
-                self._without_copy.add(peer)
-            if len(answers) == _MAX_OTHER_COPIES:
-                break
-        return answers
