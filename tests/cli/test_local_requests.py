@@ -124,6 +124,19 @@ def test_changes_are_audited_with_the_local_account_and_reads_are_not(keys, root
     assert not keys.get(INTENTS, prefix=True).kvs
 
 
+def test_changes_to_the_store_are_audited_on_a_machine_without_their_values(keys, root, store, tmp_path):
+    (tmp_path / "server").mkdir()
+    (tmp_path / "server" / "endpoints").write_text(store.address)
+    (config := tmp_path / "server.toml").write_text(f'name = "n1"\ndata-dir = "{tmp_path}"\n[store]\n')
+    machine = Cli(env={"PLASMA_SERVER_CONFIG": str(config), "PLASMA_ENDPOINTS": None})
+    keys.put(HEAD, "{}")
+    root.ok("kv", "put", "elsewhere", "secret")
+    for command in ("kv put door secret", "kv get door", "chainfire role add jobs"):
+        machine.ok(*command.split())
+    entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
+    assert [it.what for it in entries] == ["kv put door", "chainfire role add jobs"]
+
+
 def test_the_intent_is_stored_before_the_change(keys, root, monkeypatch):
     async def resume(client):
         assert len((await client.get(INTENTS, prefix=True)).kvs) == 1
@@ -168,8 +181,19 @@ def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(k
         ("s3 bucket set kept --project shop", "s3.admin", "bank", "kept"),
         ("s3 bucket set kept --project shop", "s3.admin", "shop", "kept"),
         ("s3 bucket delete kept", "s3.admin", "bank", "kept"),
-        *((f"s3 {words}", "s3.admin", "*", "") for words in ("user list", "user delete ann", "remove n1")),
-        *((f"s3 {words}", "s3.read", "*", "") for words in ("bucket list", "lost")),
+        *((f"s3 {words}", "s3.admin", "*", "") for words in ("user list", "user delete ann", "remove n1", "heal")),
+        *((f"s3 {words}", "s3.read", "*", "") for words in ("bucket list", "lost", "bucket replication")),
+        ("s3 bucket demote kept --yes", "s3.admin", "bank", "kept"),
+        *((f"flaredb tenant {verb} bank", "metrics.read", "bank", "") for verb in ("replication", "compare")),
+        *(
+            (f"flaredb tenant {words} bank", "metrics.write", "bank", "")
+            for words in ("promote --yes", "failback", "replication --clear-refused")
+        ),
+        *((f"backup {verb} cluster://default", "backup.read", "*", "") for verb in ("list", "verify")),
+        ("backup prune cluster://default", "backup.delete", "*", ""),
+        ("backup restore-bucket cluster://default kept", "backup.restore", "*", ""),
+        ("backup restore-bucket cluster://default kept --as new", "s3.read", "bank", "kept"),
+        ("backup restore-bucket cluster://default gone --as kept", "s3.write", "bank", "kept"),
         ("flaredb tenant create bank", "metrics.write", "bank", ""),
         ("flaredb tenant delete bank --yes", "metrics.delete", "bank", ""),
         ("flaredb tenant set bank --retention 1d", "metrics.delete", "bank", ""),
@@ -181,3 +205,14 @@ def test_forbidding_an_action_of_a_service_restricts_its_administrative_routes(k
         with patch("plasmacloud.common.authorization.guard.UNRESTRICTED", actor):
             assert "error: policy" in root(*command.split()).stderr, command
     root.ok("s3", "bucket", "delete", "kept")
+    actor = Actor("ann", lambda _, project, __: Decision(allowed=project != "bank", why=""), lambda: ["bank"])
+    with patch("plasmacloud.common.authorization.guard.UNRESTRICTED", actor):
+        assert "in every project" in root("backup", "restore-bucket", "cluster://default", "kept").stderr
+
+
+@pytest.mark.parametrize(
+    "words", ["list --of ../other", "verify --of clusters/0123", "list --of vms/..", "restore-bucket ../x"]
+)
+def test_a_source_cannot_lead_out_of_the_clusters_backups(root, words):
+    verb, *rest = words.split()
+    assert "is not a backup source" in root("backup", verb, "cluster://default", *rest).stderr

@@ -7,7 +7,7 @@ import click
 import pytest
 
 from plasmacloud.base.command_names import ALIASES
-from plasmacloud.cli.common.auditing import AUDITED
+from plasmacloud.cli.common.auditing import AUDITED, AUDITED_ON_MACHINES
 from plasmacloud.cli.common.output import format_time
 from plasmacloud.cli.main import cli
 
@@ -18,11 +18,16 @@ SYNONYMS = {
 }
 MEMBERSHIPS = {"vm nic", "pool", "host", "cluster zone", "s3", "site"}
 """The groups in which something joins or leaves, and no data is deleted."""
-UNAUDITED = {
-    *("serve", "list", "status", "lost", "compare", "replication", "query", "sql", "export", "salvage"),
-    *("fetch", "restore"),
+WITHOUT_ROUTE = {
+    "servers": r".*serve|server|up|notify|host (run|agent|switch|gateway|take-over)",
+    "clients of an API that audits them": r"log(in|out)|whoami|(token|iam|audit|ha) .*",
+    "readers": r"(kv|chainfire).* (get|watch|list|show|status|members)|s3 webhook list|flaredb (query|sql|export)",
+    "holders of a lease": r"lock|kv lease keep-alive",
+    "writers of files": r"backup (key|fetch)|flaredb salvage|chainfire (snapshot \w+|recover)|pki .*|disk replaced",
+    "steps during which the store may be down": r"cluster (init|join|set-address|shutdown|start)|upgrade",
+    "tools": r"(lab|sim) .*|election schema|completion|version|vm destroy",
 }
-"""Servers, readers, and commands that write only files."""
+"""The commands that have neither ``--api`` nor an entry in the tables of `auditing`."""
 
 
 def walk(group, path=""):
@@ -69,15 +74,12 @@ def test_help_begins_with_daily_commands_and_omits_supervised_servers(plasma):
     assert "serve" not in listed
 
 
-def test_every_command_that_changes_a_cloud_without_a_route_is_audited():
-    groups = ("vm", "image", "network", "pool", "host", "backup", "cluster", "s3", "flaredb")
-    direct = {
-        key
-        for key, it in COMMANDS.items()
-        if key[0].startswith(groups) and flags(it) & {"--api", "--endpoints"} == {"--endpoints"}
-    }
-    audited = {(group, verb) for group, verbs in AUDITED.items() for verb in verbs.split()}
-    assert {key for key in direct if key[1] not in UNAUDITED} - {("host", "run")} == audited  # It is a server.
+def test_every_command_has_a_route_or_is_audited_or_has_a_reason_for_neither():
+    tables = (*AUDITED.items(), *AUDITED_ON_MACHINES.items())
+    audited = {(group, verb) for group, verbs in tables for verb in verbs.split()}
+    assert all("--endpoints" in flags(COMMANDS[key]) for key in audited), "only `cluster_command` audits"
+    others = [" ".join(key).strip() for key, it in COMMANDS.items() if key not in audited and "--api" not in flags(it)]
+    assert [name for name in others if not re.fullmatch("|".join(WITHOUT_ROUTE.values()), name)] == []
 
 
 def test_a_time_is_local_and_names_its_zone(monkeypatch):

@@ -239,7 +239,10 @@ def run(directory: Path, module: str, *args: str) -> str:
 
 
 LEFT_OUT = {
-    "api": ["list_events", "follow_state"],  # Their responses never end.
+    "api": [
+        *("list_events", "follow_state"),  # Their responses never end.
+        *("heal_objects", "rebuild_metadata"),  # They wait for S3 servers, which this site lacks.
+    ],
     "iam": ["put_provider"],  # It would connect to generated addresses.
 }
 FUZZING = """

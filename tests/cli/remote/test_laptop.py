@@ -8,12 +8,14 @@ import socket
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from laptop_rig import Rig, Shell
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.process import free_ports
 from plasmacloud.guests import ticker
+from plasmacloud.operations.backup.catalog.registry import PLACES, Destination
 from plasmacloud.vmc.qemu_programs import find_qemu
 from support.wait import DEADLINE_S, wait_until
 
@@ -151,6 +153,18 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
         "s3 bucket create photos --owner ann": "belongs to ann",
         "s3 bucket set photos --max-objects 7": "updated",
         "s3 bucket list": "0 of 7",
+        "s3 bucket demote photos --yes": "is read-only",
+        "s3 bucket promote photos --yes": "is promoted",
+        "s3 bucket replication photos": "it was promoted",
+        "s3 bucket compare photos": "is not replicated from this site",
+        "s3 bucket failback photos": "is not replicated from this site",
+        "s3 heal --accept-orphans": "after their quarantine\nerror: no S3 server",
+        "s3 rebuild --within 1ms": "not finished",
+        "backup resume": "not silent",
+        "backup list cluster://nas": "store-",
+        "backup verify cluster://nas": ": verified",
+        "backup prune cluster://nas": "deleted 0 backups",
+        "backup restore-bucket cluster://nas photos": "there are no backups",
         "s3 bucket delete photos": "deleted",
         "s3 user list": "annkey",
         "s3 user delete ann": "annkey of ann revoked",
@@ -163,16 +177,24 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
         "flaredb tenant set shop --rollup none --dry-run": "would update",
         f"flaredb tenant rules shop {tmp_path}/rules.yml": "1 rules",
         "flaredb tenant list": "60m:hourly",
+        "flaredb tenant promote shop --yes": "is the primary",
+        "flaredb tenant replication shop --clear-refused": "primary",
+        "flaredb tenant compare shop": "is not forwarded",
+        "flaredb tenant failback shop": "is not forwarded",
         "flaredb tenant delete shop --yes": "deleted",
         "flaredb tenant delete hourly --yes": "deleted",
         "flaredb status": "REGION",
         "flaredb drain n9": "not registered",
         "pool remove absent": "no Ceph pool",
     }
+    declared = Destination.of("nas", str(tmp_path / "nas"))
+    rig.root.ok("backup", "run", declared.place, "--store-only", "--no-trial")
+    rig.root.ok("kv", "put", PLACES + declared.id, msgspec.json.encode(declared).decode())
     for shell in (rig.root, rig.admin):
         rig.root.ok("s3", "user", "create", "ann", "--access-key", "annkey")
         for command, expected in script.items():
             assert expected in shell(*command.split()).output, command
+    rig.admin.ok("backup", "destination", "delete", "nas", "--yes")
     assert "cluster.admin needs admin" in rig.sam("s3", "user", "list").stderr
     assert "as root on a machine" in rig.admin("cluster", "token").stderr
 

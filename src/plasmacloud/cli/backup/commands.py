@@ -12,9 +12,20 @@ import click
 from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.throttling import throttled
 from plasmacloud.base.units import format_size
-from plasmacloud.cli.backup.options import CREDENTIALS, METRICS_TOKEN, OF, Progress, boot_options, open_place
+from plasmacloud.cli.backup.options import (
+    CREDENTIALS,
+    METRICS_TOKEN,
+    OF,
+    boot_options,
+    open_place,
+    place_command,
+    print_progress,
+    route_of,
+)
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
 from plasmacloud.cli.common.output import emit, format_time, table
@@ -189,6 +200,8 @@ def _own_machine(settings: Settings, config: Path | None) -> "MachineSource | No
 def backup() -> None:
     """Back up the store, VMs, images, objects and metrics. A PLACE is a directory or s3://BUCKET/PREFIX.
 
+    `list`, `verify`, `prune` and `restore-bucket` also take cluster://NAME, one of the cluster's destinations.
+
     A backup counts only after a test restore has verified it. Anyone who can read a backup can read all its data, so
     use --key-file if the destination is shared.
     """
@@ -220,7 +233,7 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
         secrets = settings.run(lambda client: _inherited_secrets(client, place))
     for name, file in secrets.items():
         given[name] = given[name] or file
-    progress, taken = Progress(), dict[str, dict[str, Any]]()
+    progress, taken = throttled(print_progress), dict[str, dict[str, Any]]()
     machine, selected, destination = _read_table(settings, place, given, errors.say)
     schedule = replace(
         machine.schedule(selected, destination),
@@ -287,14 +300,18 @@ def serve(settings: Settings, place: str, *, every_s: float, log_level: str, log
 @click.argument("place")
 @OF
 @CREDENTIALS
-@cluster_command
+@place_command
 def list_backups(settings: Settings, place: str, of: str, s3_credentials: Path | None) -> None:
     """List the backups in PLACE, newest first."""
+    from plasmacloud.operations.backup.records import Backup
 
-    where = open_place(settings, place, s3_credentials).below(of)
-    if "://" not in place and not Path(str(where)).is_dir():
-        raise ConfigError(f"directory {where} does not exist", hint="`plasma backup run PLACE` creates it")
-    found = asyncio.run(where.backups())
+    if route := route_of(place, "backups"):
+        found = CloudSettings(settings).call("GET", route, list[Backup], query={"of": of})
+    else:
+        where = open_place(settings, place, s3_credentials).below(of)
+        if "://" not in place and not Path(str(where)).is_dir():
+            raise ConfigError(f"directory {where} does not exist", hint="`plasma backup run PLACE` creates it")
+        found = asyncio.run(where.backups())
     if settings.output != "table":
         emit([_plain(each) for each in found], settings.output)
         return

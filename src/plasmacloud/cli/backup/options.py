@@ -1,8 +1,8 @@
 """Options and progress output that the backup commands share."""
 
 import asyncio
+import functools
 import re
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,13 +11,13 @@ import click
 
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.auditing import IN_CLUSTER
 from plasmacloud.cli.common.server_options import FILE
-from plasmacloud.cli.common.settings import Duration, Settings
+from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.operations.backup.destinations import BackupDestination
-
-_PROGRESS_EVERY_S = 5.0
 
 CREDENTIALS = click.option(
     "--s3-credentials", type=FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]"
@@ -30,6 +30,29 @@ OF = click.option(
     metavar="WHAT",
     help="vms/NAME, buckets/NAME, metrics/TENANT, images/POOL, machines/NAME or election.  [default: the store]",
 )
+
+
+def route_of(place: str, operation: str) -> str:
+    """Return the API path of an operation if PLACE names one of the cluster's destinations, or else an empty string."""
+    return at("backup-destinations", place.removeprefix(IN_CLUSTER), operation) if place.startswith(IN_CLUSTER) else ""
+
+
+def place_command(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Like `cluster_command`, but add ``--api`` for a PLACE that has a `route_of`."""
+
+    @functools.wraps(command)
+    def with_api(settings: Settings, place: str, api: str | None, **given: Any) -> Any:
+        if api and not place.startswith(IN_CLUSTER):
+            raise click.UsageError(f"with --api, PLACE must be {IN_CLUSTER}NAME; see `plasma backup destination list`")
+        if place.startswith(IN_CLUSTER) and (given.get("key_file") or given["s3_credentials"]):
+            raise click.UsageError(f"{place} has its own key and credentials")
+        settings.api = api or settings.api
+        return command(settings, place, **given)
+
+    api_option = click.option(
+        "--api", metavar="URL,…", help=f"API servers for {IN_CLUSTER}NAME.", allow_from_autoenv=False
+    )
+    return api_option(cluster_command(with_api))
 
 
 def open_place(settings: Settings | None, place: str, s3_credentials: Path | None) -> "BackupDestination":
@@ -74,13 +97,5 @@ def boot_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return expect(timeout(command))
 
 
-class Progress:
-    """Prints the bytes transferred so far, every few seconds."""
-
-    def __init__(self) -> None:
-        self._told_s = time.monotonic()
-
-    def __call__(self, what: str, done_bytes: int) -> None:
-        if time.monotonic() - self._told_s >= _PROGRESS_EVERY_S:
-            self._told_s = time.monotonic()
-            errors.say(f"{what}: {format_size(done_bytes)} so far")
+def print_progress(what: str, done_bytes: int) -> None:
+    errors.say(f"{what}: {format_size(done_bytes)} so far")

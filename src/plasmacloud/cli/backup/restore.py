@@ -1,21 +1,28 @@
 """The commands that read backups: `plasma backup restore` and its variants, and `fetch`."""
 
 import asyncio
-import functools
 import shutil
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, METRICS_TOKEN, OF, Progress, open_place
-from plasmacloud.cli.backup.resume import remind_of_silence
+from plasmacloud.cli.backup.options import (
+    CREDENTIALS,
+    KEY,
+    METRICS_TOKEN,
+    OF,
+    open_place,
+    place_command,
+    route_of,
+)
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.common.server_options import FILE, FOLDER
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_if_configured
@@ -26,26 +33,14 @@ if TYPE_CHECKING:
     from plasmacloud.operations.backup.records import Backup
 
 
-def find_backup(
-    settings: Settings | None,
-    where: str,
-    of: str,
-    name: str | None,
-    key_file: Path | None,
-    s3_credentials: Path | None,
-    *,
-    damaged: bool = False,
+def _find_backup(
+    where: str, of: str, name: str | None, key_file: Path | None, s3_credentials: Path | None
 ) -> "tuple[BackupDestination, Backup, bytes | None]":
     """Return the location, record and key of the named backup, or of the newest verified one. Raises `PlasmaError`."""
     from plasmacloud.operations.backup.encryption import read_key
-    from plasmacloud.operations.backup.restore import choose
+    from plasmacloud.operations.backup.restore import choose_for_restore
 
-    place = open_place(settings, where, s3_credentials).below(of)
-    chosen = asyncio.run(choose(place, name, partial=damaged or of.startswith(("buckets/", "images/"))))
-    for newer in () if name else asyncio.run(place.backups()):
-        if newer.taken_ns > chosen.taken_ns:
-            reason = "its job excludes disks" if newer.proven else newer.problem or "it was never verified"
-            errors.say(f"skipping the newer {newer.name}: {reason}")
+    place, chosen = asyncio.run(choose_for_restore(open_place(None, where, s3_credentials), of, name, errors.say))
     return place, chosen, None if key_file is None else read_key(key_file)
 
 
@@ -81,7 +76,7 @@ def restore(
     from plasmacloud.control.silence import SILENT
     from plasmacloud.operations.backup import restore as restoring
 
-    _, chosen, _ = found = find_backup(None, place, "", name, files["key_file"], files["s3_credentials"])
+    _, chosen, _ = found = _find_backup(place, "", name, **files)
     done = asyncio.run(
         restoring.restore(*found, member=member, data_dir=data_dir.absolute(), listen_peer=listen_peer, silent=True)
     )
@@ -105,9 +100,9 @@ def restore(
 @click.option("--as", "new_name", metavar="NAME", help="The bucket to restore into.  [default: the original name]")
 @KEY
 @CREDENTIALS
-@cluster_command
+@place_command
 def restore_bucket(
-    settings: Settings, place: str, bucket: str, name: str | None, new_name: str | None, **files: Path | None
+    settings: Settings, place: str, key_file: Path | None, s3_credentials: Path | None, **given: Any
 ) -> int:
     """Restore the object versions of BACKUP, or of the newest backup, that the bucket lacks.
 
@@ -116,36 +111,19 @@ def restore_bucket(
 
     Exit code 7 means that the listed objects could not be restored.
     """
-    from plasmacloud.common.tasks.recorder import recording
-    from plasmacloud.operations.backup.reading import open_chunks
-    from plasmacloud.operations.backup.services.bucket_restore import restore_objects
-    from plasmacloud.operations.backup.services.outcome import Outcome
+    from plasmacloud.operations.backup.encryption import read_key
+    from plasmacloud.operations.backup.services.bucket_restore import BucketRestore
 
-    _, chosen, _ = found = find_backup(
-        settings, place, f"buckets/{bucket}", name, files["key_file"], files["s3_credentials"]
-    )
-    target = new_name or bucket
-
-    async def work(client: "Client") -> Outcome:
-        async with (
-            recording(client, "restore", target, "bucket") as task,
-            open_chunks(*found, f"buckets/{bucket}") as reader,
-        ):
-            progress = task.tee_bytes(functools.partial(Progress(), target))
-            outcome = await restore_objects(client, reader, target, settings.tls, errors.say, progress)
-            task.result = f"restored {outcome.restored} objects from {chosen.name}"
-            if outcome.missing:
-                task.fail(f"{len(outcome.missing)} objects could not be restored")
-        return outcome
-
-    outcome = settings.run(work)
-    if settings.output != "table":
-        emit({"backup": chosen.name, "restored": outcome.restored, "missing": outcome.missing}, settings.output)
+    request = BucketRestore(**given)
+    if route := route_of(place, "restore-bucket"):
+        result = CloudSettings(settings).follow(route, request)
     else:
-        click.echo(f"restored {outcome.restored} objects of {target} from {chosen.name}")
-        for item, reason in sorted(outcome.missing.items()):
-            click.echo(f"NOT restored: {item!r}: {reason}")
-    return ExitCode.STORAGE if outcome.missing else ExitCode.OK
+        home, key = open_place(settings, place, s3_credentials), None if key_file is None else read_key(key_file)
+        result = settings.run(lambda client: request.run(client, home, key, settings.tls, errors.say))
+    lines = [f"restored {result['restored']} objects of {request.target} from {result['backup']}"]
+    lines += (f"NOT restored: {item!r}: {reason}" for item, reason in sorted(result["missing"].items()))
+    print_result(result, settings.output, "\n".join(lines))
+    return ExitCode.STORAGE if result["missing"] else ExitCode.OK
 
 
 @click.command(epilog=examples("plasma backup restore-all /mnt/nas/plasma --key-file backup.key"))
@@ -172,6 +150,7 @@ def restore_all(
 
     Exit code 9 means that something was not restored.
     """
+    from plasmacloud.control.silence import REMINDER, is_silent
     from plasmacloud.operations.backup.encryption import read_key
     from plasmacloud.operations.backup.lost_disks import unmark_lost
     from plasmacloud.operations.backup.recovery import Recovery
@@ -183,7 +162,8 @@ def restore_all(
         await (job := Recovery(client, where, key, settings.tls, errors.say, metrics_token_file)).run()
         for source in job.failed if accept_loss else ():
             await unmark_lost(client, source)
-        await remind_of_silence(client)
+        if await is_silent(client):
+            errors.say(REMINDER)
         return job
 
     done = settings.run(work)
@@ -237,7 +217,7 @@ def fetch(
     from plasmacloud.operations.backup.reading import fetched, open_chunks
 
     of = of.strip("/")
-    _, chosen, _ = found = find_backup(None, place, of, name, files["key_file"], files["s3_credentials"])
+    _, chosen, _ = found = _find_backup(place, of, name, **files)
 
     async def work() -> None:
         if chosen.layout:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.cli.backup.options import CREDENTIALS, KEY, Progress, open_place
+from plasmacloud.base.throttling import throttled
+from plasmacloud.cli.backup.options import CREDENTIALS, KEY, open_place, print_progress
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
@@ -145,7 +146,7 @@ def _restore(
         return ExitCode.OK
     if request.in_place and not yes:
         confirm_overwrite(plan)
-    progress = functools.partial(Progress(), planned.target)
+    progress = functools.partial(throttled(print_progress), planned.target)
     images = settings.run(lambda client: restore.run(client, settings.tls, errors.say, progress))
     show_result(plan, images, started=request.start)
     return lost.exit_code

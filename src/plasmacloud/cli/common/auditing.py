@@ -1,47 +1,71 @@
 """Audits the commands that change a cluster without an API route. The others are audited by their requests."""
 
 import contextlib
+import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from plasmacloud.base.errors import PlasmaError
+from plasmacloud.cli.common.output import printable
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.settings import Settings
 
+IN_CLUSTER: Final = "cluster://"
+"""The prefix of a backup destination that a command reaches through a route."""
 AUDITED: Final = {
-    "backup": "attach-disk prune restore-all restore-bucket restore-vm resume run verify",
+    "backup": "attach-disk prune restore-all restore-bucket restore-vm run verify",
     "cluster": "close leave monitoring token",
     "flaredb": "delete import",
-    "flaredb tenant": "failback forward promote",
+    "flaredb tenant": "forward",
     "pool": "add",
-    "s3": "heal rebuild",
-    "s3 bucket": "demote failback promote replicate",
+    "s3 bucket": "replicate",
     "s3 user": "add create set",
     "s3 webhook": "add delete remove set",
 }
+AUDITED_ON_MACHINES: Final = {
+    "backup": "restore",
+    "chainfire": "import move-leader",
+    "chainfire auth": "disable enable",
+    "chainfire member": "add promote rebuild remove update",
+    "chainfire role": "add delete grant revoke",
+    "chainfire user": "add delete grant passwd revoke",
+    "kv": "compact del put txn",
+    "kv lease": "grant revoke",
+}
+"""With ``--endpoints``, these are plain clients of any store, and send only the requests that they were asked for."""
+
+
+def _describe(settings: "Settings", ctx: click.Context) -> str:
+    """Return the entry of an audited command, without the options, values and URLs, which may hold secrets."""
+    words = ctx.command_path.removeprefix(ctx.find_root().command_path).split()
+    tables = [AUDITED, AUDITED_ON_MACHINES] if settings.own_cluster else [AUDITED] if settings.endpoints_given else []
+    is_listed = any(ctx.info_name in table.get(" ".join(words[:-1]), "").split() for table in tables)
+    if not is_listed or ctx.params.get("dry_run") or ctx.params.get("place", "").startswith(IN_CLUSTER):
+        return ""
+    for argument in ctx.command.params:
+        if isinstance(argument, click.Argument) and argument.name != "value":
+            given = ctx.params[str(argument.name)]
+            values = given if isinstance(given, tuple) else (given,)
+            words += (printable(it if isinstance(it, bytes) else os.fsencode(str(it))) for it in values if it)
+    return " ".join(word for word in words if "://" not in word)
 
 
 @contextlib.contextmanager
 def auditing(settings: "Settings", ctx: click.Context) -> Iterator[None]:
-    """Audit the command if `AUDITED` lists it. Its options and URLs are left out, because they may hold secrets."""
-    words = [str(ctx.info_name)]
-    parent = ctx.parent
-    while parent is not None and parent.parent is not None:
-        words, parent = [str(parent.info_name), *words], parent.parent
-    has_store = (settings.own_cluster or settings.endpoints_given) and not settings.user  # It must not prompt twice.
-    if words[-1] not in AUDITED.get(" ".join(words[:-1]), "").split() or not has_store or ctx.params.get("dry_run"):
+    """Audit the command if it changes the cluster without a route."""
+    if not (what := _describe(settings, ctx)):
         yield
         return
     from plasmacloud.operations.api.local_audit import LocalChange
 
-    given = (ctx.params.get(str(it.name)) for it in ctx.command.params if isinstance(it, click.Argument))
-    values = (value for each in given for value in (each if isinstance(each, tuple) else (each,)))
-    change = LocalChange(" ".join([*words, *(it for it in values if isinstance(it, str) and "://" not in it)]))
-    with contextlib.suppress(PlasmaError):  # Some of them work without a quorum, and the others explain its loss.
-        settings.run(change.begin)
+    change = LocalChange(what)
+    shares_input = str(settings.password_file) == "-"  # The command reads its own input before the user's password.
+    if not shares_input:
+        with contextlib.suppress(PlasmaError):  # Some of them work without a quorum, and the others explain its loss.
+            settings.run(change.begin)
     failure: BaseException | None = None
     try:
         yield
@@ -49,6 +73,8 @@ def auditing(settings: "Settings", ctx: click.Context) -> Iterator[None]:
         failure = error
         raise
     finally:
-        if change.intent:
-            with contextlib.suppress(PlasmaError):  # A machine that has left the cluster has no access any more.
+        with contextlib.suppress(PlasmaError):  # A machine that has left the cluster has no access any more.
+            if shares_input:
+                settings.run(change.begin)
+            if change.intent:
                 settings.run(lambda client: change.finish(client, failure))

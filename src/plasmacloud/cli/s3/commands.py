@@ -2,7 +2,7 @@
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -16,13 +16,7 @@ from plasmacloud.cli.common.output import emit, print_result, printable, table
 from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
 from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
-from plasmacloud.cli.s3.store import as_task, connector, on_metadata
-
-if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.common.tasks.recorder import TaskRecorder
-    from plasmacloud.lightningstor.layout import DiskLayout
-    from plasmacloud.lightningstor.records import Rebuild
+from plasmacloud.cli.s3.store import connector
 
 _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
 
@@ -202,31 +196,17 @@ def status(settings: CloudSettings) -> None:
     help="Resume garbage collection: the data that belongs to no object is deleted after its quarantine.",
 )
 @click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
-@cluster_command
-def heal(settings: Settings, *, scrub: bool, accept_orphans: bool, within_s: float) -> None:
+@store_first_command
+def heal(settings: CloudSettings, **given: Any) -> None:
     """Check and heal all objects now. Servers also heal automatically, and continue after Ctrl-C."""
-    from plasmacloud.lightningstor import operations
-    from plasmacloud.lightningstor.health import object_health
-
-    async def work(client: "Client", task: "TaskRecorder") -> "DiskLayout":
-        task.log("the servers continue even if this command stops")
-        layout = await operations.heal_now(client, task.tee(say), scrub=scrub, within_s=within_s)
-        health = object_health(layout)
-        task.result = health.sentence
-        if not health.safe:
-            task.warn(health.sentence)
-        return layout
-
-    if accept_orphans:
-        say(f"{on_metadata(settings, operations.accept_orphans)} orphaned stripes are deleted after their quarantine")
-    _show(settings.output, operations.status_report(as_task(settings, "heal", "objects", work)))
+    _show(settings.output, settings.follow("/v1/s3/heal", given))
 
 
 @s3.command(epilog=examples("plasma s3 rebuild", "plasma s3 rebuild --force      # two machines are lost permanently"))
 @click.option("--force", is_flag=True, help="Proceed although offline disks may hold newer changes.")
 @click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
-@cluster_command
-def rebuild(settings: Settings, *, force: bool, within_s: float) -> None:
+@store_first_command
+def rebuild(settings: CloudSettings, **given: Any) -> None:
     """Rebuild the metadata from the disks, after the store was lost or restored from a backup.
 
     Start the S3 servers first. Buckets, access keys and all object versions come back as they were last acknowledged,
@@ -234,23 +214,13 @@ def rebuild(settings: Settings, *, force: bool, within_s: float) -> None:
     """
     import msgspec
 
-    from plasmacloud.lightningstor import operations
+    from plasmacloud.lightningstor.records import Rebuild
 
-    async def work(client: "Client", task: "TaskRecorder") -> "Rebuild":
-        task.log("the servers continue even if this command stops")
-        report = await operations.rebuild(client, task.tee(say), force=force, within_s=within_s)
-        task.result = f"{report.changed} records corrected"
-        if report.skipped:
-            task.fail(f"{report.skipped} versions could not be restored")
-        return report
-
-    report = as_task(settings, "rebuild", "objects", work)
-    if settings.output != "table":
-        emit(msgspec.to_builtins(report), settings.output)
-    else:
-        click.echo(f"{report.versions} object versions in {report.buckets} buckets; {report.changed} records corrected")
-        if report.aborted:
-            click.echo(f"{report.aborted} incomplete multipart uploads were aborted")
+    report = msgspec.convert(settings.follow("/v1/s3/rebuild", given), Rebuild)
+    text = f"{report.versions} object versions in {report.buckets} buckets; {report.changed} records corrected"
+    if report.aborted:
+        text += f"\n{report.aborted} incomplete multipart uploads were aborted"
+    print_result(report, settings.output, text)
     if report.skipped:
         say(f"{report.skipped} versions could not be restored; the log of the leading server names them")
         raise click.exceptions.Exit(ExitCode.FAILED)

@@ -6,15 +6,25 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.waiting import wait_until
 from plasmacloud.client import Client, Txn
 from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.operations import read_map
+from plasmacloud.flaredb.records import RemoteAccount
 from plasmacloud.flaredb.sites.roles import SiteRecord
 from plasmacloud.flaredb.sites.state import Link, flush_key, read_link
 
 _POLL_S: Final = 0.1
 _STORES_S: Final = 60.0
+
+
+def account_of(link: Link) -> RemoteAccount:
+    """Return the account at a tenant's destination. Raises `ConfigError` if it has none."""
+    if link.account is None:
+        name = link.tenant.name
+        raise ConfigError(f"tenant {name} is not forwarded", hint=f"run: plasma flaredb tenant forward {name} URL")
+    return link.account
 
 
 async def promote(client: Client, name: str) -> None:

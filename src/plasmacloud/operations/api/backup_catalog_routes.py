@@ -15,7 +15,7 @@ from plasmacloud.operations.backup.catalog.index import rescan
 from plasmacloud.operations.backup.catalog.registry import Destination, NoSuchDestination
 
 _REFUSALS: Final = refusals(NOT_FOUND, OUTCOME_UNKNOWN, STORE)
-_CHANGE: Final = needs("cluster.admin")
+_ADMIN: Final = needs("cluster.admin")
 _ONE: Final = "/backup-destinations/{destination:str}"
 
 
@@ -31,25 +31,23 @@ class BackupCatalogRoutes(Controller):
     path = "/v1"
     tags = ["backups"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/backup-catalog", summary="List the sources that have backups", responses=refusals(STORE), opt=_CHANGE)
+    @get("/backup-catalog", summary="List the sources that have backups", responses=refusals(STORE), opt=_ADMIN)
     async def list_sources(self, client: Client) -> list[CatalogSource]:
         """Return the sources of all projects, including deleted ones."""
         return await administration.list_sources(client)
 
-    @get(
-        "/backup-destinations", summary="List backup destinations", responses=refusals(STORE), opt=needs("cluster.read")
-    )
+    @get("/backup-destinations", summary="List backup destinations", responses=refusals(STORE), opt=_ADMIN)
     async def list_destinations(self, client: Client) -> list[DestinationStatus]:
         """Return the destinations, with the machines that can and cannot use them."""
         return await administration.list_destinations(client)
 
-    @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_CHANGE)
+    @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def rescan_destination(self, destination: str, client: Client, backups: Backups) -> ScanResult:
         """Rebuild its part of the catalogue from its files."""
         stored = await _find(client, destination)
         return ScanResult(await rescan(client, (await backups.by_place(client)).get(stored.place, stored)))
 
-    @delete(_ONE, summary="Forget a backup destination", responses=_REFUSALS, opt=_CHANGE)
+    @delete(_ONE, summary="Forget a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def delete_destination(self, destination: str, client: Client) -> None:
         """Remove it from the catalogue. Its files stay, and it returns if a machine still declares it."""
         await administration.delete_destination(client, await _find(client, destination))

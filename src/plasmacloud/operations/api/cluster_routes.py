@@ -11,6 +11,7 @@ from plasmacloud.client import Client
 from plasmacloud.client.errors import after_commit
 from plasmacloud.cluster.members import ListedMachine, list_machines
 from plasmacloud.common.authorization.guard import lists, needs
+from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import CONFLICT, INVALID, OUTCOME_UNKNOWN, STORE, Problem, refusals
 from plasmacloud.control import cluster_level
@@ -21,7 +22,9 @@ from plasmacloud.vmc.model.failover_settings import FailoverSettings
 from plasmacloud.vmc.model.records import ASK_KEY
 from plasmacloud.vmc.service import failover
 
-_READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.read")}
+_READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.admin")}
+_IN_STATE: Final[dict[str, Any]] = _READ | {"opt": needs("vm.read", project=EVERYWHERE)}
+"""For records that ``/v1/state`` shows to the same callers. Only root could read the others in release 0.4.0."""
 _CHANGE: Final[dict[str, Any]] = {
     "responses": refusals(CONFLICT, OUTCOME_UNKNOWN, STORE),
     "opt": needs("cluster.admin"),
@@ -70,7 +73,7 @@ class ClusterRoutes(Controller):
     path = "/v1/cluster"
     tags = ["cluster"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/machines", summary="List the machines", **_READ)
+    @get("/machines", summary="List the machines", **_IN_STATE)
     async def list_cluster_machines(self, client: Client) -> list[ListedMachine]:
         """Return the machines with their roles, zones and links, sorted by name."""
         return await list_machines(client)
@@ -97,7 +100,7 @@ class ClusterRoutes(Controller):
             await cluster_level.set_hold(client, data.hold)
         return await cluster_level.advance(client, data.without)
 
-    @get("/failover", summary="Get the failover settings", **_READ)
+    @get("/failover", summary="Get the failover settings", **_IN_STATE)
     async def get_failover(self, client: Client) -> FailoverSettings:
         """Return the cluster's lease, and any suspension."""
         return await failover.read_settings(client)

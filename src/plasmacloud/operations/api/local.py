@@ -21,7 +21,9 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import requirement_of, resource_of
 from plasmacloud.common.authorization.request_notes import format_check, note_check
 from plasmacloud.common.http_api.problems import INVALID, NOT_FOUND, Problem
+from plasmacloud.operations.api.follower import SCOPE_KEY, Follower
 from plasmacloud.operations.api.local_audit import audited
+from plasmacloud.operations.api.long_requests import IN_COMMAND
 from plasmacloud.vmc.api.pool_access import PoolAccess
 from plasmacloud.vmc.api.vm_actions import VmActions
 from plasmacloud.vmc.api.waits import Waits
@@ -50,6 +52,10 @@ _MODULES: Final = {
     "operations.api.administration.ceph_routes": ("pools",),
     "operations.api.administration.flaredb_routes": ("flaredb",),
     "operations.api.administration.s3_routes": ("s3",),
+    "operations.api.administration.bucket_site_routes": ("s3",),
+    "operations.api.administration.tenant_site_routes": ("flaredb",),
+    "operations.api.administration.destination_routes": ("backup-destinations",),
+    "operations.api.administration.silence_routes": ("backup-silence",),
 }
 """The modules with the routes that commands use, and their collections. They are imported until one has the route."""
 
@@ -62,11 +68,17 @@ class Upload(NamedTuple):
 
 
 async def serve_request(
-    client: Client, pools: PoolAccess, method: str, path: str, query: Mapping[str, object], body: object
+    client: Client,
+    pools: PoolAccess,
+    method: str,
+    path: str,
+    query: Mapping[str, object],
+    body: object,
+    follower: Follower | None = None,
 ) -> bytes:
     """Return the response as JSON, after recording a change in the audit log. Raises the handler's `PlasmaError`."""
     handler, in_path = find_route(method, path)
-    scope: Any = {"type": "http", "state": {}, "headers": []}
+    scope: Any = {"type": "http", "state": {IN_COMMAND: True, SCOPE_KEY: follower}, "headers": []}
     if isinstance(body, Upload):
         scope |= {"state": {"upload": body.data}, "headers": [(b"content-length", b"%d" % body.size_bytes)]}
     provided: dict[str, Callable[[], object]] = {

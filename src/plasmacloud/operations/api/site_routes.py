@@ -26,7 +26,7 @@ from plasmacloud.vmc.sites.records import Replicated, SiteSelection, SiteSetting
 from plasmacloud.vmc.sites.status import SiteStatus, site_status
 
 _REFUSALS: Final = refusals(NOT_FOUND, CONFLICT, OUTCOME_UNKNOWN, STORE)
-_CHANGE: Final = needs("cluster.admin")
+_ADMIN: Final = needs("cluster.admin")
 _PAIR: Final = needs("iam.change") | GRANTS_ACCESS
 """A paired site can read the disks of replicated VMs in every project, so pairing is the grant of a credential."""
 _DryRun = Annotated[bool, QueryParameter(description="Only check the request, and list the VMs.")]
@@ -89,14 +89,14 @@ class SiteRoutes(Controller):
     path = "/v1/site"
     tags = ["site"]  # noqa: RUF012 - Litestar's convention
 
-    @get("/", summary="Get the status of replication", responses=refusals(STORE), opt=needs("cluster.read"))
+    @get("/", summary="Get the status of replication", responses=refusals(STORE), opt=_ADMIN)
     async def get_site(self, client: Client, scope: Scope, pools: PoolAccess) -> SiteStatus:
         """Return what the loss of either site would cost now, for VMs, buckets and metrics."""
         view, actor = await operations.read_view(client), actor_of(scope)
         status = site_status(view.inventory, view.state, time.time_ns(), await read_services(client, pools.tls))
         return status.reduced_to(lambda name: sees_vm(actor, name))
 
-    @patch("/", summary="Change the maps or the limits", responses=_REFUSALS, opt=_CHANGE)
+    @patch("/", summary="Change the maps or the limits", responses=_REFUSALS, opt=_ADMIN)
     async def set_site(self, data: SiteChange, client: Client) -> SiteSettings:
         """Change this site's settings. Existing standbys stay in their pools."""
         pairing.check_networks(data.networks)
@@ -112,42 +112,42 @@ class SiteRoutes(Controller):
         """Pair with the cluster that has issued the token, in place of any earlier one."""
         await pairing.pair(client, data.token, await own_site.address(client, data), data.networks, data.pools)
 
-    @delete("/pair", summary="Forget the other site", responses=_REFUSALS, opt=_CHANGE)
+    @delete("/pair", summary="Forget the other site", responses=_REFUSALS, opt=_ADMIN)
     async def unpair_site(self, client: Client) -> None:
         """Revoke the other site's token. Primaries become ordinary VMs, and standbys stay."""
         await pairing.unpair(client)
 
-    @post("/add", status_code=200, summary="Replicate VMs", responses=_REFUSALS, opt=_CHANGE)
+    @post("/add", status_code=200, summary="Replicate VMs", responses=_REFUSALS, opt=_ADMIN)
     async def add_to_site(self, data: SiteSelection, client: Client) -> list[str]:
         """Replicate the selected VMs, and later VMs with these tags or projects. Return their names."""
         return await operations.add(client, data)
 
-    @post("/remove", status_code=200, summary="Stop replicating VMs", responses=_REFUSALS, opt=_CHANGE)
+    @post("/remove", status_code=200, summary="Stop replicating VMs", responses=_REFUSALS, opt=_ADMIN)
     async def remove_from_site(self, data: SiteSelection, client: Client) -> list[str]:
         """Stop replicating the selected VMs, and return their names. Their standbys stay."""
         return await operations.remove(client, data)
 
-    @post("/switchover", status_code=202, summary="Hand VMs to the other site", responses=_REFUSALS, opt=_CHANGE)
+    @post("/switchover", status_code=202, summary="Hand VMs to the other site", responses=_REFUSALS, opt=_ADMIN)
     async def switch_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
         """Shut the VMs down, send their last writes, and start them at the other site."""
         return await operations.switch_over(client, data, dry_run=dry_run)
 
-    @post("/promote", status_code=202, summary="Take VMs over", responses=_REFUSALS, opt=_CHANGE)
+    @post("/promote", status_code=202, summary="Take VMs over", responses=_REFUSALS, opt=_ADMIN)
     async def promote_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
         """Start the VMs here without the other site. Unusable VMs that were not named get the role ``skipped``."""
         return await operations.promote(client, data, dry_run=dry_run)
 
-    @post("/demote", status_code=202, summary="Release the data of fenced VMs", responses=_REFUSALS, opt=_CHANGE)
+    @post("/demote", status_code=202, summary="Release the data of fenced VMs", responses=_REFUSALS, opt=_ADMIN)
     async def demote_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
         """Let the other site overwrite the VMs. A VM that is not fenced must be named."""
         return await operations.demote(client, data, dry_run=dry_run)
 
-    @post("/compare", status_code=202, summary="Compare VMs with their standbys", responses=_REFUSALS, opt=_CHANGE)
+    @post("/compare", status_code=202, summary="Compare VMs with their standbys", responses=_REFUSALS, opt=_ADMIN)
     async def compare_sites(self, data: SiteSelection, client: Client, repair: bool = False) -> list[Replicated]:
         """Request a comparison of every byte. Its result is ``differing_bytes`` in the status."""
         return await operations.compare(client, data, repair=repair)
 
-    @post("/rehearsal", status_code=200, summary="Boot isolated copies of standbys", responses=_REFUSALS, opt=_CHANGE)
+    @post("/rehearsal", status_code=200, summary="Boot isolated copies of standbys", responses=_REFUSALS, opt=_ADMIN)
     async def begin_rehearsal(
         self,
         data: SiteSelection,
@@ -159,7 +159,7 @@ class SiteRoutes(Controller):
         """Copy the standbys, and start the copies on networks without uplinks."""
         return await rehearsal.begin(client, pools.tls, data, keep_s, dry_run=dry_run)
 
-    @delete("/rehearsal", status_code=200, summary="Delete the copies of a rehearsal", responses=_REFUSALS, opt=_CHANGE)
+    @delete("/rehearsal", status_code=200, summary="Delete the copies of a rehearsal", responses=_REFUSALS, opt=_ADMIN)
     async def end_rehearsal(self, client: Client) -> list[str]:
         """Delete the copies, and return their names."""
         return await rehearsal.end(client)

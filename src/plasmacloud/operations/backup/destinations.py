@@ -72,7 +72,9 @@ def open_destination(text: str, credentials: Path | None = None) -> BackupDestin
             raise ConfigError(f"{time!r} is not a time", hint="write it like ?at=2026-12-23T06:00Z") from None
         return BucketDestination(find_account(credentials), parse_path(text), at)
     if "://" in text:
-        raise ConfigError(f"{text!r} is neither a directory nor s3://BUCKET/PREFIX", hint="mount it as a directory")
+        instead = "use `plasma backup job run` or `plasma vm backup`, or give the destination's path"
+        hint = instead if text.startswith("cluster://") else "mount it as a directory"
+        raise ConfigError(f"{text!r} is neither a directory nor s3://BUCKET/PREFIX", hint=hint)
     return FolderDestination(Path(expand_path(text)))
 
 

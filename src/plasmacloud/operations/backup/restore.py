@@ -2,7 +2,7 @@
 
 import asyncio
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -67,6 +67,19 @@ async def choose(place: BackupDestination, name: str | None, *, partial: bool = 
         hint = "to restore an unverified or damaged backup, name one from `plasma backup list`"
         raise ConfigError(f"no backup in {place} has been verified by a test restore", hint=hint)
     return proven
+
+
+async def choose_for_restore(
+    home: BackupDestination, source: str, name: str | None, say: Callable[[str], None]
+) -> tuple[BackupDestination, Backup]:
+    """Return a source's location and the backup that `choose` selects there, and say why newer ones are skipped."""
+    place = home.below(source)
+    chosen = await choose(place, name, partial=source.startswith(("buckets/", "images/")))
+    for newer in () if name else await place.backups():
+        if newer.taken_ns > chosen.taken_ns:
+            reason = "its job excludes disks" if newer.proven else newer.problem or "it was never verified"
+            say(f"skipping the newer {newer.name}: {reason}")
+    return place, chosen
 
 
 async def restore(

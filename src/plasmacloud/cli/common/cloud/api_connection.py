@@ -16,12 +16,15 @@ import msgspec
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
+from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.printable import without_commands
 from plasmacloud.base.staggered_race import AllFailed
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.cli.common.cloud.transport import ANSWER_S, COPY_S, ApiRefused, Query, Transport
 from plasmacloud.client.errors import OutcomeUnknown, Unavailable
 from plasmacloud.common.http_api.http_client import MAX_ANSWER_BYTES, Url
 from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
+from plasmacloud.operations.api.follower import PROGRESS_LINES, Follower, ProgressLine
 from plasmacloud.vmc.service.vms import VmError
 
 T = TypeVar("T")
@@ -38,6 +41,7 @@ class _Problem(msgspec.Struct):
     detail: str
     outcome: str = ""
     hint: str | None = None
+    exit_code: ExitCode | None = None
 
 
 def _refusal(server: Url, status: int, body: bytes) -> Exception:
@@ -46,12 +50,33 @@ def _refusal(server: Url, status: int, body: bytes) -> Exception:
         problem = msgspec.json.decode(body, type=_Problem)
     except msgspec.MsgspecError:  # from a proxy, or from a server that has too many connections
         return HttpFailed(f"{server.netloc} answers with status {status}", sent=True)
+    if problem.exit_code:
+        failure = PlasmaError(problem.detail, hint=problem.hint)
+        failure.exit_code = problem.exit_code
+        return failure
     if problem.outcome == "unknown":
         return OutcomeUnknown(f"{server.netloc}: {problem.detail}", hint=problem.hint)
     kind, hint = problem.type.rpartition(":")[2], problem.hint
     if problem.detail.startswith("there is no resource at") or kind == "method-not-allowed":
         hint = f"{server.netloc} may run an older release than this command"
     return ApiRefused(problem.detail, kind, hint)
+
+
+async def _read_answer(
+    attempt: Attempt, response: aiohttp.ClientResponse, follower: Follower | None
+) -> tuple[int, bytes]:
+    """Return the status and the body, and pass any progress before them to ``follower``."""
+    if follower is None or response.content_type != PROGRESS_LINES:
+        return response.status, await attempt.read(response, MAX_ANSWER_BYTES)
+    rest = b""
+    with contextlib.suppress(msgspec.MsgspecError):
+        while len(rest) < MAX_ANSWER_BYTES and (part := await response.content.readany()):
+            lines, _, rest = (rest + part).rpartition(b"\n")
+            for line in msgspec.json.Decoder(ProgressLine).decode_lines(lines):
+                if line.status:
+                    return line.status, bytes(line.body)
+                (follower.show if line.show else follower.say)(without_commands(line.show or line.say))
+    raise attempt.failed("the response has no readable result")
 
 
 def _target(path: str, query: Query | None) -> str:
@@ -112,14 +137,18 @@ class ApiConnection(Transport):
         headers: Mapping[str, str] | None = None,
         repeatable: bool = False,
         within_s: float = ANSWER_S,
+        follower: Follower | None = None,
         **_observers: Any,
     ) -> T:
         """Send a JSON request and decode the response. A ``repeatable`` request may safely be executed twice."""
         data = None if body is None else msgspec.json.encode(body)
         fields = {**(headers or {}), **({} if data is None else {"content-type": "application/json"})}
+        fields |= {"accept": PROGRESS_LINES} if follower else {}
 
         async def send(server: Url, token: str) -> T:
-            return await self._exchange(server, token, method, _target(path, query), fields, data, kind, within_s)
+            return await self._exchange(
+                server, token, method, _target(path, query), fields, data, kind, within_s, follower
+            )
 
         return await self._with_failover(send, lambda: repeatable or method == "GET")
 
@@ -285,15 +314,16 @@ class ApiConnection(Transport):
         body: bytes | AsyncIterator[bytes] | None,
         kind: type[T],
         within_s: float,
+        follower: Follower | None = None,
     ) -> T:
         attempt = Attempt(server.netloc)
         async with (
             self._while_alive(server, attempt, within_s),
             self._send(attempt, server, token, method, target, headers, body) as response,
         ):
-            content = await attempt.read(response, MAX_ANSWER_BYTES)
-        if response.status >= 400:
-            raise _refusal(server, response.status, content)
+            status, content = await _read_answer(attempt, response, follower)
+        if status >= 400:
+            raise _refusal(server, status, content)
         try:
             return msgspec.json.decode(content or b"null", type=kind)
         except msgspec.MsgspecError as error:

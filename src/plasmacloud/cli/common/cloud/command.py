@@ -3,11 +3,13 @@
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.options import Command
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 T = TypeVar("T")
+_LONGEST_S: Final = 30 * 86400.0
 THROUGH_API: Final = "works_through_api"
 """The attribute that marks the function of such a command."""
 
@@ -106,6 +109,16 @@ class CloudSettings:
             with contextlib.suppress(Unavailable):  # The request was not executed.
                 return _run_remotely(own, send)
         return self._settings.run(lambda client: send(LocalTransport(client, self._settings.tls)))
+
+    def follow(
+        self, path: str, body: object, say: Callable[[str], None] = errors.say, token_file: Path | None = None
+    ) -> Any:
+        """Send a long request, which Ctrl-C cancels, and print its progress. See `Follower` for the arguments."""
+        from plasmacloud.operations.api.follower import Follower
+
+        return self.call(
+            "POST", path, object, body, follower=Follower(say, click.echo, token_file), within_s=_LONGEST_S
+        )
 
 
 def _run_remotely(target: "ApiTarget", work: "Callable[[ApiConnection], Awaitable[T]]") -> T:

@@ -41,7 +41,7 @@ class LocalTransport(Transport):
     async def call(
         self, method: str, path: str, kind: type[T], body: object = None, *, query: Query | None = None, **options: Any
     ) -> T:
-        """Serve a request. The options are those of `PoolAccess`."""
+        """Serve a request. The options are ``follower`` and those of `PoolAccess`."""
         from plasmacloud.common.http_api.problems import Problem
         from plasmacloud.operations.api.local import serve_request
         from plasmacloud.vmc.api.pool_access import PoolAccess
@@ -50,7 +50,9 @@ class LocalTransport(Transport):
             self._tls, **{name: options[name] for name in options.keys() & {"progress", "say", "connect"}}
         )
         try:
-            response = await serve_request(self._client, pools, method, path, query or {}, body)
+            response = await serve_request(
+                self._client, pools, method, path, query or {}, body, options.get("follower")
+            )
         except Problem as problem:
             refused = ApiRefused(str(problem), problem.kind.name, problem.hint)
             if isinstance(problem.__context__, PlasmaError):  # The service's error is more precise than its status.

@@ -1,1 +1,1 @@
-"""The routes that administer the object store, FlareDB and Ceph pools."""
+"""The routes that administer the object store, FlareDB, stored backups and Ceph pools."""

@@ -7,9 +7,10 @@ create keys, admit machines or send data to another address have no route, becau
 Handlers also check the service's own action, so that a policy that forbids it applies here too.
 """
 
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from litestar.handlers import BaseRouteHandler
+from msgspec import Meta
 
 from plasmacloud.common.authorization.guard import GRANTS_ACCESS, caller_of, needs
 from plasmacloud.common.http_api.cross_origin import Connection
@@ -23,6 +24,8 @@ from plasmacloud.common.http_api.problems import (
     refusals,
 )
 
+Seconds = Annotated[float, Meta(gt=0)]
+
 
 async def _require_iam(connection: Connection, _handler: BaseRouteHandler) -> None:
     """Refuse the callers of a server without IAM, whose shared token was issued for VMs."""
@@ -34,7 +37,7 @@ async def _require_iam(connection: Connection, _handler: BaseRouteHandler) -> No
 READ: Final[dict[str, Any]] = {
     "status_code": 200,
     "guards": [_require_iam],
-    "responses": refusals(FORBIDDEN, STORE),
+    "responses": refusals(FORBIDDEN, NOT_FOUND, CONFLICT, STORE),
     "opt": needs("cluster.admin"),
 }
 CHANGE: Final[dict[str, Any]] = READ | {

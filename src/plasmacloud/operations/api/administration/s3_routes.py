@@ -1,6 +1,7 @@
 """The routes under ``/v1/s3``: the disks, buckets and access keys of the object store."""
 
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Annotated, Any
 
 import msgspec
@@ -14,11 +15,14 @@ from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import actor_of
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE, check_name
 from plasmacloud.common.authorization.request_notes import current_notes
+from plasmacloud.common.tasks.recorder import TaskRecorder
 from plasmacloud.lightningstor import operations
+from plasmacloud.lightningstor.health import object_health
 from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Bucket, now_ms, outbox_key
 from plasmacloud.lightningstor.recovery.store_link import metadata_store
-from plasmacloud.operations.api.administration.access import CHANGE, READ
+from plasmacloud.operations.api.administration.access import CHANGE, READ, Seconds
+from plasmacloud.operations.api.long_requests import LongRequest, following
 from plasmacloud.operations.task_recording import recording_in_cloud
 from plasmacloud.vmc.api.pool_access import PoolAccess
 
@@ -48,6 +52,21 @@ class ObjectDiskDrain(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     undo: bool = False
 
 
+class ObjectHealing(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """``scrub`` first verifies all data. ``accept_orphans`` gives up the data that belongs to no object."""
+
+    scrub: bool = False
+    accept_orphans: bool = False
+    within_s: Seconds = 86400.0
+
+
+class MetadataRebuild(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """``force`` proceeds although offline disks may hold newer changes."""
+
+    force: bool = False
+    within_s: Seconds = 86400.0
+
+
 class S3Routes(Controller):
     """Routes for what the S3 protocol does not cover."""
 
@@ -63,7 +82,7 @@ class S3Routes(Controller):
     async def list_lost_objects(self, client: Client, pools: PoolAccess, scope: Scope) -> list[list[str]]:
         """Return the bucket, key and version of each object that the last healing pass could not read."""
         actor_of(scope).require_in("s3.read", EVERYWHERE)
-        async with _metadata(client, pools) as store:
+        async with open_metadata(client, pools) as store:
             return [list(row) for row in await operations.list_lost_objects(store)]
 
     @post("/drain", summary="Drain object disks", **CHANGE)
@@ -74,26 +93,53 @@ class S3Routes(Controller):
         actor_of(scope).require_in("s3.admin", EVERYWHERE)
         kind = "cancel-drain" if data.undo else "start-drain"
         current_notes().details = f"{kind} {data.name}"
-        async with recording_in_cloud(client, kind, data.name, "bucket") as task, _metadata(client, pools) as store:
+        async with recording_in_cloud(client, kind, data.name, "bucket") as task, open_metadata(client, pools) as store:
             disks = await operations.set_leaving(store, data.name, leaving=not data.undo)
             task.result = (
                 "it stays in service" if data.undo else "the drain has begun; follow it with `plasma s3 status`"
             )
         return [{"server": disk.server, "path": disk.path} for disk in disks]
 
+    @post("/heal", summary="Heal all objects", **CHANGE)
+    async def heal_objects(
+        self, data: ObjectHealing, client: Client, pools: PoolAccess, request: LongRequest
+    ) -> dict[str, Any]:
+        """Wait for a complete healing pass, and return the status."""
+        async with _following_servers("heal", data, client, pools, request) as (store, task, say):
+            if data.accept_orphans:
+                say(f"{await operations.accept_orphans(store)} orphaned stripes are deleted after their quarantine")
+            layout = await operations.heal_now(store, say, scrub=data.scrub, within_s=data.within_s)
+            health = object_health(layout)
+            task.result = health.sentence
+            if not health.safe:
+                task.warn(health.sentence)
+        return operations.status_report(layout)
+
+    @post("/rebuild", summary="Rebuild the object metadata", **CHANGE)
+    async def rebuild_metadata(
+        self, data: MetadataRebuild, client: Client, pools: PoolAccess, request: LongRequest
+    ) -> dict[str, Any]:
+        """Rebuild the metadata from the disks, and return what has changed. Writes are refused meanwhile."""
+        async with _following_servers("rebuild", data, client, pools, request) as (store, task, say):
+            report = await operations.rebuild(store, say, force=data.force, within_s=data.within_s)
+            task.result = f"{report.changed} records corrected"
+            if report.skipped:
+                task.fail(f"{report.skipped} versions could not be restored")
+        return dict(msgspec.to_builtins(report))
+
     @get("/buckets", summary="List buckets", **READ)
     async def list_buckets(self, client: Client, pools: PoolAccess, scope: Scope) -> list[dict[str, Any]]:
         """Return all buckets with their usage and replication backlog."""
         actor_of(scope).require_in("s3.read", EVERYWHERE)
-        async with _metadata(client, pools) as store:
+        async with open_metadata(client, pools) as store:
             return await _bucket_rows(store)
 
     @post("/buckets", summary="Create a bucket", **CHANGE)
     async def create_bucket(self, data: NewBucket, client: Client, pools: PoolAccess, scope: Scope) -> dict[str, str]:
         """Create a bucket for any owner."""
-        _require_admin(scope, data.name, data.project)
+        require_bucket_admin(scope, data.name, data.project)
         fields: dict[str, Any] = {"owner": "root", **_checked(data), "versioning": "Enabled" if data.versioning else ""}
-        async with _metadata(client, pools) as store:
+        async with open_metadata(client, pools) as store:
             await _catalog(store).create_bucket(Bucket(created_ms=now_ms(), **fields))
         return {"name": data.name}
 
@@ -105,19 +151,19 @@ class S3Routes(Controller):
         changes = _checked(data)
 
         def change(old: Bucket) -> Bucket:
-            _require_admin(scope, name, old.project)
-            _require_admin(scope, name, data.project or old.project)
+            require_bucket_admin(scope, name, old.project)
+            require_bucket_admin(scope, name, data.project or old.project)
             return replace(old, **changes)
 
-        async with _metadata(client, pools) as store:
+        async with open_metadata(client, pools) as store:
             await _catalog(store).update_bucket(name, change)
         return {"name": name}
 
     @delete("/buckets/{name:str}", summary="Delete a bucket", **CHANGE)
     async def delete_bucket(self, name: str, client: Client, pools: PoolAccess, scope: Scope) -> dict[str, str]:
         """Delete a bucket that is empty."""
-        async with _metadata(client, pools) as store:
-            _require_admin(scope, name, (await _catalog(store).bucket(name)).project)
+        async with open_metadata(client, pools) as store:
+            require_bucket_admin(scope, name, (await _catalog(store).bucket(name)).project)
             await _catalog(store).delete_bucket(name)
         return {"name": name}
 
@@ -125,7 +171,7 @@ class S3Routes(Controller):
     async def list_access_keys(self, client: Client, pools: PoolAccess, scope: Scope) -> list[dict[str, Any]]:
         """Return all access keys, without their secrets."""
         actor_of(scope).require_in("s3.admin", EVERYWHERE)
-        async with _metadata(client, pools) as store:
+        async with open_metadata(client, pools) as store:
             return [
                 {
                     "user": key.user,
@@ -141,15 +187,31 @@ class S3Routes(Controller):
     async def revoke_access_keys(self, name: str, client: Client, pools: PoolAccess, scope: Scope) -> dict[str, str]:
         """Revoke one key, or all keys of a user. Return the user of each revoked key."""
         actor_of(scope).require_in("s3.admin", EVERYWHERE)
-        async with _metadata(client, pools) as store:
+        async with open_metadata(client, pools) as store:
             return {key.id: key.user for key in await operations.set_policies(store, name, None)}
 
 
-def _require_admin(scope: Scope, bucket: str, project: str | None) -> None:
+@asynccontextmanager
+async def _following_servers(
+    kind: str, data: object, client: Client, pools: PoolAccess, request: LongRequest
+) -> AsyncIterator[tuple[Client, TaskRecorder, Callable[[str], None]]]:
+    """Yield the metadata store, the task and the progress function of work that the S3 servers carry out."""
+    actor_of(request.scope).require_in("s3.admin", EVERYWHERE)
+    current_notes().details = msgspec.json.encode(data).decode()
+    async with (
+        following(request) as follower,
+        recording_in_cloud(client, kind, "objects", "bucket") as task,
+        open_metadata(client, pools) as store,
+    ):
+        task.log("the servers continue even if this command stops")
+        yield store, task, task.tee(follower.say)
+
+
+def require_bucket_admin(scope: Scope, bucket: str, project: str | None) -> None:
     actor_of(scope).require("s3.admin", f"{bucket}@{project or DEFAULT_PROJECT}")
 
 
-def _metadata(client: Client, pools: PoolAccess) -> AbstractAsyncContextManager[Client]:
+def open_metadata(client: Client, pools: PoolAccess) -> AbstractAsyncContextManager[Client]:
     tls = pools.tls
     return metadata_store(
         client, pools.connect or (lambda members: Client(members, tls=ClientTls(tls) if tls else None))

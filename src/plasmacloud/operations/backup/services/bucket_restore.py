@@ -4,15 +4,19 @@ import contextlib
 import re
 from base64 import b64encode
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
+import msgspec
 from msgspec.structs import replace
 
+from plasmacloud.base.throttling import throttled
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.base.units import format_size
 from plasmacloud.client import Client
 from plasmacloud.common.s3_protocol.accounts import S3Path
 from plasmacloud.common.s3_protocol.client import S3Client, S3Failed
+from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.encryption import BY_SERVER
 from plasmacloud.lightningstor.metadata.catalog import Catalog
@@ -24,12 +28,48 @@ from plasmacloud.lightningstor.rules.values import read_time
 from plasmacloud.operations.backup.chunks.extents import split
 from plasmacloud.operations.backup.chunks.manifest import CHUNK_BYTES, StoredFile
 from plasmacloud.operations.backup.chunks.reader import ChunkDamaged, ChunkReader
+from plasmacloud.operations.backup.destinations import BackupDestination
 from plasmacloud.operations.backup.inventory import object_metadata, read_buckets
+from plasmacloud.operations.backup.reading import open_chunks
+from plasmacloud.operations.backup.restore import choose_for_restore
 from plasmacloud.operations.backup.services.outcome import Outcome
 from plasmacloud.operations.backup.services.own_s3 import explain_failure, list_versions, own_s3
 
 _LOCK: Final = "x-amz-object-lock-"
 _LEGACY_PART_BYTES: Final = 1 << 30
+
+
+class BucketRestore(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The restore of the backup ``name`` of a bucket, or of its newest one. ``new_name`` selects another target."""
+
+    bucket: str
+    name: str | None = None
+    new_name: str | None = None
+
+    @property
+    def target(self) -> str:
+        return self.new_name or self.bucket
+
+    async def run(
+        self,
+        client: Client,
+        home: BackupDestination,
+        key: bytes | None,
+        tls: TlsFiles | None,
+        say: Callable[[str], None],
+    ) -> dict[str, Any]:
+        """Restore the objects as a task, and return the backup's name with the fields of `Outcome`."""
+        place, chosen = await choose_for_restore(home, source := f"buckets/{self.bucket}", self.name, say)
+        progress = throttled(lambda done_bytes: say(f"{self.target}: {format_size(done_bytes)} so far"))
+        async with (
+            recording(client, "restore", self.target, "bucket") as task,
+            open_chunks(place, chosen, key, source) as reader,
+        ):
+            outcome = await restore_objects(client, reader, self.target, tls, say, task.tee_bytes(progress))
+            task.result = f"restored {outcome.restored} objects from {chosen.name}"
+            if outcome.missing:
+                task.fail(f"{len(outcome.missing)} objects could not be restored")
+        return {"backup": chosen.name, "restored": outcome.restored, "missing": outcome.missing}
 
 
 async def restore_objects(
