@@ -5,9 +5,9 @@ from typing import Any
 import click
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
-from plasmacloud.cli.common.confirmation import confirm
+from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, print_result, table
+from plasmacloud.cli.common.output import emit, format_time, print_listing, print_result, table
 from plasmacloud.cli.vm.progress import safe
 
 
@@ -18,20 +18,16 @@ def catalog(settings: CloudSettings) -> None:
 
     `plasma vm backup list` shows the backups of one VM.
     """
-    sources = _call(settings, "GET", "backup-catalog")
-    if settings.output != "table":
-        emit(sources, settings.output)
-        return
-    rows = [
-        [
-            safe(each["source"]) + (" (deleted)" if each["deleted"] else ""),
-            each["backups"],
-            format_time(each["newest_ns"] / 1e9),
-            safe(", ".join(each["destinations"])),
-        ]
-        for each in sources
-    ]
-    table(["SOURCE", "BACKUPS", "NEWEST", "DESTINATIONS"], rows)
+    print_listing(
+        _call(settings, "GET", "backup-catalog"),
+        settings.output,
+        {
+            "SOURCE": lambda each: safe(each["source"]) + (" (deleted)" if each["deleted"] else ""),
+            "BACKUPS": lambda each: each["backups"],
+            "NEWEST": lambda each: format_time(each["newest_ns"] / 1e9),
+            "DESTINATIONS": lambda each: safe(", ".join(each["destinations"])),
+        },
+    )
 
 
 @click.group(cls=LazyGroup, epilog=examples("plasma backup destination list"))
@@ -75,7 +71,7 @@ def rescan(settings: CloudSettings, name: str) -> None:
 
 @destination.command(epilog=examples("plasma backup destination delete offsite"))
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @cloud_command
 def delete(settings: CloudSettings, name: str, yes: bool) -> None:
     """Forget the destination with this NAME or ID. First remove it from every server.toml, or it will return."""

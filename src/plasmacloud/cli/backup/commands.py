@@ -28,9 +28,9 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FILE, option, options
 from plasmacloud.cli.common.output import emit, format_time, table
-from plasmacloud.cli.common.server_options import FILE
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -47,43 +47,37 @@ _SECRETS = ("key-file", "s3-credentials", "metrics-token-file")
 _KINDS = ("vms", "buckets", "metrics", "images")
 
 
-def _taking_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    count = click.IntRange(min=0)
-    options: tuple[Callable[..., Any], ...] = (
-        click.option("--key-file", type=FILE, help="Encrypt with this key, created by `plasma backup key`."),
-        click.option("--vms", multiple=True, metavar="PATTERN", help="Select these VMs; '*' for all."),
-        click.option("--buckets", multiple=True, metavar="PATTERN", help="Select these buckets."),
-        click.option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
-        click.option("--images", multiple=True, metavar="POOL", help="Select the images of these pools."),
-        click.option("--store-only", is_flag=True, help="Select no VMs, buckets, metrics or images."),
-        click.option("--all", "widen", is_flag=True, help="Select everything, also where 0.2.0 kept only the store."),
-        click.option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
-        click.option(
-            "--keep",
-            type=click.IntRange(min=1),
-            default=14,
-            show_default=True,
-            help="Keep this many latest backups per source. The newest verified backup is always kept.",
-        ),
-        *(
-            click.option(f"--keep-{rule}", type=count, help=f"Also keep the last backup of this many {periods}.")
-            for rule, periods in zip(_RULES, ("days", "weeks", "months"), strict=True)
-        ),
-        click.option("--boot", multiple=True, metavar="PATTERN", help="Verify these VMs by booting them, with no NIC."),
-        boot_options,
-        CREDENTIALS,
-        METRICS_TOKEN,
-        click.option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
-        click.option(
-            "--machine-config",
-            type=FILE,
-            help="This machine's server.toml. With a key, its directory and the CA are backed up.  "
-            "[default: that of `plasma server`]",
-        ),
-    )
-    for option in reversed(options):
-        command = option(command)
-    return command
+_taking_options = options(
+    option("--key-file", type=FILE, help="Encrypt with this key, created by `plasma backup key`."),
+    option("--vms", multiple=True, metavar="PATTERN", help="Select these VMs; '*' for all."),
+    option("--buckets", multiple=True, metavar="PATTERN", help="Select these buckets."),
+    option("--metrics", multiple=True, metavar="TENANT", help="Select these FlareDB tenants."),
+    option("--images", multiple=True, metavar="POOL", help="Select the images of these pools."),
+    option("--store-only", is_flag=True, help="Select no VMs, buckets, metrics or images."),
+    option("--all", "widen", is_flag=True, help="Select everything, also where 0.2.0 kept only the store."),
+    option("--election", metavar="URL", help="Also back up the election tables in this PostgreSQL."),
+    option(
+        "--keep",
+        type=click.IntRange(min=1),
+        default=14,
+        help="Keep this many latest backups per source. The newest verified backup is always kept.",
+    ),
+    *(
+        option(f"--keep-{rule}", type=click.IntRange(min=0), help=f"Also keep the last backup of this many {periods}.")
+        for rule, periods in zip(_RULES, ("days", "weeks", "months"), strict=True)
+    ),
+    option("--boot", multiple=True, metavar="PATTERN", help="Verify these VMs by booting them, with no NIC."),
+    boot_options,
+    CREDENTIALS,
+    METRICS_TOKEN,
+    option("--machine", default=lambda: socket.gethostname().partition(".")[0], help="This machine's name."),
+    option(
+        "--machine-config",
+        type=FILE,
+        help="This machine's server.toml. With a key, its directory and the CA are backed up.  "
+        "[default: that of `plasma server`]",
+    ),
+)
 
 
 def _read_table(
@@ -215,7 +209,7 @@ def backup() -> None:
 )
 @click.argument("place")
 @_taking_options
-@click.option("--no-trial", is_flag=True, help="Skip the test restore.")
+@option("--no-trial", is_flag=True, help="Skip the test restore.")
 @cluster_command
 def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None:
     """Back up to PLACE now, and verify each backup with a test restore. The cluster keeps serving.
@@ -256,10 +250,10 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
 
 
 @backup.command(epilog=examples("plasma backup serve --to /var/backups/plasma --every 6h --keep 28"))
-@click.option("--to", "place", required=True, metavar="PLACE", help="A directory or s3://BUCKET/PREFIX.")
+@option("--to", "place", required=True, metavar="PLACE", help="A directory or s3://BUCKET/PREFIX.")
 @_taking_options
-@click.option("--every", "every_s", type=Duration(), default="6h", show_default=True, metavar="TIME", help="Interval.")
-@click.option(
+@duration_option("--every", "every_s", default="6h", help="Interval.")
+@option(
     "--destination", "destinations", multiple=True, metavar="NAME=PLACE", help="A further destination for backup jobs."
 )
 @log_options

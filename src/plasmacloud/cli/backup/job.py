@@ -10,6 +10,7 @@ import click
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_result, table
 from plasmacloud.cli.vm.progress import safe
 
@@ -51,21 +52,20 @@ def list_jobs(settings: CloudSettings) -> None:
 
 @job.command("set", epilog=examples("plasma backup job set shop --at 02:30 --in-project shop --exclude-disk scratch"))
 @click.argument("name", metavar="JOB")
-@click.option("--at", required=True, metavar="SCHEDULE", help="Such as 02:30, hourly, 'mon..fri 21:00' or monthly.")
-@click.option("--time-zone", metavar="NAME", help="The schedule's time zone, such as Europe/Berlin.  [default: UTC]")
-@click.option("--in-project", "projects", multiple=True, metavar="NAME", help="Select only VMs of these projects.")
-@click.option("--tag", "tags", multiple=True, help="Select only VMs that have any of these tags.")
-@click.option("--exclude-disk", "exclude_disks", multiple=True, metavar="[VM/]DISK", help="Leave out this disk's data.")
-@click.option("--destination", default="", metavar="NAME", help="One of the cluster's destinations.  [default: `to`]")
-@click.option(
+@option("--at", required=True, metavar="SCHEDULE", help="Such as 02:30, hourly, 'mon..fri 21:00' or monthly.")
+@option("--time-zone", metavar="NAME", help="The schedule's time zone, such as Europe/Berlin.  [default: UTC]")
+@option("--in-project", "projects", multiple=True, metavar="NAME", help="Select only VMs of these projects.")
+@option("--tag", "tags", multiple=True, help="Select only VMs that have any of these tags.")
+@option("--exclude-disk", "exclude_disks", multiple=True, metavar="[VM/]DISK", help="Leave out this disk's data.")
+@option("--destination", default="", metavar="NAME", help="One of the cluster's destinations.  [default: `to`]")
+@option(
     "--keep",
     type=click.IntRange(min=1),
     default=14,
-    show_default=True,
     help="Keep this many latest backups, and the last one of as many days.",
 )
-@click.option("--keep-weekly", type=click.IntRange(min=0), default=0, help="Weekly backups to keep.")
-@click.option("--keep-monthly", type=click.IntRange(min=0), default=0, help="Monthly backups to keep.")
+@option("--keep-weekly", type=click.IntRange(min=0), default=0, help="Weekly backups to keep.")
+@option("--keep-monthly", type=click.IntRange(min=0), default=0, help="Monthly backups to keep.")
 @cloud_command
 def put(settings: CloudSettings, name: str, **fields: Any) -> None:
     """Create JOB, or replace all of its settings. Options that you omit return to their defaults."""
@@ -76,7 +76,7 @@ def put(settings: CloudSettings, name: str, **fields: Any) -> None:
     sentence = f"{name} has the schedule {fields['at']} {zone}"
     if "next_ns" in saved:
         sentence += f"; its next run is on {datetime.fromtimestamp(saved['next_ns'] / 1e9, ZoneInfo(zone)):%a %F %R %Z}"
-    _show(settings, saved, sentence)
+    print_result(saved, settings.output, sentence)
 
 
 @job.command(epilog=examples("plasma backup job run nightly"))
@@ -84,7 +84,8 @@ def put(settings: CloudSettings, name: str, **fields: Any) -> None:
 @cloud_command
 def run(settings: CloudSettings, name: str) -> None:
     """Request a run of JOB now, without waiting for it."""
-    _show(settings, _call(settings, "POST", name, "run"), f"requested a run of {name}; see `plasma task list`")
+    requested = _call(settings, "POST", name, "run")
+    print_result(requested, settings.output, f"requested a run of {name}; see `plasma task list`")
 
 
 @job.command(epilog=examples("plasma backup job delete nightly"))
@@ -93,14 +94,10 @@ def run(settings: CloudSettings, name: str) -> None:
 def delete(settings: CloudSettings, name: str) -> None:
     """Delete JOB. Its backups stay, and are no longer pruned."""
     _call(settings, "DELETE", name)
-    _show(settings, {"name": name}, f"deleted the backup job {name}")
+    print_result({"name": name}, settings.output, f"deleted the backup job {name}")
 
 
 def _call(settings: CloudSettings, method: str, *below: str, body: object = None) -> Any:
     from plasmacloud.common.authorization.api_paths import at
 
     return settings.call(method, at("backup-jobs", *below), object, body)
-
-
-def _show(settings: CloudSettings, result: Any, sentence: str) -> None:
-    print_result(result, settings.output, sentence)

@@ -12,19 +12,17 @@ import click
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.auditing import IN_CLUSTER
-from plasmacloud.cli.common.server_options import FILE
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.options import FILE, option, options
+from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.operations.backup.destinations import BackupDestination
 
-CREDENTIALS = click.option(
-    "--s3-credentials", type=FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]"
-)
-KEY = click.option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
-METRICS_TOKEN = click.option("--metrics-token-file", type=FILE, help="File with the FlareDB token, if one is required.")
-OF = click.option(
+CREDENTIALS = option("--s3-credentials", type=FILE, help="S3 endpoint and keys.  [default: the `aws` CLI's settings]")
+KEY = option("--key-file", type=FILE, help="The key that the backup was encrypted with.")
+METRICS_TOKEN = option("--metrics-token-file", type=FILE, help="File with the FlareDB token, if one is required.")
+OF = option(
     "--of",
     default="",
     metavar="WHAT",
@@ -49,9 +47,7 @@ def place_command(command: Callable[..., Any]) -> Callable[..., Any]:
         settings.api = api or settings.api
         return command(settings, place, **given)
 
-    api_option = click.option(
-        "--api", metavar="URL,…", help=f"API servers for {IN_CLUSTER}NAME.", allow_from_autoenv=False
-    )
+    api_option = option("--api", metavar="URL,…", help=f"API servers for {IN_CLUSTER}NAME.", allow_from_autoenv=False)
     return api_option(cluster_command(with_api))
 
 
@@ -75,26 +71,16 @@ def _check_pattern(_ctx: click.Context, _param: click.Parameter, value: str) -> 
     return value
 
 
-def boot_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``boot_expect`` and ``boot_timeout_s``."""
-    expect = click.option(
+boot_options = options(
+    option(
         "--boot-expect",
         default="login:",
-        show_default=True,
         metavar="REGEX",
         callback=_check_pattern,
         help="What a booted backup must print on its serial console.",
-    )
-    timeout = click.option(
-        "--boot-timeout",
-        "boot_timeout_s",
-        type=Duration(),
-        default="5m",
-        show_default=True,
-        metavar="TIME",
-        help="How long to wait for that.",
-    )
-    return expect(timeout(command))
+    ),
+    duration_option("--boot-timeout", "boot_timeout_s", default="5m", help="How long to wait for that."),
+)
 
 
 def print_progress(what: str, done_bytes: int) -> None:

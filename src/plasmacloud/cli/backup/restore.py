@@ -22,8 +22,8 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
+from plasmacloud.cli.common.options import FILE, FOLDER, option
 from plasmacloud.cli.common.output import emit, print_result
-from plasmacloud.cli.common.server_options import FILE, FOLDER
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.task_recording import recording_if_configured
 
@@ -52,9 +52,9 @@ def _find_backup(
 )
 @click.argument("place")
 @click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--name", "member", required=True, help="Name of the store's first member.")
-@click.option("--data-dir", required=True, type=FOLDER, help="Data directory to create; must be empty or absent.")
-@click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
+@option("--name", "member", required=True, help="Name of the store's first member.")
+@option("--data-dir", required=True, type=FOLDER, help="Data directory to create; must be empty or absent.")
+@option("--listen-peer", default="127.0.0.1:2380", help="Address for the other members.")
 @KEY
 @CREDENTIALS
 @cluster_command
@@ -97,7 +97,7 @@ def restore(
 @click.argument("place")
 @click.argument("bucket")
 @click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--as", "new_name", metavar="NAME", help="The bucket to restore into.  [default: the original name]")
+@option("--as", "new_name", metavar="NAME", help="The bucket to restore into.  [default: the original name]")
 @KEY
 @CREDENTIALS
 @place_command
@@ -128,9 +128,7 @@ def restore_bucket(
 
 @click.command(epilog=examples("plasma backup restore-all /mnt/nas/plasma --key-file backup.key"))
 @click.argument("place")
-@click.option(
-    "--accept-loss", is_flag=True, help="Give up what still cannot be restored, so that backups cover the rest."
-)
+@option("--accept-loss", is_flag=True, help="Give up what still cannot be restored, so that backups cover the rest.")
 @KEY
 @CREDENTIALS
 @METRICS_TOKEN
@@ -201,8 +199,8 @@ def restore_all(
 @click.argument("place")
 @click.argument("name", required=False, metavar="[BACKUP]")
 @OF
-@click.option("--item", default="", help="The volume, object, image or file to write.  [default: a VM's root disk]")
-@click.option("--to", "target", type=FILE, required=True, help="The file to write.")
+@option("--item", default="", help="The volume, object, image or file to write.  [default: a VM's root disk]")
+@option("--to", "target", type=FILE, required=True, help="The file to write.")
 @KEY
 @CREDENTIALS
 @cluster_command

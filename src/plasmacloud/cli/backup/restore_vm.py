@@ -12,6 +12,7 @@ from plasmacloud.cli.backup.options import CREDENTIALS, KEY, open_place, print_p
 from plasmacloud.cli.backup.restore_output import confirm_overwrite, show_plan, show_result
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from plasmacloud.operations.backup.services.restore_plan import RestorePlan, RestoreRequest
 
 
-_ALLOW_DAMAGED = click.option(
+_ALLOW_DAMAGED = option(
     "--allow-damaged", is_flag=True, help="Restore damaged data as zeros, list it, and exit with 7."
 )
 
@@ -40,31 +41,19 @@ class _LostRanges:
 @click.argument("place")
 @click.argument("vm")
 @click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--as", "new_name", metavar="NAME", help="Name of the new VM.  [default: the original name, if unused]")
-@click.option("--pool", help="Pool for the new VM's disks.  [default: the original pool]")
-@click.option("--start", is_flag=True, help="Start the VM after restoring it.")
-@click.option(
-    "--in-place", is_flag=True, help="Overwrite the disks of the existing, stopped VM, and keep its settings."
-)
-@click.option("--disk", default="", help="With --in-place: overwrite only this disk.")
-@click.option("--dry-run", is_flag=True, help="Only show the plan.")
-@click.option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
+@option("--as", "new_name", metavar="NAME", help="Name of the new VM.  [default: the original name, if unused]")
+@option("--pool", help="Pool for the new VM's disks.  [default: the original pool]")
+@option("--start", is_flag=True, help="Start the VM after restoring it.")
+@option("--in-place", is_flag=True, help="Overwrite the disks of the existing, stopped VM, and keep its settings.")
+@option("--disk", default="", help="With --in-place: overwrite only this disk.")
+@option("--dry-run", is_flag=True, help="Only show the plan.")
+@option("--yes", is_flag=True, help="With --in-place: do not ask for confirmation.")
 @_ALLOW_DAMAGED
 @KEY
 @CREDENTIALS
 @cluster_command
 def restore_vm(
-    settings: Settings,
-    place: str,
-    vm: str,
-    name: str | None,
-    *,
-    new_name: str | None,
-    pool: str | None,
-    start: bool,
-    in_place: bool,
-    disk: str,
-    **options: Any,
+    settings: Settings, *, new_name: str | None, pool: str | None, start: bool, in_place: bool, disk: str, **given: Any
 ) -> int:
     """Restore BACKUP, or the newest verified backup, as a new VM. Only --in-place overwrites a VM.
 
@@ -79,37 +68,28 @@ def restore_vm(
     if disk and not in_place:
         raise click.UsageError("--disk needs --in-place; to add a copy of a disk, use attach-disk")
     request = RestoreRequest(name=new_name or "", pool=pool or "", start=start, in_place=in_place, disk=disk)
-    return _restore(settings, place, vm, name, request, **options)
+    return _restore(settings, request=request, **given)
 
 
 @click.command(epilog=examples("plasma backup attach-disk /mnt/nas/plasma db1 --disk data --to rescue"))
 @click.argument("place")
 @click.argument("vm")
 @click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--disk", default="root", show_default=True, help="The disk of the backup.")
-@click.option("--to", "target", required=True, metavar="VM", help="The VM that gets the disk.")
-@click.option("--name", "disk_name", default="restored", show_default=True, help="The name of the new disk.")
+@option("--disk", default="root", help="The disk of the backup.")
+@option("--to", "target", required=True, metavar="VM", help="The VM that gets the disk.")
+@option("--name", "disk_name", default="restored", help="The name of the new disk.")
 @_ALLOW_DAMAGED
 @KEY
 @CREDENTIALS
 @cluster_command
-def attach_disk(
-    settings: Settings,
-    place: str,
-    vm: str,
-    name: str | None,
-    *,
-    disk: str,
-    target: str,
-    disk_name: str,
-    **options: Any,
-) -> int:
+def attach_disk(settings: Settings, *, disk: str, target: str, disk_name: str, **given: Any) -> int:
     """Add a copy of one disk of BACKUP, or of the newest verified backup, to a VM, to fetch single files from it."""
     from plasmacloud.common.authorization.projects import project_of, relative_name
     from plasmacloud.operations.backup.services.restore_plan import RestoreRequest
 
-    request = RestoreRequest(name=relative_name(target, project_of(vm)), disk=disk or "root", disk_name=disk_name)
-    return _restore(settings, place, vm, name, request, **options)
+    name = relative_name(target, project_of(given["vm"]))
+    request = RestoreRequest(name=name, disk=disk or "root", disk_name=disk_name)
+    return _restore(settings, request=request, **given)
 
 
 def _restore(

@@ -9,6 +9,7 @@ from plasmacloud.cli.backup.options import CREDENTIALS, KEY, boot_options, open_
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.settings import Settings
 
 
@@ -17,8 +18,8 @@ from plasmacloud.cli.common.settings import Settings
 )
 @click.argument("place")
 @click.argument("name", required=False, metavar="[BACKUP]")
-@click.option("--of", default="", metavar="WHAT", help="Verify one backup of this source, such as vms/NAME.")
-@click.option("--boot", is_flag=True, help="Boot the backup as a temporary VM that has no NIC.")
+@option("--of", default="", metavar="WHAT", help="Verify one backup of this source, such as vms/NAME.")
+@option("--boot", is_flag=True, help="Boot the backup as a temporary VM that has no NIC.")
 @boot_options
 @KEY
 @CREDENTIALS

@@ -8,6 +8,7 @@ import click
 from plasmacloud.cli.chainfire.lockout import FORCE, check_enabling
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
@@ -15,7 +16,7 @@ from plasmacloud.cli.common.user_options import new_password
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
-NEW_PASSWORD = click.option(
+NEW_PASSWORD = option(
     "--new-password-file",
     type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
     metavar="FILE",

@@ -1,6 +1,7 @@
 """`plasma chainfire`: run a member (`serve`) and administer a cluster."""
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -9,11 +10,14 @@ from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, hex_id, table
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.output import emit, hex_id, print_result, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, ClientError, Member, Status
+
+_Row = dict[str, Any]
 
 
 @click.group(
@@ -47,98 +51,74 @@ def chainfire() -> None:
         "plasma chainfire status -o json | jq '.[] | select(.leader)'",
     )
 )
-@click.option("--all", "everybody", is_flag=True, help="Query every member of the cluster.")
+@option("--all", "everybody", is_flag=True, help="Query every member of the cluster.")
 @cluster_command
 def status(settings: Settings, everybody: bool) -> None:
     """Show the status of each endpoint. Exits with 1 if some endpoints do not answer, and 5 if none does."""
     rows = settings.run(lambda client: _survey(client, everybody))
-    answered = [row for row in rows if isinstance(row.answer, _status_type())]
     if settings.output != "table":
-        emit([row.plain() for row in rows], settings.output)
+        emit(rows, settings.output)
     else:
-        table(_STATUS_HEADER, [row.cells() for row in rows])
-    for row in rows:
-        if row not in answered:
-            errors.say(f"{row.endpoint}: {row.answer}", color="red")
-    if not answered:
-        click.get_current_context().exit(ExitCode.UNAVAILABLE)
-    if len(answered) < len(rows):
-        click.get_current_context().exit(ExitCode.FAILED)
+        table(["ENDPOINT", *_COLUMNS], map(_cells, rows))
+    silent = [row for row in rows if not row["ok"]]
+    for row in silent:
+        errors.say(f"{row['endpoint']}: {row['error']}", color="red")
+    if silent:
+        click.get_current_context().exit(ExitCode.UNAVAILABLE if silent == rows else ExitCode.FAILED)
 
 
-_STATUS_HEADER = [
-    "ENDPOINT",
-    "ID",
-    "NAME",
-    "ROLE",
-    "VERSION",
-    "CLUSTER VERSION",
-    "DB SIZE",
-    "TERM",
-    "INDEX",
-    "APPLIED",
-    "ERRORS",
-]
+def _role(row: _Row) -> str:
+    if row["leader_id"] == "0":
+        return "no leader"
+    return "leader" if row["leader"] else "learner" if row["is_learner"] else "follower"
 
 
-class _Row:
-    """An endpoint and its status, or the error from querying it."""
-
-    def __init__(self, endpoint: str, answer: "Status | ClientError", names: dict[int, str]) -> None:
-        self.endpoint = endpoint
-        self.answer = answer
-        self.names = names
-
-    def plain(self) -> dict[str, Any]:
-        """Return the row for JSON and YAML output."""
-        answer = self.answer
-        if isinstance(answer, Exception):
-            return {"endpoint": self.endpoint, "ok": False, "error": str(answer)}
-        return {
-            "endpoint": self.endpoint,
-            "ok": True,
-            "id": hex_id(answer.header.member_id),
-            "name": self.names.get(answer.header.member_id, ""),
-            "version": answer.version,
-            "plasmacloud_version": answer.plasmacloud_version,
-            "cluster_version": answer.cluster_version or None,
-            "db_size_bytes": answer.db_size,
-            "db_size_in_use_bytes": answer.db_size_in_use,
-            "db_size_quota_bytes": answer.db_size_quota or None,
-            "leader": answer.is_leader,
-            "leader_id": hex_id(answer.leader),
-            "is_learner": answer.is_learner,
-            "raft_term": answer.raft_term,
-            "raft_index": answer.raft_index,
-            "raft_applied_index": answer.applied,
-            "revision": answer.header.revision,
-            "errors": list(answer.errors),
-        }
-
-    def cells(self) -> list[object]:
-        answer = self.answer
-        if isinstance(answer, Exception):
-            return [self.endpoint, *["-"] * (len(_STATUS_HEADER) - 2), "no answer"]
-        role = "leader" if answer.is_leader else "learner" if answer.is_learner else "follower"
-        return [
-            self.endpoint,
-            hex_id(answer.header.member_id),
-            self.names.get(answer.header.member_id) or "-",
-            role if answer.leader else "no leader",
-            f"plasmacloud {answer.plasmacloud_version}" if answer.plasmacloud_version else answer.version,
-            answer.cluster_version or "-",
-            format_size(answer.db_size),
-            answer.raft_term,
-            answer.raft_index,
-            answer.applied,
-            ", ".join(answer.errors) or "-",
-        ]
+_COLUMNS: dict[str, Callable[[_Row], object]] = {
+    "ID": lambda row: row["id"],
+    "NAME": lambda row: row["name"] or "-",
+    "ROLE": _role,
+    "VERSION": lambda row: (
+        f"plasmacloud {row['plasmacloud_version']}" if row["plasmacloud_version"] else row["version"]
+    ),
+    "CLUSTER VERSION": lambda row: row["cluster_version"] or "-",
+    "DB SIZE": lambda row: format_size(row["db_size_bytes"]),
+    "TERM": lambda row: row["raft_term"],
+    "INDEX": lambda row: row["raft_index"],
+    "APPLIED": lambda row: row["raft_applied_index"],
+    "ERRORS": lambda row: ", ".join(row["errors"]) or "-",
+}
 
 
-def _status_type() -> type:
-    from plasmacloud.client.types import Status
+def _cells(row: _Row) -> list[object]:
+    if not row["ok"]:
+        return [row["endpoint"], *["-"] * (len(_COLUMNS) - 1), "no answer"]
+    return [row["endpoint"], *(cell(row) for cell in _COLUMNS.values())]
 
-    return Status
+
+def _row(endpoint: str, answer: "Status | ClientError", names: dict[int, str]) -> _Row:
+    """Describe an endpoint by its status, or by the error from querying it."""
+    if isinstance(answer, Exception):
+        return {"endpoint": endpoint, "ok": False, "error": str(answer)}
+    return {
+        "endpoint": endpoint,
+        "ok": True,
+        "id": hex_id(answer.header.member_id),
+        "name": names.get(answer.header.member_id, ""),
+        "version": answer.version,
+        "plasmacloud_version": answer.plasmacloud_version,
+        "cluster_version": answer.cluster_version or None,
+        "db_size_bytes": answer.db_size,
+        "db_size_in_use_bytes": answer.db_size_in_use,
+        "db_size_quota_bytes": answer.db_size_quota or None,
+        "leader": answer.is_leader,
+        "leader_id": hex_id(answer.leader),
+        "is_learner": answer.is_learner,
+        "raft_term": answer.raft_term,
+        "raft_index": answer.raft_index,
+        "raft_applied_index": answer.applied,
+        "revision": answer.header.revision,
+        "errors": list(answer.errors),
+    }
 
 
 async def _survey(client: "Client", everybody: bool) -> list[_Row]:
@@ -167,7 +147,7 @@ async def _survey(client: "Client", everybody: bool) -> list[_Row]:
         endpoints = list(client.endpoints)
         known, answers = await asyncio.gather(names(), asyncio.gather(*map(ask, endpoints)))
     by_id = {member_id: member.name for member_id, member in known.items()}
-    return [_Row(endpoint, answer, by_id) for endpoint, answer in zip(endpoints, answers, strict=True)]
+    return [_row(endpoint, answer, by_id) for endpoint, answer in zip(endpoints, answers, strict=True)]
 
 
 @chainfire.command(
@@ -179,12 +159,8 @@ async def _survey(client: "Client", everybody: bool) -> list[_Row]:
 def move_leader(settings: Settings, target: str) -> None:
     """Transfer leadership to the member TARGET (name or ID). Does nothing if it is already the leader."""
     old, new = settings.run(lambda client: _move_leader(client, target))
-    if settings.output != "table":
-        emit({"old_leader": hex_id(old), "leader": hex_id(new)}, settings.output)
-    elif old == new:
-        click.echo(f"{target} is already the leader")
-    else:
-        click.echo(f"leadership moved from {hex_id(old)} to {hex_id(new)}")
+    text = f"{target} is already the leader" if old == new else f"leadership moved from {hex_id(old)} to {hex_id(new)}"
+    print_result({"old_leader": hex_id(old), "leader": hex_id(new)}, settings.output, text)
 
 
 async def _move_leader(client: "Client", target: str) -> tuple[int, int]:

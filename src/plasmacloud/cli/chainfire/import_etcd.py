@@ -3,16 +3,17 @@
 import asyncio
 import os
 import sys
-import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
+from plasmacloud.base.throttling import throttled
 from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import EXISTING_FILE, option
 from plasmacloud.cli.common.output import emit, plain, printable
 from plasmacloud.cli.common.settings import Settings, cluster_command
 
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from plasmacloud.client.transfer.source import Origin
     from plasmacloud.client.transfer.store_copy import Comparison, StoreCopy
 
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _MIN_TIMEOUT_S = 30.0
 _PROGRESS_INTERVAL_S = 2.0
 MAX_KEY_BYTES = 1536 * 1024 - 64
@@ -38,35 +38,22 @@ MAX_KEY_BYTES = 1536 * 1024 - 64
     ),
 )
 @click.argument("source")
-@click.option("--follow", is_flag=True, help="Keep copying changes until you have stopped etcd's clients.")
-@click.option("--dry-run", is_flag=True, help="Only compare, and show what would be done.")
-@click.option("--replace", is_flag=True, help="Overwrite and delete keys in the cluster that differ from etcd.")
-@click.option("--prefix", default="", metavar="KEY", help="Copy only keys with this prefix.")
-@click.option("--skip-leased", is_flag=True, help="Skip keys that have a lease.")
-@click.option("--source-cacert", type=_FILE, metavar="FILE", help="CA certificate for verifying etcd.")
-@click.option("--source-cert", type=_FILE, metavar="FILE", help="Client certificate for etcd.")
-@click.option("--source-key", type=_FILE, metavar="FILE", help="Private key of --source-cert.")
-@click.option("--source-user", metavar="NAME", help="etcd user; prompts for the password.")
-@click.option(
+@option("--follow", is_flag=True, help="Keep copying changes until you have stopped etcd's clients.")
+@option("--dry-run", is_flag=True, help="Only compare, and show what would be done.")
+@option("--replace", is_flag=True, help="Overwrite and delete keys in the cluster that differ from etcd.")
+@option("--prefix", default="", metavar="KEY", help="Copy only keys with this prefix.")
+@option("--skip-leased", is_flag=True, help="Skip keys that have a lease.")
+@option("--source-cacert", type=EXISTING_FILE, metavar="FILE", help="CA certificate for verifying etcd.")
+@option("--source-cert", type=EXISTING_FILE, metavar="FILE", help="Client certificate for etcd.")
+@option("--source-key", type=EXISTING_FILE, metavar="FILE", help="Private key of --source-cert.")
+@option("--source-user", metavar="NAME", help="etcd user; prompts for the password.")
+@option(
     "--source-password",
     metavar="TEXT",
     help="etcd password. Other users can see the command line, so prefer the environment variable.",
 )
 @cluster_command
-def import_etcd(
-    settings: Settings,
-    source: str,
-    follow: bool,
-    dry_run: bool,
-    replace: bool,
-    prefix: str,
-    skip_leased: bool,
-    source_cacert: Path | None,
-    source_cert: Path | None,
-    source_key: Path | None,
-    source_user: str | None,
-    source_password: str | None,
-) -> None:
+def import_etcd(settings: Settings, **given: Any) -> None:
     """Copy the keys of an etcd into the cluster at --endpoints, and verify that both hold the same data.
 
     SOURCE is a running etcd (http://HOST:PORT, or several separated by commas) or a file: the output of `etcdctl
@@ -87,15 +74,8 @@ def import_etcd(
     Exit codes: 0 if both hold the same data; 1 if they differ, or --dry-run found something to do; 3 if the cluster has
     other data and nothing was written; 8 if SOURCE is not an etcd database.
     """
-    options = _Options(source, follow, dry_run, replace, prefix.encode(), not skip_leased)
-    if _is_file(source):
-        same = _import_file(settings, options)
-    else:
-        login = None
-        if source_user:
-            login = (source_user, source_password or click.prompt("etcd password", hide_input=True, err=True))
-        same = _import_store(settings, options, (source_cert, source_key, source_cacert), login)
-    if not same:
+    options = _Options(**given)
+    if not (_import_file if _is_file(options.source) else _import_store)(settings, options):
         click.get_current_context().exit(ExitCode.FAILED)
 
 
@@ -125,17 +105,16 @@ def _import_file(settings: Settings, options: "_Options") -> bool:
         return settings.run(lambda client: _Import(options, FileOrigin(file), client, settings.output).run())
 
 
-def _import_store(
-    settings: Settings,
-    options: "_Options",
-    tls: tuple[Path | None, Path | None, Path | None],
-    login: tuple[str, str] | None,
-) -> bool:
-    """Import from a running etcd. ``tls`` is the certificate, key and CA file for connecting to it."""
+def _import_store(settings: Settings, options: "_Options") -> bool:
+    """Import from a running etcd."""
     from plasmacloud.base.tls import ClientTls, TlsFiles
     from plasmacloud.client import Client
     from plasmacloud.client.transfer.source import StoreOrigin
 
+    login = None
+    if options.source_user:
+        login = options.source_user, options.source_password or click.prompt("etcd password", hide_input=True, err=True)
+    tls = options.source_cert, options.source_key, options.source_cacert
     files = ClientTls(TlsFiles(*tls)) if any(tls) else None
     urls = [text.strip() for text in options.source.split(",") if text.strip()]
 
@@ -146,16 +125,20 @@ def _import_store(
     return settings.run(work)
 
 
-class _Options:
+class _Options(NamedTuple):
     """The command-line options of an import."""
 
-    def __init__(self, source: str, follow: bool, dry_run: bool, replace: bool, prefix: bytes, leased: bool) -> None:
-        self.source = source
-        self.follow = follow
-        self.dry_run = dry_run
-        self.replace = replace
-        self.prefix = prefix
-        self.leased = leased
+    source: str
+    follow: bool
+    dry_run: bool
+    replace: bool
+    prefix: str
+    skip_leased: bool
+    source_cacert: Path | None
+    source_cert: Path | None
+    source_key: Path | None
+    source_user: str | None
+    source_password: str | None
 
 
 class _Import:
@@ -166,7 +149,6 @@ class _Import:
         self._origin = origin
         self._target = target
         self._output = output
-        self._reported_at = time.monotonic()
 
     async def run(self) -> bool:
         """Run the import and return whether both stores hold the same data afterwards."""
@@ -174,9 +156,9 @@ class _Import:
 
         options = self._options
         await self._refuse_itself()
-        copy = StoreCopy(
-            self._origin, self._target, prefix=options.prefix, leased=options.leased, on_progress=self._on_progress
-        )
+        progress = throttled(lambda found: errors.say(f"{_amount(found)} so far"), _PROGRESS_INTERVAL_S)
+        prefix, leased = options.prefix.encode(), not options.skip_leased
+        copy = StoreCopy(self._origin, self._target, prefix=prefix, leased=leased, on_progress=progress)
         if options.dry_run:
             return self._report_difference(await copy.compare())
         if not options.replace:
@@ -216,14 +198,6 @@ class _Import:
                 f"leases ({_examples(found)}); nothing was written",
                 hint="use --replace to make the cluster match etcd, but only while no client writes to it",
             )
-
-    def _on_progress(self, comparison: "Comparison") -> None:
-        now = time.monotonic()
-        if comparison.keys <= 1:
-            self._reported_at = now
-        if now - self._reported_at > _PROGRESS_INTERVAL_S:
-            self._reported_at = now
-            errors.say(f"{_amount(comparison)} so far")
 
     def _on_caught_up(self, revision: int) -> None:
         errors.say(f"the cluster has caught up with etcd at revision {revision} and is following changes")

@@ -3,15 +3,14 @@
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-import click
-
 from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.cli.common.options import option
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.client.auth import Permission
 
-FORCE = click.option("--force", is_flag=True, help="Continue even if the cluster's machines lose access to the store.")
+FORCE = option("--force", is_flag=True, help="Continue even if the cluster's machines lose access to the store.")
 _NEEDED_RANGES = ((b"/plasmacloud/", b"/plasmacloud0"), (b"/lightningstor/", b"/lightningstor0"))
 
 Removes = Callable[[str, str, tuple[bytes, bytes] | None], bool]

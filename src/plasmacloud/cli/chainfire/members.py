@@ -15,6 +15,7 @@ from plasmacloud.cli.chainfire.member_alarms import Alarms, describe_alarms, fin
 from plasmacloud.cli.chainfire.member_versions import describe_version, with_programs
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, hex_id, print_result, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.operations.task_recording import recording_in_cloud
@@ -276,8 +277,8 @@ def member() -> None:
 )
 @click.argument("name")
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--learner", is_flag=True, help="Keep the member a learner until `member promote`.")
-@click.option("--replace", metavar="MEMBER", help="Replace this member (name or ID) once the new one has caught up.")
+@option("--learner", is_flag=True, help="Keep the member a learner until `member promote`.")
+@option("--replace", metavar="MEMBER", help="Replace this member (name or ID) once the new one has caught up.")
 @cluster_command
 def add(settings: Settings, name: str, address: str, learner: bool, replace: str | None) -> None:
     """Add the member NAME, which other members will reach at HOST:PORT (its --listen-peer)."""

@@ -8,8 +8,10 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.cli.common import errors
+from plasmacloud.cli.common.confirmation import yes_option
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.output import emit
+from plasmacloud.cli.common.options import EXISTING_FOLDER, address_option, option
+from plasmacloud.cli.common.output import emit, print_result
 from plasmacloud.cli.common.settings import DEFAULT_ENDPOINTS, Settings, cluster_command
 
 if TYPE_CHECKING:
@@ -24,29 +26,27 @@ if TYPE_CHECKING:
         "plasma chainfire recover --data-dir /var/lib/chainfire --yes -o json",
     )
 )
-@click.option(
+@option(
     "--data-dir",
     required=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=EXISTING_FOLDER,
     help="The data directory of the surviving member. Choose the one with the highest last index.",
 )
-@click.option("--name", help="New name for the member. [default: unchanged]")
-@click.option("--listen-peer", metavar="HOST:PORT", help="New peer address. [default: unchanged]")
-@click.option(
-    "--listen-client",
-    metavar="HOST:PORT",
-    help="Client address to use in the printed commands. [default: the advertised address]",
+@option("--name", help="New name for the member. [default: unchanged]")
+@address_option("--listen-peer", help="New peer address. [default: unchanged]")
+@address_option(
+    "--listen-client", help="Client address to use in the printed commands. [default: the advertised address]"
 )
-@click.option(
+@option(
     "--bump-revision",
     type=click.IntRange(0, 1 << 50),
     metavar="N",
     help="Skip N revisions and compact the history, so that watchers that have seen lost writes are told to reread. "
     "0 keeps the history and reuses revisions. [default: 1000000000]",
 )
-@click.option("--dry-run", is_flag=True, help="Only show the member's state and what would be done.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--force", is_flag=True, help="Recover even if enough members answer to form a quorum.")
+@option("--dry-run", is_flag=True, help="Only show the member's state and what would be done.")
+@yes_option
+@option("--force", is_flag=True, help="Recover even if enough members answer to form a quorum.")
 @cluster_command
 def recover(
     settings: Settings,
@@ -150,13 +150,9 @@ def _report_finished(settings: Settings, data_dir: Path) -> None:
     from plasmacloud.chainfire.recovery import read_owner
 
     owner = read_owner(data_dir)
-    if settings.output != "table":
-        emit(
-            {"done": True, "finished_earlier": True, "cluster_id": owner.cluster_id, "member_id": owner.member_id},
-            settings.output,
-        )
-        return
-    click.echo(f"Completed an interrupted recovery: {owner.name} is now in cluster {owner.cluster_id}.")
+    result = {"done": True, "finished_earlier": True, "cluster_id": owner.cluster_id, "member_id": owner.member_id}
+    text = f"Completed an interrupted recovery: {owner.name} is now in cluster {owner.cluster_id}."
+    print_result(result, settings.output, text)
 
 
 def _show(findings: "Findings", plan: "RecoveryPlan", others: "list[PeerStatus]", dry_run: bool) -> None:
@@ -205,11 +201,11 @@ def _warnings(findings: "Findings") -> list[str]:
 def _plain(
     findings: "Findings", plan: "RecoveryPlan", others: "list[PeerStatus]", commands: list[str], *, done: bool
 ) -> dict[str, Any]:
-    from plasmacloud.chainfire.recovery import Findings
+    from msgspec.structs import asdict
 
     return {
         "done": done,
-        "found": {name: _value(getattr(findings, name)) for name in Findings.__struct_fields__},
+        "found": asdict(findings),
         "warnings": _warnings(findings),
         "others": [
             {"id": f"{other.id:x}", "name": other.name, "alive": other.alive, "found": other.found} for other in others
@@ -223,7 +219,3 @@ def _plain(
         },
         "commands": commands,
     }
-
-
-def _value(value: object) -> object:
-    return list(value) if isinstance(value, tuple) else value

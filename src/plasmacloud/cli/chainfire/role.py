@@ -1,21 +1,18 @@
 """`plasma chainfire role`: add, delete, grant, revoke, list, show."""
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from plasmacloud.cli.chainfire.lockout import FORCE, check_removal
 from plasmacloud.cli.chainfire.user import done
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, plain, printable, table
+from plasmacloud.cli.common.output import emit, plain, print_listing, print_result, printable, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.kv.formatting import KEY
+from plasmacloud.cli.kv.formatting import check_range, range_options
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client, Permission
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 _TO_THE_END = b"\0"
 
@@ -35,24 +32,6 @@ def role() -> None:
     A role grants read or write access to keys and key ranges. A user can have any number of roles (`plasma chainfire
     user grant`).
     """
-
-
-def _range_options(command: Command) -> Command:
-    """Add the arguments and flags that select a key or a key range."""
-    for option in (
-        click.option("--from-key", is_flag=True, help="All keys from KEY on."),
-        click.option("--prefix", is_flag=True, help="All keys that begin with KEY; '' selects every key."),
-        click.argument("range_end", type=KEY, required=False),
-        click.argument("key", type=KEY),
-    ):
-        command = option(command)
-    return command
-
-
-def _range(range_end: bytes | None, prefix: bool, from_key: bool) -> dict[str, Any]:
-    if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
-    return {"range_end": range_end, "prefix": prefix, "from_key": from_key}
 
 
 @role.command(epilog=examples("plasma chainfire role add jobs"))
@@ -87,35 +66,29 @@ def delete(settings: Settings, name: str, force: bool) -> None:
 )
 @click.argument("name")
 @click.argument("access", type=click.Choice(["read", "write", "readwrite"]))
-@_range_options
+@range_options
 @cluster_command
-def grant(
-    settings: Settings, name: str, access: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool
-) -> None:
+def grant(settings: Settings, name: str, access: str, key: bytes, **where: Any) -> None:
     """Grant a role access to KEY, or to the range from KEY up to but not including RANGE_END.
 
     Replaces any permission of the role on exactly the same range.
     """
     from plasmacloud.client import Access
 
-    where = _range(range_end, prefix, from_key)
+    check_range(where, may_be_empty=True)
     text = f"role {name} permits: {access} {printable(key) or 'all keys'}"
-    work: Callable[[Client], Any] = lambda client: client.auth.role_grant_permission(  # noqa: E731
-        name, Access(access), key, **where
-    )
-    done(settings, work, text, role=name, access=access, key=plain(key))
+    settings.run(lambda client: client.auth.role_grant_permission(name, Access(access), key, **where))
+    print_result({"role": name, "access": access, "key": plain(key)}, settings.output, text)
 
 
 @role.command(epilog=examples("plasma chainfire role revoke jobs /jobs/ --prefix"))
 @click.argument("name")
-@_range_options
+@range_options
 @FORCE
 @cluster_command
-def revoke(
-    settings: Settings, name: str, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool, force: bool
-) -> None:
+def revoke(settings: Settings, name: str, key: bytes, force: bool, **where: Any) -> None:
     """Revoke a role's permission on exactly this key or range. Takes effect with the next request."""
-    where = _range(range_end, prefix, from_key)
+    check_range(where, may_be_empty=True)
     text = f"permission on this range revoked from role {name}"
 
     async def work(client: "Client") -> None:
@@ -132,11 +105,7 @@ def revoke(
 @cluster_command
 def list_roles(settings: Settings) -> None:
     """List the roles."""
-    found = settings.run(lambda client: client.auth.role_list())
-    if settings.output != "table":
-        emit(list(found), settings.output)
-    else:
-        table(["ROLE"], [[name] for name in found])
+    print_listing(settings.run(lambda client: client.auth.role_list()), settings.output, {"ROLE": str})
 
 
 @role.command(epilog=examples("plasma chainfire role show jobs", "plasma chainfire role show jobs -o json"))

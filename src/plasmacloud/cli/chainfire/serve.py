@@ -1,9 +1,10 @@
 """``plasma chainfire serve``: run one ChainFire member in the foreground."""
 
 import os
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,15 +14,15 @@ from plasmacloud.cli.chainfire import etcd_flags
 from plasmacloud.cli.chainfire.etcd_flags import EtcdStyleCommand, split_list
 from plasmacloud.cli.chainfire.etcd_values import ByteSize, Interval, QuotaSize, Timer
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FILE, FOLDER, address_option, option
 from plasmacloud.cli.common.settings import Duration, Size
 from plasmacloud.cli.common.user_options import Seconds
 
 if TYPE_CHECKING:
     from plasmacloud.chainfire.replica.auto_compaction import Retention
 
-Command = TypeVar("Command", bound=Callable[..., Any])
-
 _TLS_VERSIONS = click.Choice(["TLS1.2", "TLS1.3"])
+_pem_option = partial(option, type=FILE, metavar="FILE")
 _EPILOG = """\b
 Examples:
   A single node, data in ./n1:
@@ -71,190 +72,149 @@ def _load_config(ctx: click.Context, _param: click.Parameter, path: Path | None)
     ctx.default_map = {**(ctx.default_map or {}), **defaults}
 
 
-def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
-    """Add etcd-style flags that each name one PEM file."""
-
-    def add(command: Command) -> Command:
-        for flag, text in reversed(options):
-            command = click.option(flag, type=click.Path(path_type=Path, dir_okay=False), metavar="FILE", help=text)(
-                command
-            )
-        return command
-
-    return add
-
-
 @click.command(cls=EtcdStyleCommand, epilog=_EPILOG)
-@click.option(
+@option(
     "--config",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=FILE,
     is_eager=True,
     expose_value=False,
     callback=_load_config,
     help="TOML file whose keys are the flags below.",
 )
-@click.option(
+@option(
     "--config-file",
     type=click.Path(dir_okay=False),
     expose_value=False,
     help="An etcd configuration: its YAML file, or a file of ETCD_NAME=value lines. Flags take precedence.",
 )
-@click.option("--name", required=True, help="Name of this member, as in --initial-cluster.")
-@click.option(
+@option("--name", required=True, help="Name of this member, as in --initial-cluster.")
+@option(
     "--data-dir",
     required=True,
-    type=click.Path(path_type=Path, file_okay=False),
+    type=FOLDER,
     help="Directory for the log and the state. Created if missing; never shared between members.",
 )
-@click.option("--listen-client", default="127.0.0.1:2379", show_default=True, help="Address for clients (etcd v3 API).")
-@click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
-@click.option("--listen-client-urls", default="", metavar="URL,…", help="URLs for clients, instead of --listen-client.")
-@click.option(
-    "--listen-peer-urls", default="", metavar="URL,…", help="URL for the other members, instead of --listen-peer."
-)
-@click.option(
+@option("--listen-client", default="127.0.0.1:2379", help="Address for clients (etcd v3 API).")
+@option("--listen-peer", default="127.0.0.1:2380", help="Address for the other members.")
+@option("--listen-client-urls", default="", metavar="URL,…", help="URLs for clients, instead of --listen-client.")
+@option("--listen-peer-urls", default="", metavar="URL,…", help="URL for the other members, instead of --listen-peer.")
+@option(
     "--listen-metrics-urls",
     default="",
     metavar="URL,…",
     help="Additional URLs that serve only /metrics, /version and the health checks.",
 )
-@click.option(
+@option(
     "--wal-dir",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=FOLDER,
     help="Keep the log below this directory, for example on a disk of its own. An existing log is moved there.",
 )
-@click.option(
+@option(
     "--tls",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=FOLDER,
     metavar="DIR",
     help="Use TLS with clients and mutual TLS with peers. DIR is created by `plasma pki` and holds ca.crt and this "
     "member's NAME.crt and NAME.key. Replaced files are reloaded without a restart.",
 )
-@click.option(
-    "--client-auth", "--client-cert-auth", is_flag=True, help="Require a client certificate signed by the CA."
-)
-@click.option(
+@option("--client-auth", "--client-cert-auth", is_flag=True, help="Require a client certificate signed by the CA.")
+@option(
     "--auth-token",
     default="simple",
-    show_default=True,
     metavar="simple|jwt,…",
     help="Type of auth token: simple, or a JWT such as jwt,priv-key=FILE,sign-method=RS256,ttl=10m (optionally "
     "pub-key=FILE). Must be the same on all members.",
 )
-@click.option(
+@option(
     "--auth-token-ttl",
     type=Seconds(),
     metavar="TIME",
     default="5m",
-    show_default=True,
     help="Idle time after which a simple token expires.",
 )
-@click.option(
+@option(
     "--iam",
     is_flag=True,
     help="With authentication enabled, also accept tokens from `plasma login`. Set on all members.",
 )
-@click.option(
+@option(
     "--bcrypt-cost",
     type=int,
     default=10,
-    show_default=True,
     help="bcrypt cost of password hashes, 4 to 31. Each step doubles the hashing time.",
 )
-@click.option(
-    "--insecure",
-    is_flag=True,
-    help="Allow plaintext on non-loopback addresses. Use only on a trusted network.",
+@option("--insecure", is_flag=True, help="Allow plaintext on non-loopback addresses. Use only on a trusted network.")
+@_pem_option("--cert-file", help="Server certificate (with its chain) for clients, instead of --tls.")
+@_pem_option("--key-file", help="Private key of --cert-file.")
+@_pem_option("--trusted-ca-file", help="CA certificate for verifying clients.")
+@_pem_option(
+    "--peer-cert-file", help="Certificate for peer connections, instead of --tls. Its common name must be --name."
 )
-@_file_options(
-    ("--cert-file", "Server certificate (with its chain) for clients, instead of --tls."),
-    ("--key-file", "Private key of --cert-file."),
-    ("--trusted-ca-file", "CA certificate for verifying clients."),
-    ("--peer-cert-file", "Certificate for peer connections, instead of --tls. Its common name must be --name."),
-    ("--peer-key-file", "Private key of --peer-cert-file."),
-    ("--peer-trusted-ca-file", "CA certificate for verifying peers."),
-    ("--client-crl-file", "Revocation list (PEM) for client certificates. It must be replaced before it expires."),
-    ("--peer-crl-file", "The same for peer certificates."),
+@_pem_option("--peer-key-file", help="Private key of --peer-cert-file.")
+@_pem_option("--peer-trusted-ca-file", help="CA certificate for verifying peers.")
+@_pem_option(
+    "--client-crl-file", help="Revocation list (PEM) for client certificates. It must be replaced before it expires."
 )
-@click.option("--tls-min-version", type=_TLS_VERSIONS, default="TLS1.2", show_default=True, help="Oldest TLS version.")
-@click.option("--tls-max-version", type=_TLS_VERSIONS, default="TLS1.3", show_default=True, help="Newest TLS version.")
-@click.option(
-    "--cipher-suites", default="", metavar="NAME,…", help="Allowed TLS 1.2 cipher suites, by their IANA names."
-)
-@click.option(
+@_pem_option("--peer-crl-file", help="The same for peer certificates.")
+@option("--tls-min-version", type=_TLS_VERSIONS, default="TLS1.2", help="Oldest TLS version.")
+@option("--tls-max-version", type=_TLS_VERSIONS, default="TLS1.3", help="Newest TLS version.")
+@option("--cipher-suites", default="", metavar="NAME,…", help="Allowed TLS 1.2 cipher suites, by their IANA names.")
+@option(
     "--initial-cluster",
     metavar="MEMBER,…",
     default="",
     help="All founding members: n1=host:port,n2=host:port,… with their peer addresses. Without it: this member alone.",
 )
-@click.option(
+@option(
     "--initial-cluster-state",
     type=click.Choice(["new", "existing"]),
     default="new",
-    show_default=True,
     help="With existing: join the other members of --initial-cluster instead of founding a cluster with them.",
 )
-@click.option("--bootstrap", is_flag=True, help="Create a single-member cluster that others can --join.")
-@click.option(
+@option("--bootstrap", is_flag=True, help="Create a single-member cluster that others can --join.")
+@address_option(
     "--join",
     multiple=True,
-    metavar="HOST:PORT",
     help="Join the cluster that the member with this client address belongs to. May be repeated.",
 )
-@click.option(
-    "--join-timeout", type=Duration(), default="60s", show_default=True, help="Give up joining after this long."
-)
-@click.option("--learner", is_flag=True, help="With --join: stay a learner until promoted manually.")
-@click.option(
+@option("--join-timeout", type=Duration(), default="60s", help="Give up joining after this long.")
+@option("--learner", is_flag=True, help="With --join: stay a learner until promoted manually.")
+@option(
     "--bootstrap-expect",
     type=int,
     default=0,
     metavar="N",
     help="Create the cluster once N machines have discovered each other; later machines join it.",
 )
-@click.option(
-    "--seeds", multiple=True, metavar="HOST:PORT", help="With --bootstrap-expect: client addresses of some machines."
-)
-@click.option(
+@address_option("--seeds", multiple=True, help="With --bootstrap-expect: client addresses of some machines.")
+@option(
     "--learner-deadline",
     type=Duration(),
     default="10m",
-    show_default=True,
     help="Remove a learner that has not connected after this long.",
 )
-@click.option(
-    "--dead-after",
-    type=Duration(),
-    default="5m",
-    show_default=True,
-    help="Consider a member dead after this long without contact.",
-)
-@click.option(
+@option("--dead-after", type=Duration(), default="5m", help="Consider a member dead after this long without contact.")
+@option(
     "--dead-members",
     type=click.Choice(["report", "remove"]),
     default="report",
-    show_default=True,
     help="What to do about a dead member; it is only removed while the others keep a quorum.",
 )
-@click.option(
+@option(
     "--snapshot-rate",
     type=Size(),
     default="0B",
-    show_default=True,
     help="Limit snapshot transfers to other members to this many bytes per second (e.g. 50MiB); 0B: no limit.",
 )
-@click.option(
+@option(
     "--history-limit",
     type=Size(),
     default="512MiB",
-    show_default=True,
     help="Compact automatically to keep about this much history; 0B: keep it until a client compacts.",
 )
-@click.option(
+@option(
     "--auto-compaction-mode",
     type=click.Choice(["periodic", "revision"]),
     default="periodic",
-    show_default=True,
     help="Whether --auto-compaction-retention is a time or a number of revisions.",
 )
 @click.option(
@@ -264,172 +224,86 @@ def _file_options(*options: tuple[str, str]) -> Callable[[Command], Command]:
     metavar="TIME|N",
     help="Also compact history older than this (a plain number is in hours), or beyond this many revisions.",
 )
-@click.option(
-    "--max-txn-ops",
-    type=click.IntRange(1),
-    default=128,
-    show_default=True,
-    metavar="N",
-    help="Most operations in a transaction.",
-)
-@click.option(
-    "--max-request-bytes", type=ByteSize(), default="1536KiB", show_default=True, help="Largest write, up to 32MiB."
-)
-@click.option(
+@option("--max-txn-ops", type=click.IntRange(1), default=128, metavar="N", help="Most operations in a transaction.")
+@option("--max-request-bytes", type=ByteSize(), default="1536KiB", help="Largest write, up to 32MiB.")
+@option(
     "--max-concurrent-streams",
     type=click.IntRange(1),
     default=66_560,
-    show_default=True,
     metavar="N",
     help="Most calls per client connection. Only waiting calls, such as watches and locks, can exceed 1024.",
 )
-@click.option(
+@option(
     "--watch-progress-notify-interval",
     "--experimental-watch-progress-notify-interval",
     type=Duration(),
     default="10m",
-    show_default=True,
     help="Time between progress notifications to idle watches that ask for them.",
 )
-@click.option(
+@option(
     "--grpc-keepalive-interval",
     type=Interval(),
     default="60s",
-    show_default=True,
     help="Ping a client after this much silence; none: never.",
 )
-@click.option(
+@option(
     "--grpc-keepalive-timeout",
     type=Interval(),
     default="20s",
-    show_default=True,
     help="Disconnect a client that does not answer a ping within this time.",
 )
-@click.option(
+@option(
     "--grpc-keepalive-min-time",
     type=Interval(),
     default="1s",
-    show_default=True,
     help="Let clients ping this often. One ping per second is always tolerated.",
 )
-@click.option(
+@option(
     "--quota-backend-bytes",
     type=QuotaSize(),
     default="8GiB",
-    show_default=True,
     help="Refuse writes while the state exceeds this size on a majority; none: no quota. History may use at "
     "most a quarter of it.",
 )
-@click.option(
+@option(
     "--corrupt-check-time",
     "--experimental-corrupt-check-time",
     type=Interval(),
     default="10m",
-    show_default=True,
     help="Compare all data with the other members this often; none: never.",
 )
-@click.option(
+@option(
     "--hold-cluster-version",
     is_flag=True,
     help="Do not raise the cluster version while this member runs, so that members can still be downgraded.",
 )
-@click.option(
+@option(
     "--cluster-token",
     "--initial-cluster-token",
     default="plasmacloud",
-    show_default=True,
     help="Distinguishes clusters that use the same addresses.",
 )
-@click.option(
+@address_option(
     "--advertise-client",
     "--advertise-client-urls",
     multiple=True,
-    metavar="HOST:PORT",
     help="Address at which clients reach this member, if it is not --listen-client. May be repeated.",
 )
-@click.option(
+@address_option(
     "--advertise-peer",
     "--initial-advertise-peer-urls",
     default="",
-    metavar="HOST:PORT",
     help="Address at which the other members reach this one, if it is not --listen-peer.",
 )
-@click.option(
+@option(
     "--election-timeout",
     type=Timer(),
     default="300ms",
-    show_default=True,
     help="Start an election after this long (up to twice this long) without hearing from the leader.",
 )
-@click.option(
-    "--heartbeat-interval",
-    type=Timer(),
-    default="50ms",
-    show_default=True,
-    help="Time between a leader's heartbeats.",
-)
+@option("--heartbeat-interval", type=Timer(), default="50ms", help="Time between a leader's heartbeats.")
 @log_options
-def serve(
-    *,
-    name: str,
-    data_dir: Path,
-    listen_client: str,
-    listen_peer: str,
-    tls: Path | None,
-    client_auth: bool,
-    auth_token: str,
-    auth_token_ttl: float,
-    iam: bool,
-    bcrypt_cost: int,
-    insecure: bool,
-    cert_file: Path | None,
-    key_file: Path | None,
-    trusted_ca_file: Path | None,
-    peer_cert_file: Path | None,
-    peer_key_file: Path | None,
-    peer_trusted_ca_file: Path | None,
-    initial_cluster: str,
-    bootstrap: bool,
-    join: tuple[str, ...],
-    join_timeout: float,
-    learner: bool,
-    bootstrap_expect: int,
-    seeds: tuple[str, ...],
-    learner_deadline: float,
-    dead_after: float,
-    dead_members: str,
-    snapshot_rate: int,
-    history_limit: int,
-    quota_backend_bytes: int,
-    corrupt_check_time: float,
-    hold_cluster_version: bool,
-    cluster_token: str,
-    advertise_client: tuple[str, ...],
-    election_timeout: float,
-    heartbeat_interval: float,
-    log_level: str,
-    log_format: str,
-    listen_client_urls: str,
-    listen_peer_urls: str,
-    listen_metrics_urls: str,
-    advertise_peer: str,
-    wal_dir: Path | None,
-    client_crl_file: Path | None,
-    peer_crl_file: Path | None,
-    tls_min_version: str,
-    tls_max_version: str,
-    cipher_suites: str,
-    initial_cluster_state: str,
-    auto_compaction_mode: str,
-    auto_compaction_retention: str,
-    max_txn_ops: int,
-    max_request_bytes: int,
-    max_concurrent_streams: int,
-    watch_progress_notify_interval: float,
-    grpc_keepalive_interval: float,
-    grpc_keepalive_timeout: float,
-    grpc_keepalive_min_time: float,
-) -> None:
+def serve(**given: Any) -> None:
     """Run one member of ChainFire, a replicated key-value store with the etcd v3 API.
 
     The log goes to stderr. The member serves clients as soon as a majority of the cluster is running. Non-loopback
@@ -449,71 +323,78 @@ def serve(
     from plasmacloud.chainfire.security import make_policy, make_security
     from plasmacloud.chainfire.server import run
 
-    configure_logging(log_level, log_format)
-    get_logger("chainfire").info("starting", name=name, modules=modules)
+    flags = SimpleNamespace(**given)
+    configure_logging(flags.log_level, flags.log_format)
+    get_logger("chainfire").info("starting", name=flags.name, modules=modules)
     if ignored := click.get_current_context().meta.get(etcd_flags.IGNORED_KEY):
         get_logger("chainfire").info("these flags of etcd have no effect here", flags=" ".join(ignored))
     security = make_security(
-        name,
-        tls,
-        client_auth=client_auth,
-        clients=TlsFiles(cert_file, key_file, trusted_ca_file),
-        peers=TlsFiles(peer_cert_file, peer_key_file, peer_trusted_ca_file),
-        policy=make_policy(tls_min_version, tls_max_version, split_list(cipher_suites)),
-        client_crl=client_crl_file,
-        peer_crl=peer_crl_file,
+        flags.name,
+        flags.tls,
+        client_auth=flags.client_auth,
+        clients=TlsFiles(flags.cert_file, flags.key_file, flags.trusted_ca_file),
+        peers=TlsFiles(flags.peer_cert_file, flags.peer_key_file, flags.peer_trusted_ca_file),
+        policy=make_policy(flags.tls_min_version, flags.tls_max_version, split_list(flags.cipher_suites)),
+        client_crl=flags.client_crl_file,
+        peer_crl=flags.peer_crl_file,
     )
     client_tls, peer_tls = security.clients is not None, security.peers is not None
-    if clients := etcd_flags.listen_urls("--listen-client-urls", listen_client_urls, has_tls=client_tls):
-        listen_client = etcd_flags.main_address("--listen-client-urls", clients, has_tls=client_tls)
-    if peers := etcd_flags.listen_urls("--listen-peer-urls", listen_peer_urls, has_tls=peer_tls):
-        listen_peer = etcd_flags.main_address("--listen-peer-urls", peers, has_tls=peer_tls)
+    if clients := etcd_flags.listen_urls("--listen-client-urls", flags.listen_client_urls, has_tls=client_tls):
+        flags.listen_client = etcd_flags.main_address("--listen-client-urls", clients, has_tls=client_tls)
+    if peers := etcd_flags.listen_urls("--listen-peer-urls", flags.listen_peer_urls, has_tls=peer_tls):
+        flags.listen_peer = etcd_flags.main_address("--listen-peer-urls", peers, has_tls=peer_tls)
     if len(peers) > 1:
-        get_logger("chainfire").warning("only one of --listen-peer-urls is used", address=listen_peer)
-    if initial_cluster_state == "existing":
-        join = join or _members_to_join(initial_cluster, name, listen_client, data_dir)
-        initial_cluster = ""
+        get_logger("chainfire").warning("only one of --listen-peer-urls is used", address=flags.listen_peer)
+    if flags.initial_cluster_state == "existing":
+        flags.join = flags.join or _members_to_join(
+            flags.initial_cluster, flags.name, flags.listen_client, flags.data_dir
+        )
+        flags.initial_cluster = ""
     config = make_config(
-        name=name,
-        data_dir=data_dir,
-        listen_client=listen_client,
-        listen_peer=listen_peer,
-        initial_cluster=initial_cluster,
-        cluster_token=cluster_token,
-        advertise_client=split_list(advertise_client),
-        bootstrap=bootstrap,
-        join=join,
-        join_timeout_s=join_timeout,
-        learner=learner,
-        bootstrap_expect=bootstrap_expect,
-        seeds=seeds,
+        name=flags.name,
+        data_dir=flags.data_dir,
+        listen_client=flags.listen_client,
+        listen_peer=flags.listen_peer,
+        initial_cluster=flags.initial_cluster,
+        cluster_token=flags.cluster_token,
+        advertise_client=split_list(flags.advertise_client),
+        bootstrap=flags.bootstrap,
+        join=flags.join,
+        join_timeout_s=flags.join_timeout,
+        learner=flags.learner,
+        bootstrap_expect=flags.bootstrap_expect,
+        seeds=flags.seeds,
         policy=PolicyConfig(
-            learner_deadline_s=learner_deadline, dead_after_s=dead_after, dead_policy=DeadPolicy(dead_members)
+            learner_deadline_s=flags.learner_deadline,
+            dead_after_s=flags.dead_after,
+            dead_policy=DeadPolicy(flags.dead_members),
         ),
-        snapshot_rate_bytes_s=snapshot_rate,
-        history_limit_bytes=history_limit,
-        quota_bytes=quota_backend_bytes,
-        corrupt_check_s=corrupt_check_time,
-        hold_version=hold_cluster_version,
-        election_timeout_s=election_timeout,
-        heartbeat_interval_s=heartbeat_interval,
+        snapshot_rate_bytes_s=flags.snapshot_rate,
+        history_limit_bytes=flags.history_limit,
+        quota_bytes=flags.quota_backend_bytes,
+        corrupt_check_s=flags.corrupt_check_time,
+        hold_version=flags.hold_cluster_version,
+        election_timeout_s=flags.election_timeout,
+        heartbeat_interval_s=flags.heartbeat_interval,
         security=security,
-        auth=parse_auth_options(auth_token, token_ttl_s=auth_token_ttl, bcrypt_cost=bcrypt_cost, iam=iam),
-        insecure=insecure,
-        advertise_peer=advertise_peer,
-        limits=ClientLimits(
-            max_txn_ops=max_txn_ops,
-            max_request_bytes=max_request_bytes,
-            max_streams=max_concurrent_streams,
-            progress_interval_s=watch_progress_notify_interval,
-            keepalive_interval_s=grpc_keepalive_interval,
-            keepalive_timeout_s=grpc_keepalive_timeout,
-            keepalive_min_time_s=grpc_keepalive_min_time,
+        auth=parse_auth_options(
+            flags.auth_token, token_ttl_s=flags.auth_token_ttl, bcrypt_cost=flags.bcrypt_cost, iam=flags.iam
         ),
-        retention=_retention(auto_compaction_mode, auto_compaction_retention.strip()),
-        wal_dir=wal_dir,
+        insecure=flags.insecure,
+        advertise_peer=flags.advertise_peer,
+        limits=ClientLimits(
+            max_txn_ops=flags.max_txn_ops,
+            max_request_bytes=flags.max_request_bytes,
+            max_streams=flags.max_concurrent_streams,
+            progress_interval_s=flags.watch_progress_notify_interval,
+            keepalive_interval_s=flags.grpc_keepalive_interval,
+            keepalive_timeout_s=flags.grpc_keepalive_timeout,
+            keepalive_min_time_s=flags.grpc_keepalive_min_time,
+        ),
+        retention=_retention(flags.auto_compaction_mode, flags.auto_compaction_retention.strip()),
+        wal_dir=flags.wal_dir,
         more_clients=clients[1:],
-        listen_metrics=etcd_flags.listen_urls("--listen-metrics-urls", listen_metrics_urls, has_tls=client_tls),
+        listen_metrics=etcd_flags.listen_urls("--listen-metrics-urls", flags.listen_metrics_urls, has_tls=client_tls),
     )
     run(config)
 

@@ -13,6 +13,7 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import is_standard_output, private_file
+from plasmacloud.cli.common.options import EXISTING_FILE, FILE, FOLDER, address_option, option
 from plasmacloud.cli.common.output import emit, hex_id, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.operations.task_recording import recording_in_cloud
@@ -20,8 +21,6 @@ from plasmacloud.operations.task_recording import recording_in_cloud
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.storage.snapshot import SnapshotInfo
-
-FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @click.group(
@@ -41,8 +40,8 @@ def snapshot() -> None:
         "plasma chainfire snapshot save backup.snapshot --endpoints 10.0.0.2:2379   # from that member",
     )
 )
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--endpoint", metavar="HOST:PORT", help="The member to snapshot. [default: the first of --endpoints]")
+@click.argument("file", type=FILE)
+@address_option("--endpoint", help="The member to snapshot. [default: the first of --endpoints]")
 @cluster_command
 def save(settings: Settings, file: Path, endpoint: str | None) -> None:
     """Save a snapshot of the cluster's data to FILE. The file is written atomically and readable only by its owner.
@@ -90,7 +89,7 @@ def _describe_saved(part: Path) -> dict[str, Any]:
         "plasma chainfire snapshot status backup.snapshot -o json | jq .revision",
     )
 )
-@click.argument("file", type=FILE)
+@click.argument("file", type=EXISTING_FILE)
 @cluster_command
 def status(settings: Settings, file: Path) -> None:
     """Verify the snapshot FILE and show what it contains. Exits with 7 if it is damaged.
@@ -108,20 +107,8 @@ def status(settings: Settings, file: Path) -> None:
     if settings.output != "table":
         emit(body, settings.output)
         return
-    table(
-        ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "CLUSTER", "INDEX", "TERM"],
-        [
-            [
-                info.sha256[:4].hex(),
-                body["revision"],
-                info.records,
-                format_size(info.size_bytes),
-                hex_id(info.cluster_id),
-                info.index,
-                info.term,
-            ]
-        ],
-    )
+    row = [body["hash"], body["revision"], info.records, format_size(info.size_bytes), body["cluster_id"]]
+    table(["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "CLUSTER", "INDEX", "TERM"], [[*row, info.index, info.term]])
 
 
 def _plain(info: "SnapshotInfo") -> dict[str, Any]:
@@ -175,26 +162,21 @@ def _show_etcd(settings: Settings, path: Path) -> None:
         "  --bump-revision 1000000000",
     )
 )
-@click.argument("file", type=FILE)
-@click.option("--name", required=True, help="Name of the member, as in --initial-cluster.")
-@click.option(
-    "--data-dir",
-    required=True,
-    type=click.Path(path_type=Path, file_okay=False),
-    help="The data directory to create. It must be empty or not exist.",
-)
-@click.option("--listen-peer", default="127.0.0.1:2380", show_default=True, help="Address for the other members.")
-@click.option(
+@click.argument("file", type=EXISTING_FILE)
+@option("--name", required=True, help="Name of the member, as in --initial-cluster.")
+@option("--data-dir", required=True, type=FOLDER, help="The data directory to create. It must be empty or not exist.")
+@option("--listen-peer", default="127.0.0.1:2380", help="Address for the other members.")
+@option(
     "--initial-cluster",
     default="",
     help="All members of the new cluster: n1=host:port,… Without it: this member alone, at --listen-peer.",
 )
-@click.option(
+@option(
     "--cluster-token",
     required=True,
     help="A token never used before, which gives the new cluster a different ID from the old one.",
 )
-@click.option(
+@option(
     "--bump-revision",
     type=click.IntRange(min=0),
     default=0,
@@ -234,18 +216,8 @@ def restore(
     own = cluster.member(name)
     with _own_snapshot(file, data_dir) as snapshot:
         info = restore_member(snapshot, data_dir, name=name, cluster=cluster, bump_revision=bump_revision)
-    words = [
-        "plasma",
-        "chainfire",
-        "serve",
-        "--name",
-        name,
-        "--data-dir",
-        str(data_dir),
-        "--listen-peer",
-        str(own.peer),
-    ]
-    command = shlex.join([*words, "--initial-cluster", members, "--cluster-token", cluster_token])
+    flags = ["--name", name, "--data-dir", str(data_dir), "--listen-peer", str(own.peer), "--initial-cluster", members]
+    command = shlex.join(["plasma", "chainfire", "serve", *flags, "--cluster-token", cluster_token])
     body = {
         "data_dir": str(data_dir),
         "cluster_id": hex_id(cluster.cluster_id),

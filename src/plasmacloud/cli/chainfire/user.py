@@ -9,7 +9,8 @@ import click
 from plasmacloud.cli.chainfire.auth import NEW_PASSWORD
 from plasmacloud.cli.chainfire.lockout import FORCE, check_removal
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, print_result, table
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.output import print_listing, print_result
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 
@@ -47,7 +48,7 @@ def done(settings: Settings, work: "Callable[[Client], Awaitable[Any]]", text: s
     )
 )
 @click.argument("name")
-@click.option("--no-password", is_flag=True, help="Allow login only with a client certificate for NAME.")
+@option("--no-password", is_flag=True, help="Allow login only with a client certificate for NAME.")
 @NEW_PASSWORD
 @cluster_command
 def add(settings: Settings, name: str, no_password: bool, new_password_file: Path | None) -> None:
@@ -114,14 +115,11 @@ def revoke(settings: Settings, name: str, role: str, force: bool) -> None:
 def list_users(settings: Settings) -> None:
     """List the users and their roles."""
 
-    async def ask(client: "Client") -> dict[str, tuple[str, ...]]:
-        return {name: await client.auth.user_get(name) for name in await client.auth.user_list()}
+    async def ask(client: "Client") -> list[dict[str, Any]]:
+        return [{"user": name, "roles": await client.auth.user_get(name)} for name in await client.auth.user_list()]
 
-    found = settings.run(ask)
-    if settings.output != "table":
-        emit([{"user": name, "roles": list(roles)} for name, roles in found.items()], settings.output)
-    else:
-        table(["USER", "ROLES"], [[name, ", ".join(roles) or "-"] for name, roles in found.items()])
+    users = settings.run(ask)
+    print_listing(users, settings.output, {"USER": lambda it: it["user"], "ROLES": lambda it: ", ".join(it["roles"])})
 
 
 @user.command(epilog=examples("plasma chainfire user show ann --user ann"))

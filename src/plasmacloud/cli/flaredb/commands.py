@@ -11,16 +11,15 @@ from plasmacloud.base.extras import need_flaredb
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import EXISTING_FOLDER, FILE, FOLDER, option
 from plasmacloud.cli.common.output import emit, printable, table
-from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.server_options import run_service, server_options
+from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
     from plasmacloud.flaredb.server import Monitoring
-
-_TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
 
 
 @click.group(
@@ -50,40 +49,31 @@ def flaredb() -> None:
         "    --listen 10.0.0.1:7400 --listen-peer 10.0.0.1:7401",
     )
 )
-@click.option("--data-dir", type=FOLDER, required=True, help="Directory for this store's replicas.")
+@option("--data-dir", type=FOLDER, required=True, help="Directory for this store's replicas.")
 @server_options(7400)
-@click.option("--token-file", type=FILE, help="File with a bearer token that grants full access.")
-@click.option("--client-ca", type=FILE, help="Grant full access to client certificates signed by this CA.")
-@click.option("--iam", is_flag=True, help="Authorize IAM users by their role in the project named like the tenant.")
-@click.option(
-    "--copies",
-    type=click.IntRange(1, 3),
-    default=3,
-    show_default=True,
-    help="Replica count; only the first store of a cluster sets it.",
+@option("--token-file", type=FILE, help="File with a bearer token that grants full access.")
+@option("--client-ca", type=FILE, help="Grant full access to client certificates signed by this CA.")
+@option("--iam", is_flag=True, help="Authorize IAM users by their role in the project named like the tenant.")
+@option(
+    "--copies", type=click.IntRange(1, 3), default=3, help="Replica count; only the first store of a cluster sets it."
 )
-@click.option(
+@duration_option(
     "--rebuild-after",
     "rebuild_after_s",
     default="5m",
     help="Rebuild a store's replicas elsewhere after it has been down this long.",
-    **_TIME,
 )
-@click.option(
-    "--seal-every",
-    "seal_every_s",
-    default="30m",
-    help="Write recent samples to compressed blocks at least this often.",
-    **_TIME,
+@duration_option(
+    "--seal-every", "seal_every_s", default="30m", help="Write recent samples to compressed blocks at least this often."
 )
-@click.option(
+@option(
     "--alert-url",
     "alert_urls",
     multiple=True,
     metavar="URL",
     help="Send alerts to this Alertmanager (/api/v2/alerts) or webhook.",
 )
-@click.option("--no-monitoring", is_flag=True, help="Do not scrape the platform itself or evaluate its alert rules.")
+@option("--no-monitoring", is_flag=True, help="Do not scrape the platform itself or evaluate its alert rules.")
 @log_options
 @cluster_command
 def serve(
@@ -182,7 +172,7 @@ def status(settings: CloudSettings) -> None:
 
 @flaredb.command(epilog=examples("plasma flaredb drain n4", "plasma flaredb drain n4 --undo"))
 @click.argument("name")
-@click.option("--undo", is_flag=True, help="Allow the store to hold regions again.")
+@option("--undo", is_flag=True, help="Allow the store to hold regions again.")
 @store_first_command
 def drain(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Move all regions off a store without downtime.
@@ -194,10 +184,10 @@ def drain(settings: CloudSettings, name: str, *, undo: bool) -> None:
 
 
 @flaredb.command(epilog=examples("plasma flaredb salvage /var/lib/plasma/metrics saved.parquet"))
-@click.argument("data_dir", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("data_dir", type=EXISTING_FOLDER)
 @click.argument("file", type=FILE)
-@click.option("--tenant", default="default", show_default=True, help="Tenant whose samples to export.")
-@click.option(
+@option("--tenant", default="default", help="Tenant whose samples to export.")
+@option(
     "--unclaimed",
     is_flag=True,
     help="Export the replicas that no tenant refers to, as from a cluster without a backup.",

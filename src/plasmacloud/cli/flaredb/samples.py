@@ -1,6 +1,5 @@
 """`plasma flaredb query | sql | import | export | delete`: clients of a store's HTTP API."""
 
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -9,12 +8,13 @@ import click
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.extras import need_flaredb
-from plasmacloud.cli.common.confirmation import confirm
+from plasmacloud.base.throttling import throttled
+from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.named_file import private_file
+from plasmacloud.cli.common.options import FILE, option, options
 from plasmacloud.cli.common.output import emit, format_time, printable, table
-from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.operations.task_recording import recording_in_cloud
 
@@ -25,22 +25,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def _where(command: Callable[..., Any]) -> Callable[..., Any]:
-    command = click.option("--token-file", type=FILE, help="File with the bearer token, if the stores require one.")(
-        command
-    )
-    command = click.option("--url", help="URL of a store.  [default: a store registered in ChainFire]")(command)
-    return click.option("--tenant", default="default", show_default=True, help="Tenant to use.")(command)
-
-
-def _which(command: Callable[..., Any]) -> Callable[..., Any]:
-    command = click.option("--end", metavar="TIME", help="Select samples up to this time.")(command)
-    command = click.option("--start", metavar="TIME", help="Select samples from this time on, e.g. 2026-01-31T12:00Z.")(
-        command
-    )
-    return click.option("--match", multiple=True, metavar="SELECTOR", help="Select series that match this selector.")(
-        command
-    )
+_where = options(
+    option("--tenant", default="default", help="Tenant to use."),
+    option("--url", help="URL of a store.  [default: a store registered in ChainFire]"),
+    option("--token-file", type=FILE, help="File with the bearer token, if the stores require one."),
+)
+_which = options(
+    option("--match", multiple=True, metavar="SELECTOR", help="Select series that match this selector."),
+    option("--start", metavar="TIME", help="Select samples from this time on, e.g. 2026-01-31T12:00Z."),
+    option("--end", metavar="TIME", help="Select samples up to this time."),
+)
 
 
 def _chosen(given: dict[str, Any]) -> list[tuple[str, str]]:
@@ -98,7 +92,7 @@ def _show(settings: Settings, answer: Any, header: list[str], rows: list[list[An
 
 @click.command(epilog=examples("plasma flaredb query 'sum by (instance) (rate(process_cpu_seconds_total[5m]))'"))
 @click.argument("expression")
-@click.option("--at", default="", metavar="TIME", help="Evaluation time, e.g. 2026-01-31T12:00Z.  [default: now]")
+@option("--at", default="", metavar="TIME", help="Evaluation time, e.g. 2026-01-31T12:00Z.  [default: now]")
 @_where
 @cluster_command
 def query(settings: Settings, expression: str, at: str, **given: Any) -> None:
@@ -137,19 +131,17 @@ def sql(settings: Settings, statement: str, **given: Any) -> None:
     epilog=examples("plasma flaredb import all.parquet", "plasma flaredb import dump.txt.gz --format openmetrics"),
 )
 @click.argument("file", type=FILE)
-@click.option(
+@option(
     "--format",
     "kind",
     type=click.Choice(["lines", "prometheus", "openmetrics"]),
     default="lines",
-    show_default=True,
     help="Text format: InfluxDB line protocol, a /metrics page, or `promtool tsdb dump-openmetrics` output.",
 )
-@click.option(
+@option(
     "--precision",
     type=click.Choice(["ns", "us", "ms", "s"]),
     default="ns",
-    show_default=True,
     help="Unit of the timestamps in line protocol.",
 )
 @_where
@@ -164,14 +156,8 @@ def import_samples(settings: Settings, file: Path, kind: str, precision: str, **
     from plasmacloud.flaredb.formats.rejections import Rejections
     from plasmacloud.flaredb.sample_files import import_batches, read_file
 
-    told_s, rejections, merged = time.monotonic(), Rejections(), list[int]()
-
-    def tell(count: int) -> None:
-        nonlocal told_s
-        if time.monotonic() - told_s > 5:
-            told_s = time.monotonic()
-            say(f"{count} samples so far")
-
+    rejections, merged = Rejections(), list[int]()
+    tell = throttled(lambda count: say(f"{count} samples so far"))
     count, refusal = _run(
         settings,
         given,
@@ -216,7 +202,7 @@ def export(settings: Settings, file: Path, **given: Any) -> None:
 @click.command(epilog=examples("""plasma flaredb delete --match '{job="old"}' --end 2026-01-01"""))
 @_which
 @_where
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @cluster_command
 def delete(settings: Settings, *, yes: bool, **given: Any) -> None:
     """Delete samples and their rollups permanently. Backups and forwarded copies are not affected."""

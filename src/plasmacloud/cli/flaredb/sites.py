@@ -10,18 +10,18 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, format_time, print_result, printable, table
-from plasmacloud.cli.common.server_options import FILE
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.common.authorization.api_paths import at
 
-_match = click.option("--match", multiple=True, metavar="SELECTOR", help="Compare only the series that match.")
-_token_file = click.option("--token-file", type=FILE, help="Without --api: file with this site's bearer token.")
+_match = option("--match", multiple=True, metavar="SELECTOR", help="Compare only the series that match.")
+_token_file = option("--token-file", type=FILE, help="Without --api: file with this site's bearer token.")
 
 
 @click.command(epilog=examples("plasma flaredb tenant replication shop"))
 @click.argument("name")
-@click.option("--clear-refused", is_flag=True, help="Forget the refused samples, so that status stops reporting them.")
+@option("--clear-refused", is_flag=True, help="Forget the refused samples, so that status stops reporting them.")
 @store_first_command
 def replication(settings: CloudSettings, name: str, *, clear_refused: bool) -> None:
     """Show a tenant's role, forwarding lag and refused samples.
@@ -68,8 +68,8 @@ def _parse_time(_context: click.Context, _parameter: click.Parameter, text: str 
 )
 @click.argument("name")
 @_match
-@click.option("--start", metavar="TIME", callback=_parse_time, help="Compare from this time.  [default: the retention]")
-@click.option("--end", metavar="TIME", callback=_parse_time, help="Compare up to this time.  [default: now]")
+@option("--start", metavar="TIME", callback=_parse_time, help="Compare from this time.  [default: the retention]")
+@option("--end", metavar="TIME", callback=_parse_time, help="Compare up to this time.  [default: now]")
 @_token_file
 @store_first_command
 def compare(settings: CloudSettings, name: str, **given: Any) -> None:
@@ -110,16 +110,8 @@ def promote(settings: CloudSettings, name: str) -> None:
     epilog=examples("plasma flaredb tenant failback shop", "plasma flaredb tenant failback shop --keep-extra")
 )
 @click.argument("name")
-@click.option("--keep-extra", is_flag=True, help="Accept samples that only the other site has, and copy them here.")
-@click.option(
-    "--wait",
-    "wait_s",
-    type=Duration(),
-    default="10m",
-    show_default=True,
-    metavar="TIME",
-    help="How long to wait for the other site to catch up.",
-)
+@option("--keep-extra", is_flag=True, help="Accept samples that only the other site has, and copy them here.")
+@duration_option("--wait", "wait_s", default="10m", help="How long to wait for the other site to catch up.")
 @_match
 @_token_file
 @store_first_command

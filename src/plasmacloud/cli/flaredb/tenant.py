@@ -11,14 +11,13 @@ from plasmacloud.base.units import parse_duration
 from plasmacloud.cli.common import confirmation
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.options import EXISTING_FILE, option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.common.authorization.api_paths import at
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
-
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @click.group(
@@ -42,11 +41,10 @@ def tenant() -> None:
 
 @tenant.command(epilog=examples("plasma flaredb tenant create shop"))
 @click.argument("name")
-@click.option(
+@option(
     "--duplicates",
     type=click.Choice(["last", "largest"]),
     default="last",
-    show_default=True,
     help="Which of two samples for one series and timestamp wins.",
 )
 @store_first_command
@@ -64,37 +62,35 @@ def create(settings: CloudSettings, name: str, duplicates: str) -> None:
     ),
 )
 @click.argument("name")
-@click.option("--retention", metavar="TIME", help="Delete older samples, including existing ones; or 'forever'.")
-@click.option(
+@option("--retention", metavar="TIME", help="Delete older samples, including existing ones; or 'forever'.")
+@option(
     "--max-series",
     type=click.IntRange(1, 10**9),
     help="Reject new series while this many have had samples in the last hour.",
 )
-@click.option(
-    "--regions", "region_count", type=click.IntRange(1, 32), help="Split or merge regions to reach this number."
-)
-@click.option(
+@option("--regions", "region_count", type=click.IntRange(1, 32), help="Split or merge regions to reach this number.")
+@option(
     "--rollup",
     "rollups",
     multiple=True,
     metavar="TIME:TENANT",
     help="Summarize each interval in TENANT, for queries after the retention; 'none' removes all rollups.",
 )
-@click.option(
+@option(
     "--duplicates",
     type=click.Choice(["last"]),
     help="From now on, let the last write for a series and timestamp win. This cannot be undone.",
 )
-@click.option(
+@option(
     "--replica-label",
     "replica_labels",
     multiple=True,
     metavar="NAME",
     help="Merge series that differ only in this label, as from an HA pair of Prometheus; or 'none'.",
 )
-@click.option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
-@click.option("--token-file", type=_FILE, help="File with the bearer token for counting those samples.")
+@option("--dry-run", is_flag=True, help="Check the settings and show what they would delete; change nothing.")
+@option("--yes", is_flag=True, help="Do not ask before a shorter retention deletes samples.")
+@option("--token-file", type=EXISTING_FILE, help="File with the bearer token for counting those samples.")
 @store_first_command
 def set_tenant(
     settings: CloudSettings,
@@ -171,7 +167,7 @@ def list_tenants(settings: CloudSettings) -> None:
 
 @tenant.command(epilog=examples("plasma flaredb tenant rules default rules.yml"))
 @click.argument("name")
-@click.argument("file", type=_FILE)
+@click.argument("file", type=EXISTING_FILE)
 @store_first_command
 def rules(settings: CloudSettings, name: str, file: Path) -> None:
     """Replace a tenant's recording and alerting rules with those in a Prometheus rule file.
@@ -192,10 +188,10 @@ def rules(settings: CloudSettings, name: str, file: Path) -> None:
 )
 @click.argument("name")
 @click.argument("url", required=False)
-@click.option("--as", "there", metavar="TENANT", help="Tenant name at the destination.  [default: the same name]")
-@click.option("--token-file", type=_FILE, help="File with a token or USER:PASSWORD for the destination.")
-@click.option("--ca", type=_FILE, help="CA certificate for verifying the destination.")
-@click.option("--stop", is_flag=True, help="Stop forwarding.")
+@option("--as", "there", metavar="TENANT", help="Tenant name at the destination.  [default: the same name]")
+@option("--token-file", type=EXISTING_FILE, help="File with a token or USER:PASSWORD for the destination.")
+@option("--ca", type=EXISTING_FILE, help="CA certificate for verifying the destination.")
+@option("--stop", is_flag=True, help="Stop forwarding.")
 @cluster_command
 def forward(
     settings: Settings,

@@ -10,9 +10,18 @@ import click
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
-from plasmacloud.cli.common.output import emit, on_terminal, printable, raw, readable
+from plasmacloud.cli.common.options import EXISTING_FILE, option
+from plasmacloud.cli.common.output import emit, on_terminal, print_result, printable, raw, readable
 from plasmacloud.cli.common.settings import Settings, cluster_command
-from plasmacloud.cli.kv.formatting import KEY, header_fields, key_value_fields, kv_table, parse_lease
+from plasmacloud.cli.kv.formatting import (
+    KEY,
+    check_range,
+    header_fields,
+    key_value_fields,
+    kv_table,
+    parse_lease,
+    range_options,
+)
 from plasmacloud.operations.task_recording import recording_in_cloud
 
 if TYPE_CHECKING:
@@ -48,11 +57,9 @@ def kv() -> None:
 )
 @click.argument("key", type=KEY)
 @click.argument("value", required=False)
-@click.option(
-    "--file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Take the value from a file."
-)
+@option("--file", type=EXISTING_FILE, help="Take the value from a file.")
 @click.option("--lease", metavar="ID", default="0", help="Attach to this lease (hexadecimal).")
-@click.option("--prev-kv", is_flag=True, help="Show the previous value.")
+@option("--prev-kv", is_flag=True, help="Show the previous value.")
 @cluster_command
 def put(settings: Settings, key: bytes, value: str | None, file: Path | None, lease: str, prev_kv: bool) -> None:
     """Set KEY to VALUE. If VALUE is -, the exact bytes of standard input are used."""
@@ -61,10 +68,7 @@ def put(settings: Settings, key: bytes, value: str | None, file: Path | None, le
     data = file.read_bytes() if file is not None else _value(value)
     result = settings.run(lambda client: client.put(key, data, lease=parse_lease(lease), prev_kv=prev_kv))
     if settings.output != "table":
-        body: dict[str, Any] = {"header": header_fields(result.header)}
-        if prev_kv:
-            body["prev_kv"] = None if result.prev_kv is None else key_value_fields(result.prev_kv)
-        emit(body, settings.output)
+        emit(_op_result(result, prev_kv=prev_kv), settings.output)
         return
     click.echo(f"OK (revision {result.header.revision})")
     if result.prev_kv is not None:
@@ -87,64 +91,31 @@ def _value(value: str | None) -> bytes:
         "plasma kv get --prefix /log/ --sort-by mod --order descend --limit 10",
     )
 )
-@click.argument("key", type=KEY)
-@click.argument("range_end", type=KEY, required=False)
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on.")
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="Return at most this many keys.")
-@click.option("--rev", type=REVISION, help="Read as of this revision.")
-@click.option("--sort-by", type=click.Choice(["key", "version", "create", "mod", "value"]), help="Sort the keys.")
-@click.option("--order", type=click.Choice(["ascend", "descend"]), help="Direction of the sort.")
-@click.option("--keys-only", is_flag=True, help="Print only the keys.")
-@click.option("--count-only", is_flag=True, help="Print only the number of keys.")
-@click.option("--print-value-only", is_flag=True, help="Print only the values, as raw bytes to a file or pipe.")
-@click.option(
+@range_options
+@option("--limit", type=click.IntRange(min=0), default=0, help="Return at most this many keys.")
+@option("--rev", type=REVISION, help="Read as of this revision.")
+@option("--sort-by", type=click.Choice(["key", "version", "create", "mod", "value"]), help="Sort the keys.")
+@option("--order", type=click.Choice(["ascend", "descend"]), help="Direction of the sort.")
+@option("--keys-only", is_flag=True, help="Print only the keys.")
+@option("--count-only", is_flag=True, help="Print only the number of keys.")
+@option("--print-value-only", is_flag=True, help="Print only the values, as raw bytes to a file or pipe.")
+@option(
     "--consistency",
     type=click.Choice(["l", "s"]),
     default="l",
-    show_default=True,
     help="l: linearizable, never stale; s: serializable, from one member and without a quorum.",
 )
 @cluster_command
-def get(
-    settings: Settings,
-    key: bytes,
-    range_end: bytes | None,
-    prefix: bool,
-    from_key: bool,
-    limit: int,
-    rev: int | None,
-    sort_by: str | None,
-    order: str | None,
-    keys_only: bool,
-    count_only: bool,
-    print_value_only: bool,
-    consistency: str,
-) -> None:
+def get(settings: Settings, rev: int | None, print_value_only: bool, consistency: str, **query: Any) -> None:
     """Print KEY, or the range from KEY up to RANGE_END. Exits with 1 if no key is found."""
-    if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
+    check_range(query)
+    keys_only, count_only = query["keys_only"], query["count_only"]
     if keys_only + count_only + print_value_only > 1:
         raise click.UsageError("--keys-only, --count-only and --print-value-only are mutually exclusive")
-    if not (key or prefix or from_key):
-        raise click.UsageError("KEY must not be empty; for all keys, use --prefix ''")
     from plasmacloud.client.ops import Order, SortBy
 
-    result = settings.run(
-        lambda client: client.get(
-            key,
-            range_end=range_end,
-            prefix=prefix,
-            from_key=from_key,
-            limit=limit,
-            revision=rev or 0,
-            sort_by=SortBy(sort_by) if sort_by else None,
-            order=Order(order) if order else None,
-            serializable=consistency == "s",
-            keys_only=keys_only,
-            count_only=count_only,
-        )
-    )
+    query |= {name: kind(query[name]) for name, kind in (("sort_by", SortBy), ("order", Order)) if query[name]}
+    result = settings.run(lambda client: client.get(revision=rev or 0, serializable=consistency == "s", **query))
     if print_value_only:
         _print_values(result.kvs)
     elif settings.output != "table":
@@ -158,7 +129,8 @@ def get(
     if count_only or result.kvs:
         return
     if settings.output == "table" or print_value_only:
-        what = "no key in the range" if prefix or from_key or range_end is not None else f"no key '{printable(key)}'"
+        is_range = query["prefix"] or query["from_key"] or query["range_end"] is not None
+        what = "no key in the range" if is_range else f"no key '{printable(query['key'])}'"
         errors.say(f"{what} (revision {rev or result.header.revision})")
     click.get_current_context().exit(ExitCode.FAILED)
 
@@ -181,23 +153,13 @@ def _print_values(kvs: "tuple[KeyValue, ...]") -> None:
     "del",
     epilog=examples("plasma kv del greeting", "plasma kv del --prefix /config/ --prev-kv", "plasma kv del a m -o json"),
 )
-@click.argument("key", type=KEY)
-@click.argument("range_end", type=KEY, required=False)
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on.")
-@click.option("--prev-kv", is_flag=True, help="Show the deleted keys and values.")
+@range_options
+@option("--prev-kv", is_flag=True, help="Show the deleted keys and values.")
 @cluster_command
-def delete(
-    settings: Settings, key: bytes, range_end: bytes | None, prefix: bool, from_key: bool, prev_kv: bool
-) -> None:
+def delete(settings: Settings, prev_kv: bool, **where: Any) -> None:
     """Delete KEY, or the range from KEY up to RANGE_END. It is not an error if no key matches."""
-    if (range_end is not None) + prefix + from_key > 1:
-        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
-    if not (key or prefix or from_key):
-        raise click.UsageError("KEY must not be empty; to delete everything, use --prefix ''")
-    result = settings.run(
-        lambda client: client.delete(key, range_end=range_end, prefix=prefix, from_key=from_key, prev_kv=prev_kv)
-    )
+    check_range(where)
+    result = settings.run(lambda client: client.delete(prev_kv=prev_kv, **where))
     if settings.output != "table":
         emit(_op_result(result, prev_kv=prev_kv), settings.output)
         return
@@ -221,9 +183,7 @@ def delete(
         """echo '{"success": [{"put": {"key": "a", "value": "1"}}]}' | plasma kv txn""",
     )
 )
-@click.option(
-    "--file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Read the transaction from a file."
-)
+@option("--file", type=EXISTING_FILE, help="Read the transaction from a file.")
 @cluster_command
 def txn(settings: Settings, file: Path | None) -> None:
     """Run a transaction read from standard input. Exits with 1 if a comparison fails.
@@ -248,7 +208,7 @@ def txn(settings: Settings, file: Path | None) -> None:
 
 @kv.command(epilog=examples("plasma kv compact 1200", "plasma kv compact 1200 --physical"))
 @click.argument("revision", type=REVISION)
-@click.option("--physical", is_flag=True, help="Wait until the space is released.")
+@option("--physical", is_flag=True, help="Wait until the space is released.")
 @cluster_command
 def compact(settings: Settings, revision: int, physical: bool) -> None:
     """Discard all history before REVISION. The latest value of every key is kept."""
@@ -260,11 +220,8 @@ def compact(settings: Settings, revision: int, physical: bool) -> None:
             task.result = f"compacted to revision {revision}"
             return (await client.compact(revision, physical=True)).header
 
-    header = settings.run(work)
-    if settings.output == "table":
-        click.echo(f"compacted to revision {revision}")
-    else:
-        emit({"header": header_fields(header), "compacted": revision}, settings.output)
+    result = {"header": header_fields(settings.run(work)), "compacted": revision}
+    print_result(result, settings.output, f"compacted to revision {revision}")
 
 
 def _print_txn(result: "TxnResult", indent: str = "") -> None:
@@ -305,8 +262,8 @@ def _op_result(result: "OpResult", *, prev_kv: bool = False) -> dict[str, Any]:
             return _range(result)
         case PutResult():
             body: dict[str, Any] = {"header": header_fields(result.header)}
-            if result.prev_kv is not None:
-                body["prev_kv"] = key_value_fields(result.prev_kv)
+            if result.prev_kv is not None or prev_kv:
+                body["prev_kv"] = None if result.prev_kv is None else key_value_fields(result.prev_kv)
             return body
         case DeleteResult():
             body = {"header": header_fields(result.header), "deleted": result.deleted}

@@ -1,28 +1,35 @@
 """Parsing and formatting of keys, headers and lease IDs for the `plasma kv` commands."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from plasmacloud.cli.common.output import emit, hex_id, json_text, plain, printable, table
-from plasmacloud.cli.common.param_type import ParamType
+from plasmacloud.cli.common.options import option, options
+from plasmacloud.cli.common.output import hex_id, plain, printable, table
+from plasmacloud.cli.common.param_type import Parsed
 
 if TYPE_CHECKING:
     from plasmacloud.client.types import Header, KeyValue
 
 
-class KeyArgument(ParamType[bytes]):
-    """A key argument, taken as the raw bytes from the command line. It need not be UTF-8."""
+KEY = Parsed("text", os.fsencode)
+"""A key argument, taken as the raw bytes from the command line. It need not be UTF-8."""
+range_options = options(
+    click.argument("key", type=KEY),
+    click.argument("range_end", type=KEY, required=False),
+    option("--prefix", is_flag=True, help="All keys that begin with KEY."),
+    option("--from-key", is_flag=True, help="All keys from KEY on."),
+)
 
-    name = "text"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes:
-        return value if isinstance(value, bytes) else os.fsencode(value)
-
-
-KEY = KeyArgument()
+def check_range(given: Mapping[str, Any], *, may_be_empty: bool = False) -> None:
+    """Raise a usage error unless the values of `range_options` select one key or one range."""
+    if (given["range_end"] is not None) + given["prefix"] + given["from_key"] > 1:
+        raise click.UsageError("RANGE_END, --prefix and --from-key are mutually exclusive")
+    if not (may_be_empty or given["key"] or given["prefix"] or given["from_key"]):
+        raise click.UsageError("KEY must not be empty; for all keys, use --prefix ''")
 
 
 def kv_table(kvs: "Sequence[KeyValue]", *, keys_only: bool = False) -> None:
@@ -34,15 +41,6 @@ def kv_table(kvs: "Sequence[KeyValue]", *, keys_only: bool = False) -> None:
         ["KEY", "VALUE", "MOD", "VERSION"],
         [[printable(kv.key), printable(kv.value), kv.mod_revision, kv.version] for kv in kvs],
     )
-
-
-def emit_one_of_many(value: Any, output: str) -> None:
-    """Print one item of a stream, as a line of JSON or a YAML document."""
-    if output == "json":
-        click.echo(json_text(value))
-    else:
-        click.echo("---")
-        emit(value, output)
 
 
 def header_fields(header: "Header") -> dict[str, Any]:

@@ -7,9 +7,10 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, hex_id, plain, print_result, printable, table
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.output import emit, emit_event, hex_id, plain, print_result, printable, table
 from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
-from plasmacloud.cli.kv.formatting import emit_one_of_many, parse_lease
+from plasmacloud.cli.kv.formatting import parse_lease
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
@@ -66,7 +67,7 @@ def revoke(settings: Settings, lease_id: str) -> None:
     "keep-alive", epilog=examples("plasma kv lease keep-alive 7a1b", "plasma kv lease keep-alive 7a1b --once")
 )
 @click.argument("lease_id", metavar="ID")
-@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
+@option("--once", is_flag=True, help="Renew the lease once and exit.")
 @cluster_command
 def keep_alive(settings: Settings, lease_id: str, once: bool) -> None:
     """Keep renewing a lease until Ctrl-C, then let it expire.
@@ -90,10 +91,9 @@ def keep_alive(settings: Settings, lease_id: str, once: bool) -> None:
                 errors.say(f"lease renewal failed; retrying: {error}")  # the lease may outlast the outage
                 await asyncio.sleep(1)
                 continue
-            if settings.output != "table":
-                emit_one_of_many({"id": hex_id(number), "ttl_s": ttl_s}, settings.output)
-            else:
-                click.echo(f"renewed {hex_id(number)} for {ttl_s} s")
+            emit_event(
+                {"id": hex_id(number), "ttl_s": ttl_s}, settings.output, f"renewed {hex_id(number)} for {ttl_s} s"
+            )
             if once:
                 return
             await asyncio.sleep(ttl_s / _RENEWALS_PER_TTL)
@@ -134,17 +134,7 @@ def show(settings: Settings, lease_id: str) -> None:
     """Show a lease's remaining time and its attached keys."""
     number = parse_lease(lease_id)
     left = settings.run(lambda client: client.lease_time_to_live(number, keys=True))
-    if settings.output != "table":
-        emit(
-            {
-                "id": hex_id(number),
-                "ttl_s": left.ttl_s,
-                "granted_ttl_s": left.granted_ttl_s,
-                "keys": [plain(key) for key in left.keys],
-            },
-            settings.output,
-        )
-        return
-    click.echo(f"lease {hex_id(number)} expires in {left.ttl_s} s; granted for {left.granted_ttl_s} s")
-    for key in left.keys:
-        click.echo(printable(key))
+    fields = {"id": hex_id(number), "ttl_s": left.ttl_s, "granted_ttl_s": left.granted_ttl_s}
+    summary = f"lease {hex_id(number)} expires in {left.ttl_s} s; granted for {left.granted_ttl_s} s"
+    text = "\n".join([summary, *map(printable, left.keys)])
+    print_result(fields | {"keys": [plain(key) for key in left.keys]}, settings.output, text)

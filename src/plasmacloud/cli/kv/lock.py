@@ -15,8 +15,9 @@ import click
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import printable
-from plasmacloud.cli.common.settings import Duration, Settings, cluster_command
+from plasmacloud.cli.common.settings import Settings, cluster_command, duration_option
 from plasmacloud.cli.kv.formatting import KEY
 
 if TYPE_CHECKING:
@@ -68,22 +69,9 @@ class WrapperCommand(click.Command):
 )
 @click.argument("name", type=KEY)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option(
-    "--ttl",
-    type=Duration(),
-    default="10s",
-    show_default=True,
-    metavar="TIME",
-    help="If this machine fails, the lock is released after this long.",
-)
-@click.option(
-    "--timeout",
-    "wait_s",
-    type=Duration(),
-    metavar="TIME",
-    help="Maximum time to wait for the lock. [default: no limit].",
-)
-@click.option("--no-wait", is_flag=True, help="Do not wait for the lock at all.")
+@duration_option("--ttl", default="10s", help="If this machine fails, the lock is released after this long.")
+@duration_option("--timeout", "wait_s", help="Maximum time to wait for the lock. [default: no limit].")
+@option("--no-wait", is_flag=True, help="Do not wait for the lock at all.")
 @partial(cluster_command, own_timeout=True)
 def lock(
     settings: Settings, name: bytes, command: tuple[str, ...], ttl: float, wait_s: float | None, no_wait: bool

@@ -25,9 +25,11 @@ format they may appear unescaped; `parse` expects them decoded with Python's ``s
 import base64
 import binascii
 import re
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import asdict
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import ops
@@ -51,6 +53,7 @@ _TARGETS = {
     "m": CompareTarget.MOD,
     "lease": CompareTarget.LEASE,
 }
+_BUILDERS: dict[str, Callable[..., Op]] = {"put": ops.put, "get": ops.get, "del": ops.delete, "delete": ops.delete}
 _COMPARE_HINT = 'write a comparison as mod("key") > "0"; targets: value, version, create, mod, lease'
 _OP_HINT = "write put KEY VALUE, get KEY or del KEY; --prefix and --from-key select ranges"
 
@@ -176,45 +179,25 @@ def _operation(number: int, line: str) -> Op:
         )
     if {"--prefix", "--from-key"} <= flags:
         raise TxnTextError(f"line {number}: --prefix and --from-key are mutually exclusive")
-    if name == "put":
-        return ops.put(words[1], words[2], prev_kv="--prev-kv" in flags)
-    prefix, from_key = "--prefix" in flags, "--from-key" in flags
-    if name == "get":
-        return ops.get(
-            words[1],
-            prefix=prefix,
-            from_key=from_key,
-            keys_only="--keys-only" in flags,
-            count_only="--count-only" in flags,
-        )
-    return ops.delete(words[1], prefix=prefix, from_key=from_key, prev_kv="--prev-kv" in flags)
+    return _BUILDERS[name](*words[1:], **{flag.removeprefix("--").replace("-", "_"): True for flag in flags})
 
 
 def _text(kind: str, text: str, number: int) -> bytes:
     """Return the bytes of a word, with quotes and escapes resolved."""
-    if kind == "word":
-        return _encode(text)
-    inner = text[1:-1]
-    if kind == "single":
-        return _encode(inner)
-    out = bytearray()
-    at = 0
-    while at < len(inner):
-        if inner[at] != "\\":
-            out += _encode(inner[at])
-            at += 1
-        elif inner[at + 1] == "x":
-            digits = inner[at + 2 : at + 4]
-            if not re.fullmatch("[0-9a-fA-F]{2}", digits):
-                raise TxnTextError(f"line {number}: \\x needs two hexadecimal digits, got {digits!r}")
-            out.append(int(digits, 16))
-            at += 4
-        elif inner[at + 1] in _ESCAPES:
-            out += _ESCAPES[inner[at + 1]]
-            at += 2
-        else:
-            raise TxnTextError(f"line {number}: unknown escape \\{inner[at + 1]}")
-    return bytes(out)
+    if kind != "double":
+        return _encode(text if kind == "word" else text[1:-1])
+    parts = re.split(r"\\(x.{0,2}|.)", text[1:-1])  # Plain text and escapes alternate.
+    return b"".join(_unescape(part, number) if at % 2 else _encode(part) for at, part in enumerate(parts))
+
+
+def _unescape(escape: str, number: int) -> bytes:
+    if re.fullmatch("x[0-9a-fA-F]{2}", escape):
+        return bytes.fromhex(escape[1:])
+    if escape.startswith("x"):
+        raise TxnTextError(f"line {number}: \\x needs two hexadecimal digits, got {escape[1:]!r}")
+    if escape not in _ESCAPES:
+        raise TxnTextError(f"line {number}: unknown escape \\{escape}")
+    return _ESCAPES[escape]
 
 
 def _encode(text: str) -> bytes:
@@ -302,33 +285,15 @@ def _json_compare(compare: _JsonCompare) -> Compare:
 
 
 def _op(op: _JsonOp) -> Op:
-    given = [part for part in (op.put, op.get, op.delete, op.txn) if part is not None]
+    given = {name: part for name, part in asdict(op).items() if part is not None}
     if len(given) != 1:
         raise ValueError("an operation must be exactly one of put, get, delete and txn")
-    match given[0]:
-        case _JsonPut() as put:
-            return ops.put(_bytes(put.key), _bytes(put.value), lease=put.lease, prev_kv=put.prev_kv)
-        case _JsonGet() as get:
-            return ops.get(
-                _bytes(get.key),
-                range_end=_optional(get.range_end),
-                prefix=get.prefix,
-                from_key=get.from_key,
-                limit=get.limit,
-                revision=get.revision,
-                keys_only=get.keys_only,
-                count_only=get.count_only,
-            )
-        case _JsonDelete() as delete:
-            return ops.delete(
-                _bytes(delete.key),
-                range_end=_optional(delete.range_end),
-                prefix=delete.prefix,
-                from_key=delete.from_key,
-                prev_kv=delete.prev_kv,
-            )
-        case _JsonTxn() as txn:
-            return _txn(txn)
+    ((name, part),) = given.items()
+    if name == "txn":
+        return _txn(part)
+    return _BUILDERS[name](
+        **{key: _bytes(it) if isinstance(it, str | _Base64) else it for key, it in asdict(part).items()}
+    )
 
 
 def _optional(value: _Bytes | None) -> bytes | None:

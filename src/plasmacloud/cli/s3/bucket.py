@@ -1,7 +1,7 @@
 """`plasma s3 bucket`: bucket settings outside the S3 API: owners, quotas and replication."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -9,28 +9,18 @@ from plasmacloud.base.units import format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, Size, cluster_command
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import on_metadata
 from plasmacloud.common.authorization.api_paths import at
-
-if TYPE_CHECKING:
-    from plasmacloud.client import Client
-    from plasmacloud.lightningstor.metadata.catalog import Catalog
 
 _SITES = "plasmacloud.cli.s3.sites"
 _OWNER = "User who owns the bucket, for the `own` policy."
 _PROJECT = "IAM project whose roles apply to the bucket."
 _QUOTA = "Limit on the size of all versions and multipart parts, and separately of their metadata; 0B means none."
 _OBJECTS = "Limit on the number of object versions; 0 means none."
-
-
-def _catalog(client: "Client") -> "Catalog":
-    from plasmacloud.lightningstor.metadata.catalog import Catalog
-
-    return Catalog(client, "(operator)")
 
 
 @click.group(
@@ -50,11 +40,11 @@ def bucket() -> None:
 
 @bucket.command(epilog=examples("plasma s3 bucket create backups --owner restic --quota 2TiB --versioning"))
 @click.argument("name")
-@click.option("--owner", default="root", show_default=True, help=_OWNER)
-@click.option("--project", default="default", show_default=True, help=_PROJECT)
+@option("--owner", default="root", help=_OWNER)
+@option("--project", default="default", help=_PROJECT)
 @click.option("--quota", "quota_bytes", type=Size(), default="0B", help=_QUOTA)
-@click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), default=0, metavar="N", help=_OBJECTS)
-@click.option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
+@option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), default=0, metavar="N", help=_OBJECTS)
+@option("--versioning", is_flag=True, help="Keep old versions of overwritten and deleted objects.")
 @store_first_command
 def create(settings: CloudSettings, name: str, *, versioning: bool, **given: Any) -> None:
     """Create a bucket."""
@@ -93,10 +83,10 @@ def list_buckets(settings: CloudSettings) -> None:
 
 @bucket.command("set", epilog=examples("plasma s3 bucket set photos --quota 500GiB"))
 @click.argument("name")
-@click.option("--owner", help=_OWNER)
-@click.option("--project", help=_PROJECT)
-@click.option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
-@click.option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), metavar="N", help=_OBJECTS)
+@option("--owner", help=_OWNER)
+@option("--project", help=_PROJECT)
+@option("--quota", "quota_bytes", type=Size(), help=_QUOTA)
+@option("--max-objects", "quota_objects", type=click.IntRange(0, 2**62), metavar="N", help=_OBJECTS)
 @store_first_command
 def set_bucket(settings: CloudSettings, name: str, **given: Any) -> None:
     """Change a bucket's owner, project or quota."""
@@ -131,16 +121,17 @@ def delete(settings: CloudSettings, name: str) -> None:
 )
 @click.argument("name")
 @click.argument("target", required=False, metavar="[s3://BUCKET/PREFIX]")
-@click.option("--s3-credentials", type=FILE, help="Endpoint and keys of the target.  [default: as `aws` finds them]")
-@click.option("--deletes", is_flag=True, help="Also replicate deletions. By default the target is a backup.")
-@click.option("--stop", is_flag=True, help="Stop replicating the bucket. A standby becomes writable.")
+@option("--s3-credentials", type=FILE, help="Endpoint and keys of the target.  [default: as `aws` finds them]")
+@option("--deletes", is_flag=True, help="Also replicate deletions. By default the target is a backup.")
+@option("--stop", is_flag=True, help="Stop replicating the bucket. A standby becomes writable.")
 @cluster_command
 def replicate(
     settings: Settings, name: str, target: str | None, *, s3_credentials: Path | None, deletes: bool, stop: bool
 ) -> None:
     """Replicate a bucket asynchronously to any other S3 service."""
     from plasmacloud.common.s3_protocol.accounts import find_account, parse_path
-    from plasmacloud.lightningstor.records import RemoteBucket, SiteRole
+    from plasmacloud.lightningstor.metadata.catalog import Catalog
+    from plasmacloud.lightningstor.records import OPERATOR, RemoteBucket, SiteRole
     from plasmacloud.lightningstor.sites.administration import start_replication, stop_replication
 
     not_for_ceph("`replicate`", "Ceph's multisite zones")
@@ -148,12 +139,12 @@ def replicate(
         raise click.UsageError("pass either a target bucket or --stop")
 
     if target is None:
-        on_metadata(settings, lambda client: stop_replication(_catalog(client), name))
+        on_metadata(settings, lambda client: stop_replication(Catalog(client, OPERATOR), name))
         click.echo(f"s3://{name} is no longer replicated")
         return
     path = parse_path(target)
     remote = RemoteBucket(find_account(s3_credentials), *path, deletes, guarded=True)
-    peer = on_metadata(settings, lambda client: start_replication(_catalog(client), name, remote))
+    peer = on_metadata(settings, lambda client: start_replication(Catalog(client, OPERATOR), name, remote))
     click.echo(f"s3://{name} is replicated to {target}")
     if peer is not None and peer.site.role is SiteRole.PROMOTED:
         say("the destination is promoted; run `plasma s3 bucket failback` there before clients write to this site")

@@ -12,13 +12,12 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_comm
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.log_options import log_options
+from plasmacloud.cli.common.options import FILE, FOLDER, option
 from plasmacloud.cli.common.output import emit, print_result, printable, table
-from plasmacloud.cli.common.server_options import FILE, FOLDER, run_service, server_options
-from plasmacloud.cli.common.settings import Duration, Settings, Size, cluster_command
+from plasmacloud.cli.common.server_options import run_service, server_options
+from plasmacloud.cli.common.settings import Settings, Size, cluster_command, duration_option
 from plasmacloud.cli.s3.ceph import FILE_KEY, ceph_account, not_for_ceph, on_ceph
 from plasmacloud.cli.s3.store import connector
-
-_TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "TIME"}
 
 
 @click.group(
@@ -35,7 +34,7 @@ _TIME: dict[str, Any] = {"type": Duration(), "show_default": True, "metavar": "T
         "plasma s3 status",
     ),
 )
-@click.option(
+@option(
     "--ceph",
     type=FILE,
     help="Run `user`, `bucket` or `status` against the Ceph gateway whose endpoint and admin key are in this file.",
@@ -55,60 +54,52 @@ def s3(context: click.Context, ceph: Path | None) -> None:
         "    --listen 10.0.0.1:9000 --listen-peer 10.0.0.1:9001",
     )
 )
-@click.option(
-    "--data-dir", "directories", type=FOLDER, multiple=True, required=True, help="Data directory, one per disk."
-)
+@option("--data-dir", "directories", type=FOLDER, multiple=True, required=True, help="Data directory, one per disk.")
 @server_options(9000)
-@click.option(
-    "--copies", type=click.IntRange(1, 5), default=3, show_default=True, help="Copies per object; same on all servers."
-)
-@click.option("--region", help="S3 region name.  [default: MINIO_REGION, or us-east-1]")
-@click.option("--domain", "domains", multiple=True, help="Serve buckets at BUCKET.DOMAIN.  [default: MINIO_DOMAIN]")
-@click.option("--heal-after", "heal_after_s", default="10m", help="Rebuild a disk that is offline so long.", **_TIME)
-@click.option(
+@option("--copies", type=click.IntRange(1, 5), default=3, help="Copies per object; same on all servers.")
+@option("--region", help="S3 region name.  [default: MINIO_REGION, or us-east-1]")
+@option("--domain", "domains", multiple=True, help="Serve buckets at BUCKET.DOMAIN.  [default: MINIO_DOMAIN]")
+@duration_option("--heal-after", "heal_after_s", default="10m", help="Rebuild a disk that is offline so long.")
+@option(
     "--heal-rate",
     "heal_bytes_per_s",
     type=Size(),
     default="50MiB",
-    show_default=True,
     help="Per-second limit on the data that healing copies, and that scrubbing reads from each disk.",
 )
-@click.option("--trash-for", "trash_s", default="15m", help="Keep deleted data so long for reads in progress.", **_TIME)
-@click.option(
-    "--quarantine-for", "quarantine_s", default="7d", help="Keep data that belongs to no object so long.", **_TIME
-)
-@click.option(
+@duration_option("--trash-for", "trash_s", default="15m", help="Keep deleted data so long for reads in progress.")
+@duration_option("--quarantine-for", "quarantine_s", default="7d", help="Keep data that belongs to no object so long.")
+@duration_option(
     "--abort-uploads-after",
     "abandoned_s",
     default="7d",
     help="Abort a multipart upload that has received no part for so long, unless a lifecycle rule covers it.",
-    **_TIME,
 )
-@click.option(
+@option(
     "--metadata-endpoints",
     default="",
     metavar="HOST:PORT,...",
     help="Keep object metadata in this separate ChainFire or etcd. All servers and commands follow.",
 )
-@click.option(
+@option(
     "--store-share",
     type=click.IntRange(1, 95),
     metavar="PERCENT",
     help="Part of the store's quota that object metadata may take.  [default: 40, or 90 in a separate store]",
 )
-@click.option(
+@option(
     "--encryption-key-file",
     type=FILE,
     help="Master keys for SSE-S3, one per line in base64; the first encrypts.  [default: MINIO_KMS_SECRET_KEY]",
 )
-@click.option(
+@option(
     "--trusted-proxy",
     "proxies",
     multiple=True,
     metavar="NETWORK",
     help="Take the client's address and scheme from the X-Forwarded headers of proxies at this address or network.",
 )
-@click.option("--log-objects", is_flag=True, help="Log every request.")
+@option("--log-objects", is_flag=True, help="Log every request.")
 @log_options
 @cluster_command
 def serve(
@@ -189,13 +180,13 @@ def status(settings: CloudSettings) -> None:
 
 
 @s3.command(epilog=examples("plasma s3 heal", "plasma s3 heal --scrub --within 48h"))
-@click.option("--scrub", is_flag=True, help="First read all stored data and verify its checksums.")
-@click.option(
+@option("--scrub", is_flag=True, help="First read all stored data and verify its checksums.")
+@option(
     "--accept-orphans",
     is_flag=True,
     help="Resume garbage collection: the data that belongs to no object is deleted after its quarantine.",
 )
-@click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
+@duration_option("--within", "within_s", default="24h", help="How long to follow the progress.")
 @store_first_command
 def heal(settings: CloudSettings, **given: Any) -> None:
     """Check and heal all objects now. Servers also heal automatically, and continue after Ctrl-C."""
@@ -203,8 +194,8 @@ def heal(settings: CloudSettings, **given: Any) -> None:
 
 
 @s3.command(epilog=examples("plasma s3 rebuild", "plasma s3 rebuild --force      # two machines are lost permanently"))
-@click.option("--force", is_flag=True, help="Proceed although offline disks may hold newer changes.")
-@click.option("--within", "within_s", default="24h", help="How long to follow the progress.", **_TIME)
+@option("--force", is_flag=True, help="Proceed although offline disks may hold newer changes.")
+@duration_option("--within", "within_s", default="24h", help="How long to follow the progress.")
 @store_first_command
 def rebuild(settings: CloudSettings, **given: Any) -> None:
     """Rebuild the metadata from the disks, after the store was lost or restored from a backup.
@@ -239,7 +230,7 @@ def lost(settings: CloudSettings) -> None:
 
 @s3.command(epilog=examples("plasma s3 remove n4", "plasma s3 remove 5be1c07a92d4 --undo"))
 @click.argument("name", metavar="DISK|MACHINE")
-@click.option("--undo", is_flag=True, help="Cancel the removal.")
+@option("--undo", is_flag=True, help="Cancel the removal.")
 @store_first_command
 def remove(settings: CloudSettings, name: str, *, undo: bool) -> None:
     """Drain all objects from a disk or machine, whether online or not.

@@ -11,15 +11,14 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_comm
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.errors import say
 from plasmacloud.cli.common.lazy import examples
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, print_listing, readable, table
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.s3.ceph import not_for_ceph
 from plasmacloud.common.authorization.api_paths import at
 
 _NAMES = click.argument("names", nargs=-1, required=True, metavar="NAME...")
-_LIMIT = click.option(
-    "--limit", type=click.IntRange(1), default=100, show_default=True, metavar="N", help="List at most N keys."
-)
+_LIMIT = option("--limit", type=click.IntRange(1), default=100, metavar="N", help="List at most N keys.")
 
 
 @click.command(epilog=examples("plasma s3 bucket replication", "plasma s3 bucket replication photos"))
@@ -45,9 +44,9 @@ def replication(settings: CloudSettings, name: str | None, limit: int) -> None:
 
 @click.command(epilog=examples("plasma s3 bucket compare photos", "plasma s3 bucket compare photos --repair"))
 @click.argument("name")
-@click.option("--metadata", is_flag=True, help="Also compare metadata and tags, with a request for each object.")
-@click.option("--repair", is_flag=True, help="Send missing and different objects again. Nothing is deleted.")
-@click.option("--overwrite", is_flag=True, help="With --repair, also replace objects that are newer at the other site.")
+@option("--metadata", is_flag=True, help="Also compare metadata and tags, with a request for each object.")
+@option("--repair", is_flag=True, help="Send missing and different objects again. Nothing is deleted.")
+@option("--overwrite", is_flag=True, help="With --repair, also replace objects that are newer at the other site.")
 @_LIMIT
 @store_first_command
 def compare(settings: CloudSettings, name: str, **given: Any) -> None:
@@ -103,16 +102,8 @@ def demote(settings: CloudSettings, names: tuple[str, ...], *, yes: bool) -> Non
 
 @click.command(epilog=examples("plasma s3 bucket failback photos"))
 @_NAMES
-@click.option("--force", is_flag=True, help="Proceed although SSE-C objects cannot be replicated.")
-@click.option(
-    "--within",
-    "within_s",
-    type=Duration(),
-    default="24h",
-    show_default=True,
-    metavar="TIME",
-    help="How long the other site may take to catch up.",
-)
+@option("--force", is_flag=True, help="Proceed although SSE-C objects cannot be replicated.")
+@duration_option("--within", "within_s", default="24h", help="How long the other site may take to catch up.")
 @store_first_command
 def failback(settings: CloudSettings, names: tuple[str, ...], **given: Any) -> None:
     """Hand promoted buckets back to the first site.

@@ -10,8 +10,8 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.text_file import decode_text
 from plasmacloud.cli.common.cloud.command import CloudSettings, store_first_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.common.user_options import new_password
 from plasmacloud.cli.s3.ceph import ceph_account, not_for_ceph, on_ceph
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _POLICY = "own, readonly, writeonly, readwrite, or a JSON policy file in the format of AWS and MinIO."
-_SERVICE = click.option(
+_SERVICE = option(
     "--service",
     "services",
     multiple=True,
@@ -47,11 +47,11 @@ def user() -> None:
     ),
 )
 @click.argument("name")
-@click.option("--policy", "policies", multiple=True, help=f"{_POLICY}  [default: own]")
-@click.option("--iam", is_flag=True, help="NAME is an IAM user; the key gets that user's permissions.")
+@option("--policy", "policies", multiple=True, help=f"{_POLICY}  [default: own]")
+@option("--iam", is_flag=True, help="NAME is an IAM user; the key gets that user's permissions.")
 @_SERVICE
-@click.option("--access-key", default="", help="Use this access key ID instead of a random one.")
-@click.option("--secret-file", type=FILE, metavar="FILE", help="Read the secret key from FILE; - is standard input.")
+@option("--access-key", default="", help="Use this access key ID instead of a random one.")
+@option("--secret-file", type=FILE, metavar="FILE", help="Read the secret key from FILE; - is standard input.")
 @cluster_command
 def add(
     settings: Settings,
@@ -124,7 +124,7 @@ def list_users(settings: CloudSettings) -> None:
 
 @user.command("set", epilog=examples("plasma s3 user set loki --policy loki.json --policy readonly"))
 @click.argument("name", metavar="USER|KEY")
-@click.option("--policy", "policies", multiple=True, help=_POLICY)
+@option("--policy", "policies", multiple=True, help=_POLICY)
 @_SERVICE
 @cluster_command
 def set_user(settings: Settings, name: str, policies: tuple[str, ...], services: tuple[str, ...]) -> None:

@@ -6,8 +6,8 @@ import click
 
 from plasmacloud.base.files.text_file import read_text_file
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, print_result, table
-from plasmacloud.cli.common.server_options import FILE
 from plasmacloud.cli.common.settings import Settings, cluster_command
 from plasmacloud.cli.s3.store import on_metadata
 
@@ -26,8 +26,8 @@ def webhook() -> None:
 )
 @click.argument("name")
 @click.argument("url")
-@click.option("--token-file", type=FILE, metavar="FILE", help="Send this bearer token; - is standard input.")
-@click.option("--ca-file", type=FILE, metavar="FILE", help="Verify the receiver with this CA.  [default: the system's]")
+@option("--token-file", type=FILE, metavar="FILE", help="Send this bearer token; - is standard input.")
+@option("--ca-file", type=FILE, metavar="FILE", help="Verify the receiver with this CA.  [default: the system's]")
 @cluster_command
 def add(settings: Settings, name: str, url: str, *, token_file: Path | None, ca_file: Path | None) -> None:
     """Register or change a webhook, and print the ARN for a bucket's notification configuration."""

@@ -11,7 +11,8 @@ from plasmacloud.base.units import format_duration, format_size
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.settings import Duration, Size
+from plasmacloud.cli.common.options import EXISTING_FILE, option
+from plasmacloud.cli.common.settings import Size, duration_option
 from plasmacloud.cli.site import rehearse, roles
 from plasmacloud.cli.site.common import YES, print_items, request, selecting_command, show
 
@@ -31,7 +32,7 @@ def _read_ca(_context: click.Context, _parameter: click.Parameter, path: Path | 
 
 
 _NETWORKS, _POOLS = (
-    click.option(
+    option(
         f"--{kind}",
         f"{kind}s",
         multiple=True,
@@ -41,16 +42,16 @@ _NETWORKS, _POOLS = (
     )
     for kind in ("network", "pool")
 )
-_URLS = click.option(
+_URLS = option(
     "--url",
     "urls",
     multiple=True,
     help="Where the other site reaches this API. Repeatable.  [default: all API servers]",
 )
-_CA = click.option(
+_CA = option(
     "--url-ca",
     "ca",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=EXISTING_FILE,
     callback=_read_ca,
     help="The CA of the certificate at that URL.  [default: this cluster's]",
 )
@@ -105,8 +106,8 @@ def unpair(settings: CloudSettings, *, yes: bool) -> None:
 @site.command("set", epilog=examples("plasma site set --bandwidth 50MiB --lag-target 1m"))
 @_NETWORKS
 @_POOLS
-@click.option("--bandwidth", type=Size(), metavar="SIZE", help="Bytes per second for all VMs together, or 0 for any.")
-@click.option("--lag-target", "lag_target_s", type=Duration(), metavar="TIME", help="Alert at a higher lag of a VM.")
+@option("--bandwidth", type=Size(), metavar="SIZE", help="Bytes per second for all VMs together, or 0 for any.")
+@duration_option("--lag-target", "lag_target_s", help="Alert at a higher lag of a VM.")
 @cloud_command
 def change(settings: CloudSettings, **fields: Any) -> None:
     """Change and show this site's maps and limits."""

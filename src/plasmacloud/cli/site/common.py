@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
+from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command, run_remotely
+from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.output import emit, table
 from plasmacloud.cli.vm.progress import safe
 
@@ -15,16 +16,16 @@ if TYPE_CHECKING:
     from plasmacloud.vmc.sites.records import Replicated
 
 T = TypeVar("T")
-YES: Final = click.option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
+YES: Final = option("--yes", is_flag=True, help="Do not ask for confirmation.", allow_from_autoenv=False)
 
 
 def selecting_command(command: Callable[..., None]) -> Callable[..., None]:
     """Like `cloud_command`, but also pass a `SiteSelection` from the names and the options."""
 
     @click.argument("names", nargs=-1, metavar="[VM]...")
-    @click.option("--tag", "tags", multiple=True, help="Select the VMs with this tag. Repeatable.")
-    @click.option("--in-project", "projects", multiple=True, metavar="NAME", help="Select this project. Repeatable.")
-    @click.option("--all", "every", is_flag=True, help="Select all VMs.", allow_from_autoenv=False)
+    @option("--tag", "tags", multiple=True, help="Select the VMs with this tag. Repeatable.")
+    @option("--in-project", "projects", multiple=True, metavar="NAME", help="Select this project. Repeatable.")
+    @option("--all", "every", is_flag=True, help="Select all VMs.", allow_from_autoenv=False)
     @cloud_command
     @functools.wraps(command)
     def with_selection(settings: CloudSettings, **options: Any) -> None:
@@ -40,16 +41,7 @@ def selecting_command(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def with_api(settings: CloudSettings, work: "Callable[[ApiConnection], Awaitable[T]]") -> T:
-    import asyncio
-
-    from plasmacloud.cli.common.cloud.api_connection import open_api
-
-    async def main() -> T:
-        async with open_api(servers) as api:
-            return await work(api)
-
-    servers = settings.api_servers()
-    return asyncio.run(main())
+    return run_remotely(settings.api_servers(), work)
 
 
 def request(settings: CloudSettings, method: str, path: str, kind: type[T], body: object = None, **query: object) -> T:
@@ -57,10 +49,8 @@ def request(settings: CloudSettings, method: str, path: str, kind: type[T], body
 
 
 def show(settings: CloudSettings, result: object, *lines: str) -> None:
-    import msgspec
-
     if settings.output != "table":
-        emit(msgspec.json.decode(msgspec.json.encode(result)), settings.output)
+        emit(result, settings.output)
     for line in lines if settings.output == "table" else ():
         click.echo(safe(line))
 

@@ -8,7 +8,8 @@ import click
 
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.options import FOLDER, option
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.site.common import request, selecting_command, show
 
 
@@ -20,23 +21,11 @@ def _compile(_context: click.Context, _parameter: click.Parameter, text: str | N
 
 
 @click.command(epilog=examples("plasma site rehearse --in-project shop --expect login: --hold 1h"))
-@click.option("--expect", metavar="REGEX", callback=_compile, help="What each guest must print on its serial console.")
-@click.option(
-    "--within",
-    "within_s",
-    type=Duration(),
-    default="30m",
-    show_default=True,
-    metavar="TIME",
-    help="Time limit to boot.",
-)
-@click.option(
-    "--hold", "hold_s", type=Duration(), metavar="TIME", help="Keep the copies this long, for your own tests."
-)
-@click.option(
-    "--out", type=click.Path(file_okay=False, path_type=Path), help="Evidence directory.  [default: plasma-lab/TIME]"
-)
-@click.option("--clean-up", is_flag=True, help="Only delete the copies of a rehearsal that was killed.")
+@option("--expect", metavar="REGEX", callback=_compile, help="What each guest must print on its serial console.")
+@duration_option("--within", "within_s", default="30m", help="Time limit to boot.")
+@duration_option("--hold", "hold_s", help="Keep the copies this long, for your own tests.")
+@option("--out", type=FOLDER, help="Evidence directory.  [default: plasma-lab/TIME]")
+@option("--clean-up", is_flag=True, help="Only delete the copies of a rehearsal that was killed.")
 @selecting_command
 def rehearse(settings: CloudSettings, selection: object, *, out: Path | None, clean_up: bool, **options: Any) -> None:
     """Boot copies of standbys on isolated networks, write a report, and delete them.

@@ -2,18 +2,20 @@
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import click
 
-from plasmacloud.base.errors import ExitCode, PlasmaError
+from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.units import format_size
 from plasmacloud.base.waiting import Polling
 from plasmacloud.cli.common.cloud.command import CloudSettings
 from plasmacloud.cli.common.confirmation import confirm
-from plasmacloud.cli.common.errors import say
+from plasmacloud.cli.common.errors import Incomplete, say
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.settings import Duration
+from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.site.common import YES, request, selecting_command, show, with_api
 from plasmacloud.cli.vm.progress import safe
 
@@ -24,25 +26,11 @@ if TYPE_CHECKING:
 _PROGRESS_S: Final = 3.0
 _CONTINUES: Final = "the operation continues; see `plasma site status`"
 
-
-class _Unfinished(PlasmaError):
-    exit_code = ExitCode.INCOMPLETE
-
-
-def _within(default: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    return click.option(
-        "--within",
-        "within_s",
-        type=Duration(),
-        default=default,
-        show_default=True,
-        metavar="TIME",
-        help="How long to wait.",
-    )
+_within = partial(duration_option, "--within", "within_s", help="How long to wait.")
 
 
 @click.command(epilog=examples("plasma site switchover --in-project shop"))
-@_within("30m")
+@_within(default="30m")
 @YES
 @selecting_command
 def switchover(settings: CloudSettings, selection: object, *, within_s: float, yes: bool) -> None:
@@ -58,7 +46,7 @@ def switchover(settings: CloudSettings, selection: object, *, within_s: float, y
 
     def is_done(item: "Replicated") -> bool:
         if item.role not in ("draining", "standby"):
-            raise _Unfinished(f"the switchover of {item.name} has ended with the role {item.role} at this site")
+            raise Incomplete(f"the switchover of {item.name} has ended with the role {item.role} at this site")
         return item.other_role == "primary" and item.is_running >= item.should_run
 
     items = _wait(settings, names, is_done, within_s)
@@ -71,7 +59,7 @@ def switchover(settings: CloudSettings, selection: object, *, within_s: float, y
 
 
 @click.command(epilog=examples("plasma site promote --all", "plasma site promote db1 --yes"))
-@_within("10m")
+@_within(default="10m")
 @YES
 @selecting_command
 def promote(settings: CloudSettings, selection: object, *, within_s: float, yes: bool) -> None:
@@ -90,7 +78,7 @@ def promote(settings: CloudSettings, selection: object, *, within_s: float, yes:
     items = _wait(settings, names, lambda it: it.role == "primary" and it.is_running >= it.should_run, within_s)
     show(settings, items, *(f"{item.name} {_activity(item)} at this site" for item in items))
     if len(names) < len(before):
-        raise _Unfinished(f"{len(before) - len(names)} of the {len(before)} selected VMs were not promoted")
+        raise Incomplete(f"{len(before) - len(names)} of the {len(before)} selected VMs were not promoted")
 
 
 @click.command(epilog=examples("plasma site demote db1"))
@@ -112,8 +100,8 @@ def demote(settings: CloudSettings, selection: object, *, yes: bool) -> None:
 
 
 @click.command(epilog=examples("plasma site compare db1", "plasma site compare --all --repair"))
-@click.option("--repair", is_flag=True, help="Send the data that differs.")
-@_within("24h")
+@option("--repair", is_flag=True, help="Send the data that differs.")
+@_within(default="24h")
 @selecting_command
 def compare(settings: CloudSettings, selection: object, *, repair: bool, within_s: float) -> None:
     """Compare every byte of VMs with their standbys.
@@ -176,7 +164,7 @@ def _wait(
             items = [item for item in report.items if item.kind == "vm" and item.name in names]
             for name in set(names).difference(_names(items)):
                 if report.settings.paired or name not in report.unreplicated_vms:
-                    raise _Unfinished(f"{name} is no longer replicated")
+                    raise Incomplete(f"{name} is no longer replicated")
             if not (pending := [item for item in items if not is_done(item)]):
                 return items
             if time.monotonic() >= due_s:
@@ -184,7 +172,7 @@ def _wait(
                 for line in sorted(lines - printed):
                     say(safe(line))
                 due_s, printed = time.monotonic() + _PROGRESS_S, lines
-        raise _Unfinished(f"timed out waiting for {', '.join(_names(pending))}", hint=_CONTINUES)
+        raise Incomplete(f"timed out waiting for {', '.join(_names(pending))}", hint=_CONTINUES)
 
     try:
         with after_commit():

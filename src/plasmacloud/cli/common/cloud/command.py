@@ -81,7 +81,7 @@ class CloudSettings:
             return self._settings.run(lambda client: work(DirectCloud(client, self._settings.tls)))
         from plasmacloud.cli.common.cloud.remote import RemoteCloud
 
-        return _run_remotely(self._api, lambda api: work(RemoteCloud(api)))
+        return run_remotely(self._api, lambda api: work(RemoteCloud(api)))
 
     def call(
         self, method: str, path: str, kind: type[T], body: object = None, *, on_server: bool = False, **options: Any
@@ -101,13 +101,13 @@ class CloudSettings:
             return api.call(method, path, kind, body, connect=connect, **options)
 
         if self._api is not None:
-            return _run_remotely(self._api, send)
+            return run_remotely(self._api, send)
         if on_server:
             if (own := own_api(self._settings)) is None:
                 hint = "run `plasma login` or pass --api; or use `plasma backup` with a destination"
                 raise ConfigError("this command works only through the API", hint=hint)
             with contextlib.suppress(Unavailable):  # The request was not executed.
-                return _run_remotely(own, send)
+                return run_remotely(own, send)
         return self._settings.run(lambda client: send(LocalTransport(client, self._settings.tls)))
 
     def follow(
@@ -121,7 +121,7 @@ class CloudSettings:
         )
 
 
-def _run_remotely(target: "ApiTarget", work: "Callable[[ApiConnection], Awaitable[T]]") -> T:
+def run_remotely(target: "ApiTarget", work: "Callable[[ApiConnection], Awaitable[T]]") -> T:
     import asyncio
 
     from plasmacloud.cli.common.cloud.api_connection import open_api
