@@ -7,6 +7,7 @@ from unittest import mock
 
 import msgspec
 import pytest
+from botocore.exceptions import ClientError
 from cryptography.hazmat.primitives import serialization
 from ec2_requests import (
     KEY,
@@ -34,6 +35,7 @@ from plasmacloud.common.network_model.references import references_to
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
+from plasmacloud.control import cluster_level
 from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.operations.backup.services import vm_restore
 from plasmacloud.operations.backup.services.vms import VmSource
@@ -494,8 +496,26 @@ def test_termination_protection_is_the_vm_setting_once_the_level_allows_it(cloud
     assert attribute["DisableApiTermination"] == {"Value": True}
     with refused("OperationNotPermitted", "protected"):
         ec2.terminate_instances(InstanceIds=[instance])
+    monkeypatch.setattr(termination_protection, "require", cluster_level.require)
+    cloud.do(termination_protection.adopt_earlier_protection)
+    assert [spec.deletion_protection for spec in specs(cloud, project).values()] == [True]
     ec2.modify_instance_attribute(InstanceId=instance, DisableApiTermination={"Value": False})
     ec2.terminate_instances(InstanceIds=[instance])
+
+
+def test_a_detached_volume_is_protected_with_its_vm_unless_ec2_has_set_the_protection(cloud, project, ec2):
+    cloud.do(lambda client: client.put(LEVEL_KEY, "5"))
+    db, volume = run(ec2, "db"), ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
+    ec2.stop_instances(InstanceIds=[db])
+    reach(ec2, "stopped", db)
+    ec2.attach_volume(VolumeId=volume, InstanceId=db, Device="/dev/sdf")
+    ec2.detach_volume(VolumeId=volume)
+    cloud.do(lambda client: vms.change(client, f"db@{project}", configuration=Configuration(deletion_protection=True)))
+    with pytest.raises(ClientError, match="has deletion protection"):
+        ec2.delete_volume(VolumeId=volume)
+    ec2.modify_instance_attribute(InstanceId=db, DisableApiTermination={"Value": True})
+    ec2.delete_volume(VolumeId=volume)
+    ec2.modify_instance_attribute(InstanceId=db, DisableApiTermination={"Value": False})
 
 
 def test_deleting_the_last_volume_during_a_termination_leaves_no_vm(cloud, project, ec2, monkeypatch):

@@ -19,6 +19,7 @@ from plasmacloud.vmc.model.records import DiskServer, Owner, Phase, VmSpec, Volu
 from plasmacloud.vmc.model.replica_status import ReplicaStatus
 from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_survivors
 from plasmacloud.vmc.service.visibility import _visible_value
+from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.sites import operations, records, rehearsal, standbys
 from plasmacloud.vmc.sites.coordinator import unplaceable
 from plasmacloud.vmc.sites.peer import SiteAddress
@@ -220,3 +221,11 @@ def test_a_request_is_refused_only_if_later_reports_still_show_the_obstacle(verb
     set_link.assert_not_called()
     request(3600, outdated, outdated, state_with(current, 101))
     set_link.assert_called_once()
+
+
+def test_a_protected_vm_is_not_demoted(monkeypatch):
+    inventory = inventory_of(replace(SPEC, deletion_protection=True, site=replace(PRIMARY, role=Role.FENCED)))
+    view = operations.SiteView(inventory, state_with(PRIMARY, 101), 1)
+    monkeypatch.setattr(operations, "read_view", AsyncMock(return_value=view))
+    with pytest.raises(VmError, match="db has deletion protection"):
+        asyncio.run(operations.demote(None, records.SiteSelection(vms=("db",)), dry_run=True))

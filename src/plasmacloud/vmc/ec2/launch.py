@@ -272,6 +272,7 @@ class _Launch:
                 client_token=asked.client_token,
                 launched_with=first_id,
                 protected=asked.disable_api_termination and not spec.deletion_protection,
+                termination_only=spec.deletion_protection,
                 metadata_options=asked.metadata_options.as_document() if asked.metadata_options else {},
             )
         }

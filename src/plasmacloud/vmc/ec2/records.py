@@ -36,6 +36,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     client_token: str = ""
     launched_with: str = ""  # the first instance of the same request, after which the reservation is named
     protected: bool = False  # see `termination_protection`
+    termination_only: bool = False  # likewise
     metadata_options: dict[str, str] = {}
 
     device: str = ""  # the device name with which a volume was attached

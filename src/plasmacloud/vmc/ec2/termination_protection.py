@@ -1,16 +1,34 @@
 """DisableApiTermination, which is a VM's deletion protection.
 
 Up to release level 4 it is stored in the instance's EC2 record instead, where only this API honours it.
+
+In EC2, the attribute does not cover an instance's detached volumes, and clients rely on that. `Record.termination_only`
+therefore marks a protection that this API has set. Any other protection also refuses DeleteVolume.
 """
 
+import asyncio
+import contextlib
+from typing import Final
+
+import msgspec
 from msgspec.structs import replace
 
-from plasmacloud.base.release_levels import LevelError
-from plasmacloud.control.cluster_level import require
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.release_levels import FEATURE_LEVELS, LevelError
+from plasmacloud.client import Client, KeyValue, Txn, mod_revision, put
+from plasmacloud.control.cluster_level import read_level, require
+from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.call import Call
+from plasmacloud.vmc.ec2.records import Record
 from plasmacloud.vmc.ec2.view import Instance
 from plasmacloud.vmc.model.configuration import Configuration
+from plasmacloud.vmc.model.ec2_keys import PREFIX
+from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service import vms
+from plasmacloud.vmc.service.vms.reads import decode_or_none
+
+_FEATURE: Final = "VmSpec.deletion_protection"
+_RETRY_S: Final = 60.0
 
 
 def is_protected(call: Call, instance: Instance) -> bool:
@@ -20,7 +38,7 @@ def is_protected(call: Call, instance: Instance) -> bool:
 async def has_vm_setting(call: Call) -> bool:
     """Return whether the cluster's release level allows the VM setting."""
     try:
-        await require(call.client, "VmSpec.deletion_protection")
+        await require(call.client, _FEATURE)
     except LevelError:
         return False
     return True
@@ -30,4 +48,37 @@ async def set_protection(call: Call, instance: Instance, *, protected: bool) -> 
     in_spec = protected and (instance.spec.deletion_protection or await has_vm_setting(call))
     if in_spec != instance.spec.deletion_protection:
         await vms.change(call.client, instance.name, configuration=Configuration(deletion_protection=in_spec))
-    await call.update(instance.id, lambda record: replace(record, protected=protected and not in_spec))
+    await call.update(
+        instance.id, lambda record: replace(record, protected=protected and not in_spec, termination_only=in_spec)
+    )
+
+
+async def adopt_earlier_protection(client: Client) -> None:
+    """Wait until the release level allows the VM setting, and give it to the instances that were protected before."""
+    while True:
+        with contextlib.suppress(PlasmaError):
+            if await read_level(client) >= FEATURE_LEVELS[_FEATURE]:
+                stored = [kv async for kv in client.scan(PREFIX, prefix=True) if b"/i-" in kv.key]
+                if all([await _adopt(client, kv) for kv in stored]):
+                    return
+        await asyncio.sleep(_RETRY_S)
+
+
+async def _adopt(client: Client, stored: KeyValue) -> bool:
+    """Move the protection from an instance's record to its VM. Return False if either has changed meanwhile."""
+    try:
+        record = msgspec.json.decode(stored.value, type=Record)
+    except msgspec.MsgspecError:
+        return True
+    if not record.protected:
+        return True
+    await require(client, _FEATURE)
+    for kv in await client.get(VMS, prefix=True):
+        if (spec := decode_or_none(kv, VmSpec)) and spec.uuid == record.vm and not spec.deleted:
+            txn = Txn().when(*(mod_revision(each.key) == each.mod_revision for each in (stored, kv)))
+            txn = txn.then(
+                put(kv.key, rewrite(kv, replace(spec, deletion_protection=True))),
+                put(stored.key, rewrite(stored, replace(record, protected=False, termination_only=True))),
+            )
+            return (await client.txn(txn)).succeeded
+    return True

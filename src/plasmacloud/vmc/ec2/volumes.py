@@ -263,8 +263,8 @@ async def delete_volume(call: Call, asked: DeleteVolume) -> Document:
     elif attachment_of(call, asked.volume_id):
         raise Ec2Error("VolumeInUse", f"{asked.volume_id} is attached to {instance.id}")
     else:
-        # In EC2, a detached volume no longer belongs to its instance.
-        await vm_devices.delete_disk(call.client, instance.name, disk.name, ignore_protection=True)
+        is_exempt = call.view.record(instance.id).termination_only
+        await vm_devices.delete_disk(call.client, instance.name, disk.name, ignore_protection=is_exempt)
         await call.client.txn(call.storing({asked.volume_id: None}))
         await delete_empty_holders(call)
     return {"return": True}

@@ -17,7 +17,7 @@ from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import OWNERS, REPORTS, VMS, VmSpec
 from plasmacloud.vmc.model.site_roles import SOURCES, Role, SiteLink
 from plasmacloud.vmc.service import vms
-from plasmacloud.vmc.service.vms.errors import no_such_vm
+from plasmacloud.vmc.service.vms.errors import no_such_vm, refuse_if_protected
 from plasmacloud.vmc.service.vms.reads import read_keys
 from plasmacloud.vmc.sites import records, standbys
 from plasmacloud.vmc.sites.pairing import change_settings
@@ -214,7 +214,10 @@ async def _demote(client: Client, view: SiteView, selection: SiteSelection, *, d
         if other is None or other.role is not Role.PRIMARY or view.state.observed.peer_problem:
             hint = "use `plasma site switchover`, or promote it at one of the sites"
             raise _NotReady(f"the other site has not confirmed that it is the primary of {spec.name}", hint=hint)
-        return link if site_roles.may_follow(link, other) else site_roles.demoted(link, other, _new_id(), view.store_id)
+        if site_roles.may_follow(link, other):
+            return link
+        refuse_if_protected(spec)
+        return site_roles.demoted(link, other, _new_id(), view.store_id)
 
     roles = (Role.FENCED, Role.STANDBY, Role.PROMOTING, *SOURCES)
     selected = [it for it in view.select(selection, *roles) if it[1].role is Role.FENCED or it[0].name in selection.vms]
