@@ -7,8 +7,7 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
-from plasmacloud.cli.common.output import emit, format_time, print_listing, print_result, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, format_time, print_listing, print_result, safe, table
 
 
 @click.command(epilog=examples("plasma backup catalog"))

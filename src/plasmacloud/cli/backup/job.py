@@ -11,8 +11,7 @@ from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.lazy import LazyGroup, examples
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, print_result, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, print_result, safe, table
 
 
 @click.group(

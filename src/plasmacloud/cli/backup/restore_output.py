@@ -7,8 +7,7 @@ import click
 
 from plasmacloud.cli.common import errors
 from plasmacloud.cli.common.confirmation import confirm
-from plasmacloud.cli.common.output import emit
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, safe
 
 
 def show_plan(plan: Mapping[str, Any], output: str, *, dry_run: bool) -> None:

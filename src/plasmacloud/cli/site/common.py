@@ -8,8 +8,7 @@ import click
 
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command, run_remotely
 from plasmacloud.cli.common.options import option
-from plasmacloud.cli.common.output import emit, table
-from plasmacloud.cli.vm.progress import safe
+from plasmacloud.cli.common.output import emit, safe, table
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_connection import ApiConnection

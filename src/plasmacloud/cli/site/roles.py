@@ -15,9 +15,9 @@ from plasmacloud.cli.common.confirmation import confirm
 from plasmacloud.cli.common.errors import Incomplete, say
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.output import safe
 from plasmacloud.cli.common.settings import duration_option
 from plasmacloud.cli.site.common import YES, request, selecting_command, show, with_api
-from plasmacloud.cli.vm.progress import safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.api_connection import ApiConnection
