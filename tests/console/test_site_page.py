@@ -35,8 +35,8 @@ def story():
     return story
 
 
-def page(story):
-    scene = visible_context(seen_by(story, "root"), Actor.of("root", lambda: DIRECTORY), DIRECTORY)
+def page(story, **fields):
+    scene = visible_context(seen_by(story, "root", **fields), Actor.of("root", lambda: DIRECTORY), DIRECTORY)
     return document(draw("/site", scene), scene).partition("<main")[2]
 
 
@@ -69,6 +69,14 @@ def test_neither_the_page_nor_the_api_names_a_vm_that_a_policy_hides(story, monk
     assert all("vault" in answer for answer in answers())
     with denied("vm.read vault@*"):
         assert not any("vault" in answer for answer in answers())
+
+
+@pytest.mark.parametrize(("kind", "action"), [("bucket", "s3.read"), ("metrics", "metrics.read")])
+def test_the_page_names_buckets_and_tenants_only_to_their_readers(story, kind, action):
+    services = (Replicated(kind=kind, name="payroll", role="primary"),)
+    assert "payroll" in page(story, replicated_services=services)
+    with denied(f"{action} *"):
+        assert "payroll" not in page(story, replicated_services=services)
 
 
 def test_the_open_page_of_an_unpaired_cluster_lists_buckets_and_metrics_while_they_can_be_read(monkeypatch):

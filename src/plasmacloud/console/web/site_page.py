@@ -1,6 +1,7 @@
 """The page that shows what the loss of either site would cost now."""
 
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
@@ -8,6 +9,7 @@ from plasmacloud.vmc.sites.records import Replicated
 from plasmacloud.vmc.sites.status import site_status
 
 _UNREAD = "The replication of buckets and metrics has not been read yet."
+_NEEDED = {"vm": "vm.read", "bucket": "s3.read", "metrics": "metrics.read"}
 
 
 def site_page(scene: PageContext) -> Page:
@@ -15,6 +17,7 @@ def site_page(scene: PageContext) -> Page:
     now = scene.snapshot
     status = site_status(now.inventory, now.site, now.now_ns, scene.replicated_services)
     summary = status.summary if status.settings.paired or scene.replicated_services is not None else _UNREAD
+    items = [item for item in status.items if scene.may_in(_NEEDED[item.kind], EVERYWHERE)]
 
     def row(item: Replicated) -> list[Child]:
         is_local_vm = item.kind == "vm" and item.name in now.inventory.vms
@@ -32,7 +35,7 @@ def site_page(scene: PageContext) -> Page:
     return Page(
         title="Second site",
         at="/site",
-        said=f"Replicated items with a problem: {sum(bool(item.problem) for item in status.items)}",
+        said=f"Replicated items with a problem: {sum(bool(item.problem) for item in items)}",
         top={
             "verdict": components.heading("Second site", summary),
             "pair": el("p", el("b", f"! {status.problem}", class_="warn")) if status.problem else Markup(),
@@ -41,7 +44,7 @@ def site_page(scene: PageContext) -> Page:
                 scene,
                 "Replicated data",
                 ["name", "kind", "role here", "role there", "lag", "state", "problem"],
-                sorted(status.items, key=lambda item: (not item.is_urgent, not item.problem)),
+                sorted(items, key=lambda item: (not item.is_urgent, not item.problem)),
                 words=lambda item: (item.name, item.kind, item.role),
                 row=row,
                 nothing="No VM is replicated. Begin with plasma site pair and plasma site add.",
