@@ -73,13 +73,20 @@ class Api:
         return f"https://127.0.0.1:{self._deployment.ports[machine][role]}"
 
     async def send(
-        self, method: str, path: str, body: object = None, *, role: str = "api", timeout_s: float = _READ_S
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        role: str = "api",
+        timeout_s: float = _READ_S,
+        to: str = "",
     ) -> Response:
-        """Send a request to the first machine with the role that accepts a connection."""
+        """Send a request to the machine ``to``, or else to the first one with the role that accepts a connection."""
         data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         headers = {"content-type": "application/octet-stream" if data is body else "application/json"} if data else {}
         session = self._reads if method == "GET" or role == "store" else self._changes
-        for machine in self._deployment.with_role(role):
+        for machine in [to] if to else self._deployment.with_role(role):
             attempt = Attempt(self.url(machine, role).partition("://")[2])
             try:
                 async with (
@@ -121,9 +128,9 @@ class Api:
         if not response.is_complete:
             raise Unavailable(f"cannot write to the store: {response}")
 
-    async def store_status(self) -> Any:
-        """Return the status of a store member. Raises `Unavailable`."""
-        response = await self.send("POST", "/v3/maintenance/status", {}, role="store")
+    async def store_status(self, machine: str = "") -> Any:
+        """Return the status of a machine's store member, or of any member. Raises `Unavailable`."""
+        response = await self.send("POST", "/v3/maintenance/status", {}, role="store", to=machine)
         if not response.is_complete:
             raise Unavailable(f"cannot read the store's status: {response}")
         return response.json

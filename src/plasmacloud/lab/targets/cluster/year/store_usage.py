@@ -69,14 +69,18 @@ class StoreMeter:
             self._old_tasks += _TASKS_PER_TRANSACTION
 
     async def measure(self) -> tuple[float, Counter[str]]:
-        """Return the size of a member's database in MiB and the `count_keys`, and note the limits that took effect."""
+        """Return the size of the largest database in MiB and the `count_keys`, and note the limits that took effect.
+
+        The largest one would reach the quota first. A replaced member starts tightly packed, and then catches up.
+        """
         storm, observations = self._year.storm, self._year.observations
-        status, keys = await storm.api.store_status(), await storm.api.keys(_ROOT)
+        members = [await storm.api.store_status(machine) for machine in self._year.deployment.with_role("store")]
+        keys = await storm.api.keys(_ROOT)
         if await storm.api.is_compacted(self._watched_revision):
             observations.reach(STORE_HISTORY)
-            self._watched_revision = int(status["header"]["revision"])
+            self._watched_revision = int(members[0]["header"]["revision"])
         if (old_tasks := sum(key.startswith(_TASKS + _OLD_TASK) for key in keys)) < self._old_tasks:
             observations.reach(TASK_HISTORY)
             self._old_tasks = old_tasks
         storm.journal.check("leftovers/history", "; ".join(overfull_histories(keys)))
-        return int(status["dbSize"]) / MIB, count_keys(keys)
+        return max(int(member["dbSize"]) for member in members) / MIB, count_keys(keys)
