@@ -244,7 +244,8 @@ def test_subnets_groups_and_addresses_are_the_projects_topology(cloud, project, 
     (stored,) = topology().groups_of(f"web@{project}").values()
     assert (stored.members, stored.allow[0], stored.allow_out) == ((f"web@{project}",), "tcp/22 from 10.0.0.0/8", ())
     joined = cloud.do(lambda client: client.get(network.TOPOLOGY)).first.mod_revision
-    assert joined < cloud.do(lambda client: client.get(f"{records.VMS}web@{project}")).first.mod_revision, "its start"
+    before = cloud.do(lambda client: client.get(f"{records.VMS}web@{project}", revision=joined)).first
+    assert not records.decode_record(before.value, records.VmSpec).running, "it starts only within its groups"
 
     address = ec2.allocate_address(Address="192.0.2.200")["AllocationId"]
     association = ec2.associate_address(AllocationId=address, InstanceId=web)["AssociationId"]
@@ -360,9 +361,9 @@ def test_only_the_image_parameters_of_ssm_exist(cloud, project):
 
 def test_only_current_keys_of_iam_users_are_accepted(cloud, project):
     user = f"viewer.{project}"
-    cloud.add_key("s3-only", user=user)
-    cloud.add_key("of-an-earlier-user", user=user, iam_since_s=0.5)
-    cloud.add_key("restricted", user=user, iam_since_s=1.0, policies={"p": "{}"})
+    cloud.add_key("s3-only", user=user, services=("ec2",))
+    cloud.add_key("of-an-earlier-user", user=user, iam_since_s=0.5, services=("ec2",))
+    cloud.add_key("restricted", user=user, iam_since_s=1.0, policies={"p": "{}"}, services=("ec2",))
     clients = [cloud.ec2(project, key) for key in ("unknown", "s3-only", "of-an-earlier-user", "restricted")]
     for ec2 in (*clients, cloud.ec2(project, user, "wrong secret"), cloud.ec2(project, user, token="session")):
         with refused("AuthFailure"):

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from plasmacloud.vmc.host.qemu.command_line import Program, UnusableSpecError, hardware_of_command, qemu_command
+from plasmacloud.vmc.model.devices import Devices, Disk
 from plasmacloud.vmc.model.records import Export, VmSpec
 
 UUID = "0b4ba9f0-8bd9-4ed8-a1ba-0d7a27dfb7a5"
@@ -126,3 +127,12 @@ def test_hardware_version_2_adds_one_display_adapter_and_serial_numbers_and_move
 def test_the_hardware_of_a_later_release_is_refused() -> None:
     with pytest.raises(UnusableSpecError, match="needs hardware version 99"):
         qemu_command(PROGRAM, msgspec.structs.replace(SPEC, hardware=99), EXPORT)
+
+
+@pytest.mark.parametrize("bus", ["virtio", "sata", "scsi"])
+def test_every_disk_passes_flushes_on_and_pauses_the_guest_on_an_error(bus) -> None:
+    devices = Devices(disk_bus=bus, disks=(Disk(volume="data", bus=bus, slot=1),))
+    found = options(qemu_command(PROGRAM, msgspec.structs.replace(SPEC, hardware=4, devices=devices), EXPORT))
+    disks = [set(device.split(",")) for device in found["-device"] if ",drive=" in device]
+    assert [{"werror=stop", "rerror=stop"} <= disk for disk in disks] == [True, True]
+    assert "no-flush" not in str(found)

@@ -225,7 +225,7 @@ async def test_an_agent_with_an_outdated_mirror_does_not_run_a_guest_that_has_fa
 
         def delay_reply_until_next_lease():
             delays = iter([2.0])
-            client.reply_delay_s = lambda _: next(delays, 0.0)
+            client.reply_delay_s = lambda _: next(delays, 0.05)
             client.expire_leases()
             asyncio.get_running_loop().call_soon(fail_over)
 
@@ -290,7 +290,8 @@ async def test_a_keeper_never_takes_its_key_from_another_host_of_the_same_name(t
         host.client.before_request = take_key
     async with host:
         host.client.before_request = take_key
-        await host.keeper.request(SetLease, ttl_s=10)
+        if moment == "change of the TTL":
+            await host.keeper.request(SetLease, ttl_s=10)
         await asyncio.sleep(2)
         assert (host.client.read(ALIVE + "h1", HostLease), host.keeper.view.may_run) == (other, False)
 
@@ -305,5 +306,6 @@ async def test_a_guest_stops_in_time_if_the_store_is_lost_while_the_lease_is_sho
         await host.keeper.request(SetLease, ttl_s=TTL_S)
         await asyncio.sleep(1)
         assert (host.client.is_reachable, host.qemu.executes) == (False, True)
+        host.qemu.hangs = True
         await lose_store(host)
         assert not host.qemu.executes

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from plasmacloud.common.authorization.project_limits import ProjectLimits
 from plasmacloud.common.authorization.projects import project_of, qualify, relative_name, short_name
 from plasmacloud.common.network_model.state import NetworkState
 from plasmacloud.common.network_model.topology import Network, Port, Router, SecurityGroup, Topology
@@ -13,9 +14,11 @@ from plasmacloud.flaredb.records import TENANTS
 from plasmacloud.iam import project_contents
 from plasmacloud.lightningstor.records import BUCKETS
 from plasmacloud.prismnet.northbound import desired_rows
+from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.ec2_keys import PREFIX as EC2
 from plasmacloud.vmc.model.image_catalog import IMAGES
-from plasmacloud.vmc.model.records import VmSpec
+from plasmacloud.vmc.model.quotas import allowance_refusals, image_refusals
+from plasmacloud.vmc.model.records import VmSpec, Volume
 from plasmacloud.vmc.service.vms import BadName, check_name
 from plasmacloud.vmc.storage.shared.images.protocol import IMAGE_NAME
 
@@ -66,3 +69,15 @@ def test_equal_topologies_of_projects_share_only_the_uplink_in_ovn(tmp_path) -> 
 def test_the_deletion_of_a_project_looks_at_the_keys_of_the_other_services() -> None:
     repeated = (project_contents.IMAGES, project_contents.BUCKETS, project_contents.TENANTS, project_contents.EC2)
     assert repeated == (IMAGES, BUCKETS.decode(), TENANTS, EC2)
+
+
+def test_an_allowance_for_one_vlan_opens_neither_the_bridge_nor_its_other_vlans():
+    limits = ProjectLimits(networks=("bridge:br0/10",))
+    for vlan in (0, 10, 11):
+        spec = VmSpec(name="web@shop", uuid="u", image="", segment="bridge:br0", devices=Devices(vlan=vlan))
+        assert any(allowance_refusals(None, spec, limits)) == (vlan != 10)
+
+
+def test_a_user_cannot_name_a_foreign_rbd_image_as_the_source_of_a_disk():
+    spec = VmSpec(name="web", uuid="u", image="", volumes=(Volume(name="data", image="rbd:other/disk"),))
+    assert [refusal.problem for refusal in image_refusals(None, spec, {})] == ["there is no image 'rbd:other/disk'"]

@@ -13,8 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector
+from plasmacloud.vmc.host.qemu.device_options import Drive
 from plasmacloud.vmc.model.ceph_pools import Admission, CephPool
 from plasmacloud.vmc.model.grants import GRANT_S, GrantRequest, Instance
+from plasmacloud.vmc.model.storage_records import Export, RbdAccess
 from plasmacloud.vmc.storage.rbd import guest_socket, ownership
 from plasmacloud.vmc.storage.rbd.data import disk_cleanup, snapshots
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
@@ -199,3 +202,24 @@ async def test_qemu_is_admitted_only_once_the_next_fence_knows_its_address(pool,
             is_admitted = not msgspec.json.decode(await reader.read())["problem"]
     assert is_admitted == (event == "QEMU connects")
     assert read_record(pool.ceph, disk.name).guests == ("qemu",) * is_admitted
+
+
+@pytest.mark.parametrize("is_left_over", [False, True])
+@in_virtual_time
+async def test_the_agent_uses_no_node_that_the_server_has_refused_to_register(monkeypatch, is_left_over):
+    async def refuse(reader, writer):
+        for problem in ("", "closed to generation 1"):
+            await reader.readline()
+            writer.write(msgspec.json.encode({"problem": problem}) + b"\n")
+
+    listen("server:1", refuse)
+    monkeypatch.setattr(asyncio, "open_unix_connection", lambda _: asyncio.open_connection("server", 1))
+    access = RbdAccess(pool="default", ceph_pool="vms", disk="disk", user="guest", images={})
+    guest, monitor = SimpleNamespace(vm="web", uuid="u", generation=1, pid=1), mock.AsyncMock()
+    data_dir = mock.Mock(worker=mock.Mock(submit=lambda _: asyncio.create_task(asyncio.sleep(0))))
+    connector = RbdConnector(monitor, guest, Export(uuid="u", generation=1, name="export", rbd=access), data_dir)
+    node = connector.node(Drive("", "disk0", "virtio"))
+    assert node["cache"] == {"direct": True}, "a fence would lose the writes in a cache"
+    monitor.execute.return_value = [node | {"name": "", "image": {"virtual-size": 1}}] * is_left_over
+    with pytest.raises(PlasmaError, match="closed to generation"):
+        await connector.add(node)

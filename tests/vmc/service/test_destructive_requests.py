@@ -27,6 +27,7 @@ from virtual_cloud import (
     write,
 )
 
+from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.vmc.ec2 import instance_changes, retained_volumes, snapshots, volumes
 from plasmacloud.vmc.ec2.call import Call
@@ -479,3 +480,11 @@ async def test_a_copy_counts_as_quiesced_only_if_the_guest_has_confirmed_this_re
         request = cloud.read(records.FREEZES + "web")
         async with frozen(cloud, "web") as is_second_quiesced:
             assert (is_second_quiesced, cloud.read(records.FREEZES + "web")) == (False, request)
+
+
+@in_virtual_time
+async def test_a_forced_rollback_is_abandoned_if_the_vm_is_started_while_it_stops():
+    cloud = VirtualCloud(take_snapshot, start, GUESTS["running"])
+    asyncio.get_running_loop().call_later(1, both(start, write(OWNER_KEY, OWNER)), cloud)
+    with pytest.raises(PlasmaError, match="started or replaced"):
+        await request_rollback(cloud, "web", "nightly", None, force=True)

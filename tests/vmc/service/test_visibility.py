@@ -27,6 +27,7 @@ from plasmacloud.vmc.model.image_catalog import IMAGES
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.replica_status import REBALANCES, Rebalance, ReplicaMove, ReplicaStatus
 from plasmacloud.vmc.model.scrubs import DataDamage, Problem, ScrubRun, ScrubStatus, ScrubSubject
+from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot
 from plasmacloud.vmc.model.storage_records import Copies, DiskServer, PoolRecord, ResyncProgress
 from plasmacloud.vmc.service.events import InventoryEvent
 from plasmacloud.vmc.service.host_details import HostDetails
@@ -89,6 +90,7 @@ RECORDS = {
     "cloud-init": {records.SEEDS + name: {} for name in NAMES},
     "images": {f"{IMAGES}default/{name}": {} for name in NAMES},
     "replicas": {records.COPIES + disk: copies for disk, copies in COPIES.items()},
+    "snapshots": {SNAPSHOTS + it: Snapshot(id="", name="", uuid="", disk=it, pool="", taker="") for it in DISKS},
     "pool": {records.POOLS + "default": POOL},
     "storage server": {records.SERVERS + "default/s1": SERVER},
     "rebalance": {REBALANCES + "default": REBALANCE},
@@ -183,3 +185,7 @@ def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypa
     whole, redacted = (asyncio.run(status_routes.run_doctor.fn(None, mock.Mock(), each)) for each in actors)
     assert (whole[-1], redacted[-1].says, len(redacted)) == (finding, finding.says, len(whole))
     assert "rival" not in repr(redacted)
+
+
+def test_reading_a_vm_does_not_reveal_its_cloud_init_data():
+    assert not visible_view(view_of(RECORDS["cloud-init"]), actor_with(lambda action, _: action == "vm.read"))

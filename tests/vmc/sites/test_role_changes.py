@@ -30,6 +30,7 @@ from virtual_cloud import (
 from vm_cluster import Cluster
 
 from plasmacloud.client import missing
+from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.control.silence import SILENT
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, VMS, Volume
@@ -151,10 +152,13 @@ REQUESTS = {
         before={
             "no first copy": servers(standby=rounds.Contents()),
             "a failed seal": servers(standby=rounds.Failure("I/O error")),
-            "security groups without OVN": servers(
-                standby=rounds.Contents(
-                    SIZES, msgspec.json.encode(VmDefinition(replace(SPEC, site=PRIMARY), groups={"web": {}}))
-                )
+            "security groups without OVN": both(
+                write(TOPOLOGY, {"group": {"web": {"members": ["web"]}}}),
+                servers(
+                    standby=rounds.Contents(
+                        SIZES, msgspec.json.encode(VmDefinition(replace(SPEC, site=PRIMARY), groups={"web": {}}))
+                    )
+                ),
             ),
         },
         until_commit={"a fence": link(STANDBY, role=Role.FENCED)},

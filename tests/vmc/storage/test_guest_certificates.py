@@ -26,7 +26,7 @@ from plasmacloud.vmc.model.records import Export, MigrationTarget
 from plasmacloud.vmc.sandbox import can_become
 from plasmacloud.vmc.storage.builtin.engine.channel import Channel
 from plasmacloud.vmc.storage.builtin.engine.export import DiskExport
-from plasmacloud.vmc.storage.builtin.engine.link import dial
+from plasmacloud.vmc.storage.builtin.engine.link import ask_option, dial
 from plasmacloud.vmc.storage.builtin.engine.listener import NbdListener
 from plasmacloud.vmc.storage.builtin.engine.server_tls import DiskTls
 from plasmacloud.vmc.storage.shared.nbd import wire
@@ -154,3 +154,29 @@ def test_a_truncated_authority_is_replaced(tmp_path):
     assert GuestAuthority(tmp_path / "ca.pem").certificate == first
     (tmp_path / "ca.pem").write_bytes(b"")
     assert GuestAuthority(tmp_path / "ca.pem").certificate != first
+
+
+def test_a_migration_target_accepts_only_a_source_with_the_certificate_of_its_vm(tmp_path, machine):
+    tls, monitor = HostTls("n1", machine, tmp_path, required=True), AsyncMock()
+    monitor.execute.return_value = []
+    parameters = asyncio.run(tls.add_for_target(monitor, WEB, tls.target_ca))
+    objects = {
+        call.args[1]["id"]: call.args[1] for call in monitor.execute.call_args_list if call.args[0] == "object-add"
+    }
+    assert objects[parameters["tls-creds"]]["verify-peer"]
+    assert WEB.uuid in objects[parameters["tls-authz"]]["identity"]
+
+
+def test_only_a_machine_may_read_the_stored_files_of_a_server(tmp_path, machine):
+    address = Address("127.0.0.1", free_ports(1)[0])
+    web = files_of(tmp_path, HostTls("n1", machine, tmp_path, required=True).for_disk(WEB, EXPORT))
+    with contextlib.closing(NbdListener(address, DiskTls(machine))) as listener:
+        listener.trust_guests_of([open_authority(machine, tmp_path).certificate])
+        listener.options[wire.OPT_STORED_FILE] = lambda _: b"snapshot"
+
+        def read(files):
+            context = files and ClientTls(files, protocols=()).context
+            with contextlib.suppress(OSError):
+                return ask_option(address, context, wire.OPT_STORED_FILE, b"", DEADLINE_S)
+
+        assert [read(files) == b"snapshot" for files in (machine, web, None)] == [True, False, False]

@@ -1,8 +1,10 @@
 """A storage server's replication decisions, in the cases that the model search does not cover."""
 
-import msgspec
+import pytest
+from msgspec.structs import replace
 
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume
+from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
     Commit,
@@ -14,7 +16,8 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     StepDown,
 )
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
-from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Remove, Vm
+from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Make, Open, Remove, Vm
+from plasmacloud.vmc.storage.shared.disks.volume_changes import Restore
 
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 OWNER = Owner(uuid="u", generation=3, phase=Phase.RUNNING, host="h1")
@@ -29,9 +32,7 @@ def step(
     copies: Copies | None, copy: ReplicaState, *, vm: Vm | None = None, disk: DiskState = DISK, **view: object
 ) -> Step:
     server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
-    found = next_step(
-        msgspec.structs.replace(vm or Vm(name="web", spec=SPEC, owner=OWNER), copies=copies), disk, copy, server
-    )
+    found = next_step(replace(vm or Vm(name="web", spec=SPEC, owner=OWNER), copies=copies), disk, copy, server)
     assert found is not None
     return found
 
@@ -54,11 +55,11 @@ def test_servers_that_start_together_wait_for_each_other():
 def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_the_guest_restarted():
     rebooted = ReplicaState(epoch=5, was_secondary=True, intact=False)
     assert nothing(COPIES, rebooted), "its primary was of release 0.2.0"
-    taken = step(msgspec.structs.replace(COPIES, durable=True), rebooted)
+    taken = step(replace(COPIES, durable=True), rebooted)
     assert (taken.copies.server, taken.takes_over) == (ME, True)
     assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3)
     assert step(taken.copies, ReplicaState(epoch=5, was_secondary=True)) == Adopt(frozenset(), 6)
-    not_started = Vm(name="web", spec=SPEC, owner=msgspec.structs.replace(OWNER, phase=Phase.FENCING))
+    not_started = Vm(name="web", spec=SPEC, owner=replace(OWNER, phase=Phase.FENCING))
     assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
 
 
@@ -66,13 +67,11 @@ def test_the_last_primary_reclaims_its_disk_after_a_store_restore():
     again = step(COPIES, ReplicaState(epoch=8))
     assert isinstance(again, Commit)
     assert (again.copies.server, again.copies.epoch) == (ME, 9)
-    assert nothing(msgspec.structs.replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, was_secondary=True)), (
-        "it had not"
-    )
+    assert nothing(replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, was_secondary=True)), "it had not"
 
 
 def test_a_primary_that_lost_its_file_hands_over_to_the_secondary():
-    gone = step(msgspec.structs.replace(COPIES, server=ME, replica=OTHER), ReplicaState(), disk=DiskState())
+    gone = step(replace(COPIES, server=ME, replica=OTHER), ReplicaState(), disk=DiskState())
     assert isinstance(gone, Commit)
     assert (gone.copies.server, gone.copies.in_sync) == (OTHER, False)
 
@@ -93,18 +92,18 @@ def test_a_disk_that_another_server_has_is_not_recreated():
 
 
 def test_a_vm_whose_server_is_gone_can_be_deleted():
-    stopped = msgspec.structs.replace(OWNER, host="", phase=Phase.STOPPED)
-    vm = Vm(name="web", spec=msgspec.structs.replace(SPEC, deleted=True), owner=stopped)
-    alone = msgspec.structs.replace(COPIES, in_sync=False, replica="", holders=(OTHER,))
+    stopped = replace(OWNER, host="", phase=Phase.STOPPED)
+    vm = Vm(name="web", spec=replace(SPEC, deleted=True), owner=stopped)
+    alone = replace(COPIES, in_sync=False, replica="", holders=(OTHER,))
     deleted = step(alone, ReplicaState(), vm=vm, disk=DiskState())
     assert isinstance(deleted, Commit)
     assert (deleted.copies.server, deleted.copies.deleted, deleted.copies.holders) == (ME, True, (OTHER,))
 
 
 def test_the_record_of_a_disk_without_any_file_is_deleted_with_its_vm():
-    stopped = msgspec.structs.replace(OWNER, host="", phase=Phase.STOPPED)
-    vm = Vm(name="web", spec=msgspec.structs.replace(SPEC, deleted=True), owner=stopped)
-    claimed = msgspec.structs.replace(COPIES, server=ME, in_sync=False, replica="", holders=(ME,))
+    stopped = replace(OWNER, host="", phase=Phase.STOPPED)
+    vm = Vm(name="web", spec=replace(SPEC, deleted=True), owner=stopped)
+    claimed = replace(COPIES, server=ME, in_sync=False, replica="", holders=(ME,))
     deleted = step(claimed, ReplicaState(), vm=vm, disk=DiskState())
     assert isinstance(deleted, Commit)
     assert deleted.copies.deleted
@@ -113,10 +112,10 @@ def test_the_record_of_a_disk_without_any_file_is_deleted_with_its_vm():
 
 
 def test_a_primary_that_lost_its_file_does_not_recreate_the_disk():
-    new = msgspec.structs.replace(COPIES, server=ME, replica="", in_sync=False)
+    new = replace(COPIES, server=ME, replica="", in_sync=False)
     gone = DiskState(generation=3)
     assert isinstance(step(new, ReplicaState(), disk=gone), Make)
-    existed = msgspec.structs.replace(new, size_bytes=4096)
+    existed = replace(new, size_bytes=4096)
     reported = step(existed, ReplicaState(), disk=gone).export
     assert (reported.generation, reported.name, "is missing on s2" in reported.problem) == (0, "", True)
     assert step(existed, ReplicaState(shared=True), disk=gone).copies.size_bytes == 4096
@@ -124,7 +123,7 @@ def test_a_primary_that_lost_its_file_does_not_recreate_the_disk():
 
 def as_primary(**state):
     """Return the record and the state of a primary with one in-sync secondary, whose mirror is in this state."""
-    copies = msgspec.structs.replace(COPIES, server=ME, replica=OTHER, term=5, size_bytes=512)
+    copies = replace(COPIES, server=ME, replica=OTHER, term=5, size_bytes=512)
     mirrors = {OTHER: MirrorView(5, state.pop("mirror", MirrorState.READY))}
     return copies, ReplicaState(sizes={"": 512}, term=5, shared=True, mirrors=mirrors, **state)
 
@@ -140,7 +139,7 @@ def test_a_restarted_primary_waits_for_secondaries_that_start_with_it():
     assert term.complete == (ME, OTHER)
 
     term = step(copies, restarted, settled=False).copies  # A lease that flaps does not prolong the wait.
-    assert step(term, msgspec.structs.replace(restarted, term=term.term)).copies.complete == (ME,), "the wait ends"
+    assert step(term, replace(restarted, term=term.term)).copies.complete == (ME,), "the wait ends"
 
 
 def test_a_primary_that_has_begun_its_term_does_not_wait_for_a_failed_secondary():
@@ -168,7 +167,7 @@ def test_no_primary_is_replaced_while_the_cluster_shuts_down_or_starts():
 
 
 def test_a_surplus_replica_is_deleted_only_while_all_others_are_reachable():
-    copies = msgspec.structs.replace(COPIES, replica="s3", holders=("s1", "s2", "s3"))
+    copies = replace(COPIES, replica="s3", holders=("s1", "s2", "s3"))
     old, both = ReplicaState(epoch=3, was_secondary=True), frozenset({"s1", "s3"})
     assert step(copies, old, linked=both, may_discard=True) == Remove()
     assert nothing(copies, old, linked=both)
@@ -182,7 +181,7 @@ def serving(copies, copy, **view):
     export = Export(uuid="u", generation=3, name="web-u.g3", address="b:1", volumes={"": 512})
     view = {"alive": {OTHER: "a:1", "s3": "c:1"}, "linked": frozenset({OTHER, "s3"}), **view}
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=export, copies=copies)
-    disk = msgspec.structs.replace(DISK, open=frozenset({3}))
+    disk = replace(DISK, open=frozenset({3}))
     return next_step(vm, disk, copy, PoolView(name=ME, pool="default", address="b:1", **view))
 
 
@@ -214,11 +213,101 @@ def test_the_primary_role_goes_to_the_replica_that_the_host_reaches_and_does_not
 
 
 def test_an_outdated_replica_is_awaited_and_overtakes_a_full_copy():
-    alone = msgspec.structs.replace(as_primary()[0], replica="", in_sync=False)
+    alone = replace(as_primary()[0], replica="", in_sync=False)
     copy, returned = ReplicaState(sizes={"": 512}, term=5), {"order": (ME, "s3", OTHER), "outdated": {OTHER}}
     assert serving(alone, copy, order=(ME, "s3"), expected={OTHER}) is None
     assert serving(alone, copy, **returned).copies.joining == OTHER
     rebuilding = serving(alone, copy, order=(ME, "s3")).copies
-    copy = msgspec.structs.replace(copy, mirrors={"s3": MirrorView(rebuilding.epoch, MirrorState.COPYING)})
+    copy = replace(copy, mirrors={"s3": MirrorView(rebuilding.epoch, MirrorState.COPYING)})
     assert serving(rebuilding, copy, order=returned["order"]) is None
     assert serving(rebuilding, copy, **returned, copying=True).copies.joining == OTHER
+
+
+def before_start(copies, copy, **spec):
+    """Return the step of a primary whose next guest waits for its export."""
+    vm = Vm(name="web", spec=replace(SPEC, **spec), owner=replace(OWNER, phase=Phase.FENCING))
+    return step(copies, copy, vm=vm, alive={OTHER: "a:1"}, store_id=1)
+
+
+@pytest.mark.parametrize("sizes", [{"": 1024}, {"": 512, "data": 512}], ids=["grown", "added"])
+def test_a_volume_is_recorded_only_once_every_current_secondary_has_it(sizes):
+    for mirror in (MirrorState.COPYING, MirrorState.READY):
+        copies, copy = as_primary(mirror=mirror, made=frozenset(sizes.keys() - {""}))
+        assert isinstance(serving(copies, replace(copy, sizes=sizes)), Commit) == (mirror is MirrorState.READY)
+
+
+def test_a_rollback_is_recorded_before_it_begins_and_never_runs_under_a_guest():
+    copies, copy = as_primary()
+    begun = before_start(copies, copy, rollback="7:x").copies
+    assert (begun.restoring, before_start(begun, copy)) == ("7:x", Restore("7:x"))
+    assert before_start(begun, replace(copy, restored="6:w")) == Restore("7:x")
+    assert serving(begun, copy) is None
+    assert step(copies, copy, vm=Vm(name="web", spec=replace(SPEC, rollback="7:x"), owner=OWNER)) == Open(3)
+
+
+@pytest.mark.parametrize(
+    ("state", "spec"),
+    [
+        ({"task": "rolling back"}, {}),
+        ({"task_may_retry": False}, {"rollback": "7:x"}),
+        ({"task_may_retry": False, "sizes": {"": 512, JOURNAL: 512}}, {}),
+        ({}, {"site": SiteLink(role=Role.FENCED, store_id="1")}),
+        ({}, {"site": SiteLink(role=Role.PRIMARY, store_id="2")}),
+    ],
+    ids=["task", "failed rollback", "journal", "fenced at this site", "restored store"],
+)
+def test_a_new_guest_gets_no_export_of_an_unfinished_or_unconfirmed_disk(state, spec):
+    copies, copy = as_primary()
+    assert before_start(copies, copy) == Open(3)
+    assert before_start(copies, replace(copy, **state), **spec).export.generation == 0
+
+
+def test_a_volume_is_deleted_only_on_request_of_its_own_vm():
+    copies, copy = as_primary()
+    disk = replace(copies, volumes={"data": 512}), replace(copy, sizes={"": 512, "data": 512})
+    deleted = (Volume(name="data", deleted=True),)
+    assert before_start(*disk, volumes=deleted).copies.volumes == {}
+    assert before_start(*disk) == before_start(*disk, volumes=deleted, uuid="other") == Open(3)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"partial": True},
+        {"suspect": True},
+        {"failed": True},
+        {"epoch": 4},
+        {"was_secondary": False},
+        {"sizes": {"": 1, "data": 512}},
+        {"sizes": {"": 512, "data": 1}},
+        {"sizes": {"": 512}},
+    ],
+    ids=str,
+)
+def test_a_secondary_that_may_lack_data_leaves_instead_of_taking_over(fault):
+    copies = replace(COPIES, size_bytes=512, volumes={"data": 512})
+    copy = ReplicaState(epoch=5, was_secondary=True, sizes={"": 512, "data": 512})
+    assert step(copies, copy).copies.complete == (ME,)
+    assert step(copies, replace(copy, **fault)).copies.complete == (OTHER,)
+
+
+def test_an_operator_cannot_promote_a_half_copied_replica():
+    promoted, copy = (
+        replace(COPIES, server=ME, replica="", in_sync=False, forced=True),
+        ReplicaState(was_secondary=True),
+    )
+    assert step(promoted, copy).lost_generation == 3
+    assert step(promoted, replace(copy, partial=True)).export.data_missing
+
+
+@pytest.mark.parametrize("change", [{"before": ME}, {"newcomer": "s4"}], ids=str)
+def test_a_surplus_replica_is_kept_during_a_takeover_or_a_resync(change):
+    copies = replace(COPIES, replica="s3", holders=("s1", "s2", "s3"), **change)
+    assert nothing(copies, ReplicaState(epoch=3), linked=frozenset({"s1", "s3"}), may_discard=True)
+
+
+def test_a_move_neither_overwrites_a_diverged_replica_nor_begins_before_the_comparison_has_ended():
+    copies, copy = as_primary()
+    assert serving(copies, copy, order=(ME, "s3"), may_move=True).copies.joining == "s3"
+    assert serving(replace(copies, diverged={"s3": ()}), copy, order=(ME, "s3"), may_move=True) is None
+    assert serving(*as_primary(mirror=MirrorState.COPYING), order=(OTHER, ME), may_move=True) is None

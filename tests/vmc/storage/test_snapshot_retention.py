@@ -5,11 +5,16 @@ import contextlib
 
 import pytest
 from msgspec.structs import replace
-from virtual_cloud import COPIES_KEY, SIZES, SNAPSHOT, SPEC, SPEC_KEY, VirtualCloud, edit, write
+from virtual_cloud import COPIES_KEY, SIZES, SNAPSHOT, SPEC, SPEC_KEY, Guarded, VirtualCloud, edit, write
 
+from plasmacloud.vmc.storage.builtin.disk.pool import Pool
+from plasmacloud.vmc.storage.builtin.files.directory import PoolDirectory
 from plasmacloud.vmc.storage.builtin.files.snapshot_files import SnapshotFiles
 from plasmacloud.vmc.storage.builtin.snapshots.follower import SnapshotFollower
+from plasmacloud.vmc.storage.builtin.snapshots.manager import SnapshotManager
 from plasmacloud.vmc.storage.shared.disks.temporary_snapshots import temporary_name
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, TakeSnapshot
+from plasmacloud.vmc.storage.shared.images.snapshot_reservation import reserve_snapshot
 from support.virtual_time import in_virtual_time, running
 
 
@@ -83,3 +88,27 @@ async def test_a_temporary_snapshot_lasts_as_long_as_the_lease_of_its_request(fi
         assert files.stored()
     await follow(cloud, files)
     assert not files.stored()
+
+
+@in_virtual_time
+async def test_only_the_current_primary_begins_a_snapshot():
+    await Guarded(
+        lambda cloud: reserve_snapshot(cloud, "a", TakeSnapshot(disk=SPEC.disk, id=SNAPSHOT.id, name="new")),
+        lambda cloud: (cloud.read(SNAPSHOT.key) or {}).get("name") == "new",
+        until_commit={
+            "a takeover": edit(COPIES_KEY, server="b"),
+            "a deletion": edit(COPIES_KEY, deleted=True),
+            "a snapshot with its ID": write(SNAPSHOT.key, SNAPSHOT),
+        },
+    ).check()
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+@in_virtual_time
+async def test_a_disk_is_rolled_back_only_to_its_own_snapshot(tmp_path, files, is_recorded):
+    cloud = VirtualCloud(*[write(SNAPSHOT.key, SNAPSHOT)] * is_recorded)
+    with contextlib.closing(PoolDirectory(tmp_path)) as directory:
+        manager = SnapshotManager(cloud, "default", "a", Pool(files=directory, qemu=None, changed=str), {})
+        assert (await manager.source(SPEC.disk, f"1:{SNAPSHOT.id}"))[0].keys() == SIZES.keys()
+        with pytest.raises(ImageRefused):
+            await manager.source("other-01234567", f"1:{SNAPSHOT.id}")

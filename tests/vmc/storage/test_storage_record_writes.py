@@ -5,18 +5,34 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 from virtual_client import VirtualClient
+from virtual_cloud import Guarded, servers, write
 from vm_cluster import Cluster
 
 from plasmacloud.base.boot_id import boot_id
-from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS, Copies, Export, VmSpec, disk_name
+from plasmacloud.vmc.model.records import (
+    COPIES,
+    EXPORTS,
+    OWNERS,
+    SERVERS,
+    VMS,
+    Copies,
+    DiskServer,
+    Export,
+    VmSpec,
+    disk_name,
+)
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit
 from plasmacloud.vmc.storage.builtin.server import grant_server
+from plasmacloud.vmc.storage.builtin.server.registration import Registration
 from plasmacloud.vmc.storage.builtin.server.server import PoolServer
+from plasmacloud.vmc.storage.builtin.settings import PoolSettings
+from plasmacloud.vmc.storage.shared import workers
 from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
 from plasmacloud.vmc.storage.shared.disks.steps import Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
-from support.virtual_time import in_virtual_time
+from support.virtual_time import in_virtual_time, running
 
 UUID = "uuid-of-web"
 DISK = disk_name("web", UUID)
@@ -107,3 +123,23 @@ async def test_a_write_that_is_refused_or_unanswered_does_not_enter_the_servers_
     for client.is_reachable in (True, False):
         assert not await records.put(COPIES + DISK, TAKEN_OVER, records.as_seen(COPIES + DISK))
         assert records.copies(COPIES + DISK) is None
+
+
+@in_virtual_time
+async def test_a_server_with_a_copy_of_another_servers_directory_is_not_registered(tmp_path, monkeypatch):
+    monkeypatch.setattr(workers, "spawn", lambda job: job())
+    key, own = SERVERS + "default/copied", DiskServer(name="copied", pool="default", address="own:1")
+
+    async def register(cloud):
+        registration = Registration(cloud, own, tmp_path, PoolSettings(), lambda: own)
+        async with running(registration.run()):
+            await asyncio.sleep(1)
+            cloud.was_registered = registration.held.is_set()
+
+    def is_registered(cloud):
+        return cloud.was_registered or (cloud.read(key) or {}).get("address") == own.address
+
+    original = write(key, replace(own, address="original:1"))
+    await Guarded(
+        register, is_registered, (servers(was_registered=False),), until_commit={"the original": original}
+    ).check()
