@@ -265,3 +265,13 @@ def test_cloud_init_options_reach_the_record_and_change_separately(cli, vm_store
     (tmp_path / "user-data").write_text("#cloud-config\n")
     cli.ok("vm", "set", "101", "--cloud-init", tmp_path / "user-data")
     assert stored()[1] == seed | {"user_data": "#cloud-config\n"}
+
+
+def test_a_disk_with_a_changed_parent_or_an_external_data_file_is_refused(tmp_path):
+    base, top, split = (tmp_path / name for name in ("base.vmdk", "top.vmdk", "split.qcow2"))
+    base.write_text('CID=2\ncreateType="vmfs"')
+    top.write_text('parentCID=1\ncreateType="vmfs"\nparentFileNameHint="base.vmdk"')
+    qemu_img("create", "-f", "qcow2", "-o", f"data_file={tmp_path / 'data'}", split, "1M")
+    for disk, problem in ((top, "changed after its snapshot"), (split, "external data file")):
+        with pytest.raises(SourceError, match=problem):
+            inspect_disk(FileRange(disk.name, disk), tmp_path)

@@ -11,6 +11,7 @@ from unittest import mock
 import msgspec
 import pytest
 from msgspec.structs import replace
+from virtual_cloud import COPIES_KEY, EXPORT_KEY, OWNER_KEY, SNAPSHOT, SPEC, Guarded, VirtualCloud, edit, erase, write
 
 from plasmacloud.base.errors import ConfigError, PlasmaError
 from plasmacloud.vmc.host.ceph.rbd_connector import RbdConnector
@@ -19,14 +20,21 @@ from plasmacloud.vmc.model.ceph_pools import Admission, CephPool
 from plasmacloud.vmc.model.grants import GRANT_S, GrantRequest, Instance
 from plasmacloud.vmc.model.storage_records import Export, RbdAccess
 from plasmacloud.vmc.storage.rbd import guest_socket, ownership
-from plasmacloud.vmc.storage.rbd.data import disk_cleanup, snapshots
+from plasmacloud.vmc.storage.rbd.data import disk_cleanup, snapshots, volumes
+from plasmacloud.vmc.storage.rbd.data.library import Library
+from plasmacloud.vmc.storage.rbd.data.library_cleanup import LibraryCleanup
+from plasmacloud.vmc.storage.rbd.definitions import Definitions
 from plasmacloud.vmc.storage.rbd.disk import RbdDisk
 from plasmacloud.vmc.storage.rbd.grants import Grants
+from plasmacloud.vmc.storage.rbd.server import RbdServer
+from plasmacloud.vmc.storage.rbd.steps import ServerView, new_copies
 from plasmacloud.vmc.storage.shared import workers
 from plasmacloud.vmc.storage.shared.ceph import fence
-from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, read_record, update_record
+from plasmacloud.vmc.storage.shared.ceph.disk_record import Fenced, RbdSnapshot, read_record, update_record
 from plasmacloud.vmc.storage.shared.ceph.librados import PERMANENT_S, CephError
-from support.virtual_time import in_virtual_time, listen
+from plasmacloud.vmc.storage.shared.ceph.owned_images import planned_image
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
+from support.virtual_time import in_virtual_time, listen, running
 
 IMAGE = SimpleNamespace(id="id", name="image", namespace="ns", header="header")
 
@@ -223,3 +231,73 @@ async def test_the_agent_uses_no_node_that_the_server_has_refused_to_register(mo
     monitor.execute.return_value = [node | {"name": "", "image": {"virtual-size": 1}}] * is_left_over
     with pytest.raises(PlasmaError, match="closed to generation"):
         await connector.add(node)
+
+
+@in_virtual_time
+async def test_a_server_publishes_a_fence_only_as_the_primary_and_for_the_current_generation(pool, monkeypatch):
+    monkeypatch.setattr(Definitions, "run", lambda _: asyncio.Event().wait())
+    view = ServerView(name="a", pool="default", ceph_pool="vms", address="a:1", healthy={"a": "a", "b": "b"})
+
+    async def serve(cloud):
+        pool.client, pool.disks = cloud, {}
+        registration, contents = SimpleNamespace(view=view), SimpleNamespace(has_work=lambda *_: False)
+        async with running(RbdServer(pool, contents, registration).run()):
+            await asyncio.sleep(1)
+
+    await Guarded(
+        serve,
+        lambda cloud: (cloud.read(EXPORT_KEY) or {}).get("generation") == 2,
+        (write(COPIES_KEY, replace(new_copies(SPEC), server="a")), erase(EXPORT_KEY)),
+        until_commit={"a takeover": edit(COPIES_KEY, server="b"), "a start": edit(OWNER_KEY, generation=3, host="b")},
+    ).check()
+
+
+@pytest.mark.parametrize("reason", [None, "being written", "live server", "briefly absent server", "VM"])
+@in_virtual_time
+async def test_an_upload_is_discarded_only_without_any_reason_to_keep_it(pool, reason):
+    pool.client, pool.server = VirtualCloud(), {"live server": "b", "briefly absent server": "x"}.get(reason, "a")
+    if reason == "VM":
+        pool.client.write(SNAPSHOT.key, SNAPSHOT)
+    cleanup = LibraryCleanup(pool, library := Library(pool, str))
+    async with contextlib.AsyncExitStack() as upload:
+        await upload.enter_async_context(library.drafting(SNAPSHOT.id, ()))
+        pool.server = "a"
+        if reason != "being written":
+            await upload.aclose()
+        await cleanup.run()
+        await asyncio.sleep(60 if reason == "briefly absent server" else 3600)
+        await cleanup.run()
+    assert bool(library.record.drafts) == bool(reason)
+
+
+@pytest.mark.parametrize("event", [None, "a guest", "a failed fence", "a deleted source"])
+@in_virtual_time
+async def test_a_rollback_writes_only_to_a_fenced_disk_that_is_marked_until_it_is_whole(pool, monkeypatch, event):
+    async def roll_back(*_):
+        marks.append(read_record(pool.ceph, disk.name).restoring)
+
+    marks, source, error = [], mock.Mock(sizes={"": 0}, readers={"": None}), PlasmaError("injected")
+    source.verify.side_effect = error if event == "a deleted source" else None
+    disk = await disk_with(
+        pool,
+        volumes={"": planned_image("ns", "root")},
+        snapshots={"s": RbdSnapshot(purpose="snapshot", volumes={})},
+        writers=("writer",),
+        open_generation=int(event == "a guest"),
+        revoked=("old",) * (event == "a failed fence"),
+    )
+    monkeypatch.setattr(fence, "fence_revoked", mock.AsyncMock(side_effect=error))
+    monkeypatch.setattr(volumes, "open_source", lambda *_: contextlib.nullcontext(source))
+    monkeypatch.setattr(volumes, "open_owned", lambda *_: contextlib.nullcontext(mock.Mock()))
+    monkeypatch.setattr(volumes, "roll_back", roll_back)
+    with contextlib.suppress(PlasmaError):
+        await volumes.VolumeWriter(pool, None, disk, mock.Mock(address="writer"), str).execute(volumes.Restore("1:s"))
+    assert marks == ["1:s"] * (event in (None, "a deleted source"))
+    assert disk.record.restored == ("" if event else "1:s")
+
+
+@in_virtual_time
+async def test_a_half_restored_disk_is_not_captured(pool):
+    disk = await disk_with(pool, volumes={"": planned_image("ns", "root")}, restoring="1:s")
+    with mock.patch.object(disk, "writer", side_effect=AssertionError), pytest.raises(ImageRefused):
+        await snapshots.take_snapshot(disk, "new", RbdSnapshot(purpose="snapshot", volumes={}))

@@ -488,3 +488,11 @@ async def test_a_forced_rollback_is_abandoned_if_the_vm_is_started_while_it_stop
     asyncio.get_running_loop().call_later(1, both(start, write(OWNER_KEY, OWNER)), cloud)
     with pytest.raises(PlasmaError, match="started or replaced"):
         await request_rollback(cloud, "web", "nightly", None, force=True)
+
+
+@in_virtual_time
+async def test_a_rollback_gives_way_to_a_start_that_the_controller_has_not_seen_yet():
+    cloud = VirtualCloud(take_snapshot)
+    cloud.before_request = lambda _: cloud.calls and not cloud.spec.running and start(cloud)
+    with pytest.raises(vms.Busy, match="was started"):
+        await request_rollback(cloud, "web", "nightly", None)

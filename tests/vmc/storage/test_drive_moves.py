@@ -352,3 +352,14 @@ def test_snapshots_follow_their_volume_before_another_volume_leaves_a_nearly_ful
     moved = SimpleNamespace(name="moved", volumes=lambda: {"": tmp_path}, file_status=lambda: Mock(linked={}))
     file, target = Mover(server.drives, {"web": web, "moved": moved}, None, None)._choose()
     assert (file.path, target) == (snapshot, server.drive["home"])
+
+
+def test_a_stored_file_that_is_replaced_during_its_move_keeps_the_new_content(tmp_path):
+    def replace_file(_):
+        (new := path.with_suffix(".new")).write_bytes(b"new")
+        new.rename(path)
+
+    server, path = Server(tmp_path), tmp_path / "home/disks/web-01234567.old"
+    path.write_bytes(b"old")
+    server.mover("a", replace_file).stored_file(path)
+    assert path.read_bytes() == b"new"

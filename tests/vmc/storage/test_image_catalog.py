@@ -1,9 +1,20 @@
 """A server's images follow the catalog, and no file is lost that the catalog has never known."""
 
-import pytest
+import asyncio
+from unittest.mock import AsyncMock, Mock
 
-from plasmacloud.vmc.model.image_catalog import next_entry
+import pytest
+from virtual_cloud import VirtualCloud
+
+from plasmacloud.vmc.model.image_catalog import IMAGES, next_entry
 from plasmacloud.vmc.storage.builtin.decisions.catalog_steps import Action, LocalImage, next_action
+from plasmacloud.vmc.storage.builtin.images.catalog import ImageCatalog
+from plasmacloud.vmc.storage.builtin.images.peers import Peers
+from plasmacloud.vmc.storage.shared.images.catalog import Content, publish_entry
+from plasmacloud.vmc.storage.shared.images.importing import receive_file
+from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ImportImage, ReadImage
+from plasmacloud.vmc.storage.shared.tls import PoolTls
+from support.virtual_time import in_virtual_time, running
 
 FIRST = next_entry(None, "v1", "a.raw")
 SECOND = next_entry(FIRST, "v2", "a.raw")
@@ -34,3 +45,54 @@ NEW = LocalImage(version="v2", agreed="v2")
 )
 def test_the_next_action_follows_from_the_local_file_and_the_catalog_entry(case, local, entry, action):
     assert next_action(local, entry) is action, case
+
+
+async def add(catalog, version, *, replace=True):
+    with catalog.draft("debian") as draft:
+        draft.write_text(version)
+        await catalog.add("debian", draft, ".raw", version, replace=replace)
+
+
+@pytest.fixture
+def images(tmp_path):
+    (directory := tmp_path / "images").mkdir()
+    return directory
+
+
+@in_virtual_time
+async def test_the_later_of_two_concurrent_imports_replaces_nothing(images):
+    catalog = ImageCatalog(VirtualCloud(), "default", images, None)
+    imports = (add(catalog, version, replace=False) for version in ("first", "second"))
+    _, refusal = await asyncio.gather(*imports, return_exceptions=True)
+    assert isinstance(refusal, ImageRefused)
+    assert (images / "debian.raw").read_text() == "first"
+    with pytest.raises(ImageRefused):
+        catalog.open(ReadImage(name="debian", version="second"))
+
+
+@pytest.mark.parametrize("newest", ["fetched", "imported", "copied by hand"])
+@in_virtual_time
+async def test_a_fetched_image_does_not_replace_a_file_that_has_arrived_meanwhile(images, monkeypatch, newest):
+    async def copy_volume(_source, _volume, draft, _progress):
+        draft.write_text("fetched")
+        if newest == "imported":
+            await add(catalog, newest)
+        elif newest == "copied by hand":
+            (images / "debian.raw").write_text(newest)
+
+    monkeypatch.setattr(f"{ImageCatalog.__module__}.copy_volume", copy_volume)
+    cloud = VirtualCloud()
+    catalog = ImageCatalog(cloud, "default", images, Peers(cloud, "default", "a", PoolTls()))
+    await add(catalog, "old")
+    await publish_entry(cloud, IMAGES + "default/debian", Content("fetched", "debian.raw"))
+    async with running(catalog.follow()):
+        await asyncio.sleep(1)
+    assert (images / "debian.raw").read_text() == newest
+
+
+@in_virtual_time
+async def test_an_upload_that_is_shorter_than_announced_is_refused(images):
+    session = AsyncMock(receive_part=AsyncMock(side_effect=[bytes(512), b""]))
+    request = ImportImage(name="debian", size_bytes=1024, must_boot=False)
+    with pytest.raises(ImageRefused, match="512 bytes instead of 1024"):
+        await receive_file(images / "draft", Mock(), None, request, session)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -112,3 +113,19 @@ async def test_a_disk_is_rolled_back_only_to_its_own_snapshot(tmp_path, files, i
         assert (await manager.source(SPEC.disk, f"1:{SNAPSHOT.id}"))[0].keys() == SIZES.keys()
         with pytest.raises(ImageRefused):
             await manager.source("other-01234567", f"1:{SNAPSHOT.id}")
+
+
+@in_virtual_time
+async def test_a_snapshot_that_is_deleted_while_it_is_taken_is_not_acknowledged(tmp_path_factory):
+    async def take(cloud):
+        source = AsyncMock(sizes={}, checkpoint="")
+        disk = Mock(open_moment=AsyncMock(return_value=source), volumes=dict)
+        session = Mock(respond=AsyncMock(), reporting=lambda work, _: work)
+        with contextlib.closing(PoolDirectory(tmp_path_factory.mktemp("pool"))) as directory:
+            pool = Pool(files=directory, qemu=None, changed=str)
+            manager = SnapshotManager(cloud, "default", "a", pool, {SPEC.disk: disk})
+            await manager.handle(TakeSnapshot(disk=SPEC.disk, id=SNAPSHOT.id, name="new"), session)
+        cloud.is_acknowledged = True
+
+    deletion = write(SNAPSHOT.key, replace(SNAPSHOT, deleted=True))
+    await Guarded(take, lambda cloud: hasattr(cloud, "is_acknowledged"), until_commit={"a deletion": deletion}).check()
