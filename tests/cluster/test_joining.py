@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
@@ -247,5 +248,21 @@ def test_a_token_expires_in_the_store_whatever_the_clock_of_the_joining_machine_
             await cluster.client.lease_revoke(stored.lease)
             with pytest.raises(Refused, match="has expired"):
                 await ask_to_join(token, newcomer(tmp_path, "n3"))
+
+    asyncio.run(story())
+
+
+def test_a_further_ca_in_the_bundle_is_trusted_only_after_the_ca_of_the_token_has_vouched_for_it(store, tmp_path):
+    async def story():
+        async with a_cluster(store, tmp_path) as cluster:
+            file, token = cluster.machine.pki / "ca.crt", await cluster.token()
+            own, other = file.read_bytes(), pki.init_authority(tmp_path / "other", name="other").path.read_bytes()
+            file.write_bytes(other + own)
+            with pytest.raises(ConfigError, match=r"no machine of the cluster answers.*certificate"):
+                await ask_to_join(replace(token, authority=pki.fingerprint(other)), newcomer(tmp_path))
+            assert not (tmp_path / "n2" / "ca.crt").exists()
+            file.write_bytes(own + other)
+            await ask_to_join(token, newcomer(tmp_path))
+            assert (tmp_path / "n2" / "ca.crt").read_bytes() == own + other
 
     asyncio.run(story())

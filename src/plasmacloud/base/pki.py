@@ -234,9 +234,14 @@ def install_authority_key(directory: Path, key: bytes) -> None:
 
 
 def fingerprint(certificate: bytes) -> bytes:
-    """Return the SHA-256 fingerprint of a PEM certificate. Raises `ConfigError`."""
+    """Return the SHA-256 fingerprint of a PEM certificate, or of the first in a bundle. Raises `ConfigError`."""
+    return hashlib.sha256(first_certificate(certificate)).digest()
+
+
+def first_certificate(bundle: bytes) -> bytes:
+    """Return the first certificate of a PEM bundle in DER form. Raises `ConfigError`."""
     try:
-        return x509.load_pem_x509_certificate(certificate).fingerprint(hashes.SHA256())
+        return x509.load_pem_x509_certificate(bundle).public_bytes(serialization.Encoding.DER)
     except ValueError as error:
         raise ConfigError("the data is not a PEM certificate") from error
 

@@ -32,7 +32,7 @@ from plasmacloud.cluster.join.admission import (
 )
 from plasmacloud.cluster.join.token import JoinToken
 from plasmacloud.cluster.links.interfaces import check_networks
-from plasmacloud.common.http_api.http_client import Answer, HttpFailed, client_tls, fetch, parse_url
+from plasmacloud.common.http_api.http_client import Answer, HttpFailed, fetch, parse_url
 
 _ASK_S: Final = 5.0
 _JOIN_S: Final = 20.0
@@ -77,8 +77,7 @@ async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinA
             continue
         except Refused:
             if not was_there:
-                for name in (f"{newcomer.name}.key", "ca.crt"):
-                    (newcomer.pki / name).unlink(missing_ok=True)
+                (newcomer.pki / f"{newcomer.name}.key").unlink(missing_ok=True)
             raise
         _install(answer, newcomer)
         return answer, address
@@ -89,9 +88,8 @@ async def ask_to_join(token: JoinToken, newcomer: JoiningMachine) -> tuple[JoinA
 
 
 async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAnswer:
-    authority = await _authority(place, token)
+    trusted = await _trust_in_token_ca(place, token)
     request = pki.request_certificate(newcomer.pki, newcomer.name)
-    trusted = pki.install(newcomer.pki, "ca", authority).path
     proof = secrets.token_hex(16)
     asked = JoinRequest(
         protocol=PROTOCOL,
@@ -112,7 +110,7 @@ async def _ask(place: str, token: JoinToken, newcomer: JoiningMachine) -> JoinAn
     )
     async with _answering(asked.call_backs, proof):
         url, body = parse_url(f"https://{place}/v1/join"), msgspec.json.encode(asked)
-        answer = await fetch("POST", url, body=body, timeout_s=_JOIN_S, tls=client_tls(ca=trusted))
+        answer = await fetch("POST", url, body=body, timeout_s=_JOIN_S, tls=trusted)
     if answer.status == 200:
         return msgspec.json.decode(answer.body, type=JoinAnswer)
     raise _refusal(answer, place, token)
@@ -128,8 +126,11 @@ def _refusal(answer: Answer, place: str, token: JoinToken) -> Refused | HttpFail
     return Refused(detail, hint=hint)
 
 
-async def _authority(place: str, token: JoinToken) -> bytes:
-    """Fetch the cluster's CA certificate over unverified TLS, and verify it against the token's fingerprint."""
+async def _trust_in_token_ca(place: str, token: JoinToken) -> ssl.SSLContext:
+    """Fetch the CA bundle over unverified TLS, and return a context that trusts only the CA that the token names.
+
+    The fingerprint covers the first certificate. Anyone on the network path could have appended others.
+    """
     unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     unknown.check_hostname = False
     unknown.verify_mode = ssl.CERT_NONE
@@ -139,7 +140,9 @@ async def _authority(place: str, token: JoinToken) -> bytes:
             f"{place} is not in the cluster that issued the token, or the connection is being intercepted",
             hint="create a new token on a machine of the cluster: plasma cluster token",
         )
-    return answer.body
+    trusted = ssl.create_default_context(cadata=pki.first_certificate(answer.body))
+    trusted.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The cluster's CA may be an intermediate one.
+    return trusted
 
 
 def _own_address(place: Address) -> str:
@@ -172,6 +175,7 @@ async def _answering(addresses: list[Address], proof: str) -> AsyncIterator[None
 
 
 def _install(answer: JoinAnswer, newcomer: JoiningMachine) -> None:
+    pki.install(newcomer.pki, "ca", answer.authority.encode())
     if answer.authority_key:
         pki.install_authority_key(newcomer.pki, answer.authority_key.encode())
     pki.install(newcomer.pki, newcomer.name, answer.certificate.encode())
