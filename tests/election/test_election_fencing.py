@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 from contest import connect, contest, new_election, run, until_fetched, url_of
 
-from plasmacloud.election.epochs import channel
-from plasmacloud.election.errors import StaleEpoch
+from plasmacloud.election.epochs import channel, raise_epoch
+from plasmacloud.election.errors import ElectionError, StaleEpoch
 from plasmacloud.election.fencing import FENCE_SQL, assert_epoch, guarded
 from plasmacloud.election.leadership import Epoch
+from plasmacloud.election.lock_key import lock_key
 from plasmacloud.election.schema import ensure_schema
 from plasmacloud.postgres import PostgresServer
 from support.wait import DEADLINE_S, wait_until_async
@@ -288,3 +289,18 @@ def test_concurrent_servers_create_the_schema_once(server: PostgresServer) -> No
 
 def test_notification_channel_names_need_no_quoting() -> None:
     assert channel("any name; at all").replace("_", "").isalnum()
+
+
+def test_no_epoch_begins_for_a_session_that_has_ended_or_does_not_hold_the_lock(server: PostgresServer) -> None:
+    async def main() -> None:
+        election, other, raiser = await _prepare(server)
+        try:
+            for pid in (0, other.get_server_pid()):
+                with pytest.raises(ElectionError):
+                    await raise_epoch(raiser, election, "a", pid, timeout_s=DEADLINE_S)
+            await other.execute("SELECT pg_advisory_lock($1)", lock_key(election))
+            assert (await raise_epoch(raiser, election, "a", other.get_server_pid(), timeout_s=DEADLINE_S)).number == 2
+        finally:
+            await asyncio.gather(other.close(), raiser.close())
+
+    asyncio.run(main())

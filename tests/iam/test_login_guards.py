@@ -1,7 +1,9 @@
 """Which credentials the identity server accepts, and what ends them. Its real routes run on a store in memory."""
 
 import asyncio
+import base64
 import functools
+import hashlib
 import time
 from unittest import mock
 
@@ -9,6 +11,8 @@ import httpx
 import msgspec
 import pyotp
 import pytest
+from msgspec.structs import replace
+from openid_provider import CLIENT, SECRET, OpenIdProvider
 
 from plasmacloud.chainfire.services.iam_tokens import IamTokens
 from plasmacloud.client.errors import Unavailable
@@ -20,6 +24,7 @@ from plasmacloud.common.http_api.access import make_access
 from plasmacloud.iam import plans
 from plasmacloud.iam.api.app import make_app
 from plasmacloud.iam.changes import change, read_now
+from plasmacloud.iam.openid.logins import AuthorizationCode, AuthorizationRequest, ProviderLogins
 from plasmacloud.iam.passwords import Passwords
 from plasmacloud.iam.plans import IamError, LoginRefused
 from plasmacloud.iam.sessions import LOST_ANSWER_S, Sessions
@@ -289,3 +294,31 @@ async def test_a_deleted_user_group_or_project_leaves_nothing_that_its_successor
 @asynchronous
 async def test_a_page_of_another_site_cannot_call_the_server(iam, header):
     assert (await iam.send(iam.ann, "GET /v1/whoami", **header)).status_code == 403
+
+
+@asynchronous
+async def test_a_provider_login_needs_its_own_nonce_and_the_providers_current_settings(iam):
+    async def log_in(nonce="nonce", uri="http://127.0.0.1:1/"):
+        request = AuthorizationRequest(redirect_uri=uri, state="state", nonce="nonce", code_challenge=challenge)
+        page = httpx.get((await logins.authorize("corp", request)).url, trust_env=False)
+        code = httpx.URL(page.headers["location"]).params["code"]
+        return await logins.exchange_code(
+            "corp", AuthorizationCode(code=code, redirect_uri=uri, nonce=nonce, code_verifier="v")
+        )
+
+    logins = ProviderLogins(iam.client, iam.sessions)
+    challenge = base64.urlsafe_b64encode(hashlib.sha256(b"v").digest()).rstrip(b"=").decode()
+    with OpenIdProvider().serving() as corp:
+        provider = records.Provider(name="corp", issuer=corp.url, client_id=CLIENT, make_users=True)
+        secret = {records.PROVIDER_SECRETS + "corp": records.ProviderSecret(secret=SECRET)}
+        await iam.change(lambda _: {records.PROVIDERS + "corp": provider, **secret})
+        assert await iam.accepts(await log_in())
+        for nonce in ("another", ""):
+            with pytest.raises(LoginRefused):
+                await log_in(nonce)
+        with pytest.raises(IamError, match="redirect_uri"):
+            await log_in(uri="http://other.example/")
+        await iam.change(lambda _: {records.PROVIDERS + "corp": replace(provider, make_users=False)})
+        corp.person = {"sub": "u-2", "preferred_username": "dave"}
+        with pytest.raises(LoginRefused):
+            await log_in()

@@ -1,6 +1,7 @@
 """No race, lifecycle rule, failed disk, healing pass or rebuild loses an acknowledged object."""
 
 import hashlib
+import time
 from unittest import mock
 
 import msgspec
@@ -8,14 +9,16 @@ import pytest
 from memory_objects import Objects, begin_upload, enable_versioning
 from msgspec.structs import replace
 
-from plasmacloud.base.errors import StorageError
+from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.client.errors import LeadershipLost, OutcomeUnknown
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.data.garbage import advance_epoch
 from plasmacloud.lightningstor.data.healer import Healer
+from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, STRIPE_BYTES
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.expiry import expire
+from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
 from plasmacloud.lightningstor.rules.values import iso_time
 from support.memory_store import MemoryClient, asynchronous
 
@@ -318,3 +321,54 @@ async def test_a_server_stops_writing_when_its_store_is_replaced_or_loses_record
         with pytest.raises(S3Error, match="has been replaced"):
             await objects.guard.check()
         assert [(await objects.s3.ask(line)).status for line in ("PUT /data/key", "PUT /new")] == [503, 503]
+
+
+@asynchronous
+async def test_a_disk_has_one_server_and_keeps_the_newest_entry_despite_late_requests(tmp_path):
+    async with Objects(tmp_path) as objects:
+        disk, newest = objects.disks["a"], (b"~key", 2, b"new")
+        for entry in (newest, (b"~key", 1, b"old")):
+            await disk.write_entries([entry])
+        await disk.drop_entries([(b"~key", 1)])
+        assert (await disk.read_entries(b"~key", b"~kez"))[0] == [newest]
+        with pytest.raises(ConfigError, match="another server"):
+            PieceFiles(disk.path, "ours")
+    with pytest.raises(ConfigError):
+        PieceFiles(disk.path, "another installation")
+
+
+@asynchronous
+async def test_settings_and_deletions_count_as_copied_only_on_a_majority_of_the_disks(tmp_path):
+    async with Objects(tmp_path, "abc") as objects:
+        await objects.s3.ok("PUT /data/key")
+        objects.disks["a"].write_entries = objects.disks["b"].write_entries = fail
+        await objects.s3.ok("DELETE /data/key")  # It must work on full disks, so its tombstone waits in the store.
+        assert (await objects.s3.ask(*enable_versioning())).status >= 500
+        with pytest.raises(StorageError, match="record deletions"):
+            await CatalogSync(objects.client, objects.guard.copies, objects.peers.layout.catalog).follow()
+        assert (await objects.client.get(records.DELETIONS, prefix=True)).kvs
+
+
+@asynchronous
+async def test_a_leaving_disk_keeps_its_entries_and_tombstones_while_there_are_too_few_others(tmp_path):
+    async with Objects(tmp_path, "abc") as objects:
+        tombstone = (b"~key", 2, int(time.time() * 1000))
+        await objects.disks["a"].write_entries([tombstone])
+        await objects.heal()
+        await objects.register("a", leaving=True)
+        await objects.heal()
+        assert [await disk.stamps([b"~key"]) for disk in objects.disks.values()] == [[2]] * 3
+
+
+@pytest.mark.parametrize("requests", [["PUT"], ["PUT", "DELETE"]])
+@asynchronous
+async def test_records_of_a_store_that_is_restored_during_a_pass_do_not_reach_the_disks(tmp_path, requests):
+    async with Objects(tmp_path) as objects:
+        for method in requests:
+            await objects.s3.ok(f"{method} /data/key")
+        state, disk = objects.peers.layout.catalog, objects.disks["a"]
+        before = await disk.read_entries(b"", b"\xff")
+        sync = CatalogSync(objects.client, objects.guard.copies, replace(state, base=state.base + 1000))
+        with pytest.raises(StorageError, match="restored or rebuilt"):
+            await sync.push_all(objects.guard.copies.homes())
+        assert await disk.read_entries(b"", b"\xff") == before

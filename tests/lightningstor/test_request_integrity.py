@@ -1,6 +1,7 @@
 """A request that is altered, expired, signed with the wrong key or against a bucket's rules changes nothing."""
 
 import hashlib
+import itertools
 import json
 import time
 from base64 import b64encode
@@ -231,3 +232,35 @@ async def test_an_object_with_a_customer_key_needs_that_key_and_a_private_connec
             (PUT, b"", headers | {f"{prefix}-key": b64encode(bytes(32)).decode()}),
         ):
             assert (await objects.s3.ask(*request)).status == 400, request
+
+
+@asynchronous
+async def test_the_metrics_page_of_a_closed_cluster_needs_the_certificate_of_a_machine(tmp_path, monkeypatch):
+    monkeypatch.setattr("plasmacloud.base.files.machine_roster._store_certificates", [tmp_path / "n1.crt"])
+    (tmp_path / "n1.machines").touch()
+    async with Objects(tmp_path) as objects:
+        assert (await objects.s3.send("GET /metrics", b"", {})).status == 403
+
+
+@asynchronous
+async def test_each_grant_permits_one_kind_of_request_until_acls_are_disabled(tmp_path):
+    async def admitted():
+        return [line for line in lines if (await s3.ask(line, key=ann)).code != "AccessDenied"]
+
+    permitted = {
+        "write": ["PUT /data/new"],
+        "read-acp": ["GET /data?acl", "GET /data/key?acl"],
+        "write-acp": ["PUT /data?acl", "PUT /data/key?acl"],
+        "read": ["GET /data", "GET /data/key"],
+    }
+    lines = [*itertools.chain(*permitted.values()), "DELETE /data/key?versionId=null", "DELETE /data?policy"]
+    async with Objects(tmp_path) as objects:
+        s3, ann = objects.s3, await objects.add_key("ann", "own")
+        for permission, expected in permitted.items():
+            for line in (PUT, "PUT /data?acl"):
+                await s3.ok(line, b"", {f"x-amz-grant-{permission}": 'id="ann"'})
+            assert await admitted() == expected
+        rule = b"<Rule><ObjectOwnership>BucketOwnerEnforced</ObjectOwnership></Rule>"
+        await s3.ok("PUT /data?acl", b"", {"x-amz-acl": "private"})
+        await s3.ok("PUT /data?ownershipControls", b"<OwnershipControls>%b</OwnershipControls>" % rule)
+        assert await admitted() == []

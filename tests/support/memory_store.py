@@ -1,10 +1,11 @@
 """The real client on ChainFire's real state machine, without a process, a socket or a clock.
 
-Transactions, revisions and leases behave as in a cluster, but leases never expire and there are no watches. A mirror
+Transactions, revisions and leases behave as in a cluster, but leases never expire and watches stay silent. A mirror
 shows each write at once. A test can run other code between any two requests, which makes races deterministic.
 """
 
 import asyncio
+import contextlib
 import functools
 
 from dict_store import new_machine
@@ -56,6 +57,9 @@ class MemoryClient(Client):
     def mirror(self, prefixes):
         return _InstantMirror(self, prefixes)
 
+    def watch(self, *_, **__):
+        return contextlib.aclosing(_silence())
+
     async def _write(self, path, data, timeout):
         self._writes_before_rival -= 1
         if self.rival and self._writes_before_rival < 0:
@@ -82,6 +86,10 @@ class MemoryClient(Client):
         for mirror in self.mirrors if store.revision > revision else ():
             await mirror.refresh()
         return applied.body
+
+
+async def _silence():
+    yield await asyncio.Future()
 
 
 class _InstantMirror(Mirror):

@@ -1,27 +1,15 @@
-"""A restore overwrites no disk and takes no address that belongs to another VM."""
+"""A restore takes no address that belongs to another VM."""
 
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from msgspec.structs import replace
 
-from plasmacloud.base.errors import PlasmaError
-from plasmacloud.operations.backup.services import disk_restore, vm_restore
+from plasmacloud.operations.backup.services import vm_restore
 from plasmacloud.vmc.model.records import VmSpec
 
 SAVED = VmSpec(name="db", uuid="saved", image="", running=False)
-
-
-@pytest.mark.parametrize(
-    ("changes", "error"), [({"uuid": "other"}, "earlier VM"), ({"running": True}, "not been stopped")]
-)
-def test_a_restore_in_place_refuses_a_running_vm_and_a_later_one_of_the_same_name(monkeypatch, changes, error):
-    monkeypatch.setattr(disk_restore, "SavedVm", Mock(of=lambda _: SimpleNamespace(spec=SAVED)))
-    monkeypatch.setattr(disk_restore, "read_spec", AsyncMock(return_value=(replace(SAVED, **changes), 1)))
-    with pytest.raises(PlasmaError, match=error):
-        asyncio.run(disk_restore.restore_in_place(Mock(), "db", Mock(), start=False))
 
 
 @pytest.mark.parametrize(

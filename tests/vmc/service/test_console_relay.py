@@ -143,3 +143,14 @@ def test_a_refused_handshake_says_why(vm_store: Store, tmp_path: Path) -> None:
             assert not relay.viewers
 
     asyncio.run(use())
+
+
+def test_a_console_is_closed_when_its_viewer_is_no_longer_admitted(vm_store, tmp_path, monkeypatch):
+    async def use():
+        async with _relay(vm_store, tmp_path) as relay, relay.open(CONSOLE) as viewer:
+            await viewer.recv()
+            monkeypatch.setattr("plasmacloud.vmc.api.console_routes.still_admitted", lambda *_, **__: False)
+            assert "permission was withdrawn" in (await _closed(viewer))[1]
+
+    monkeypatch.setattr("plasmacloud.vmc.api.console_routes._CHECK_EVERY_S", 0.05)
+    asyncio.run(use())

@@ -92,6 +92,9 @@ async def test_a_request_is_refused_to_a_user_who_lacks_only_one_of_its_permissi
             with denied(permission):
                 response = await cloud.send("root", *request.split(), body)
             assert (response.status_code, DENIAL in response.text) == (403, True), (request, permission, response.text)
+    assert (
+        "its own project" in (await cloud.send("root", "POST", f"{WEB}/backups/old/restore", {"name": "a@zebra"})).text
+    )
     assert [*await cloud.client.get(records.VMS, prefix=True)] == before
 
 
