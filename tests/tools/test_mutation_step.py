@@ -5,7 +5,7 @@ import tomllib
 import pytest
 from tools.long_command import ROOT
 from tools.mutation.__main__ import copy_with_switches, problems, try_mutants
-from tools.mutation.sites import KINDS
+from tools.mutation.sites import KINDS, instrument
 
 PRODUCT = """
 def save(file):
@@ -46,6 +46,20 @@ def test_only_a_failure_that_the_removal_causes_counts_as_a_detection(tmp_path, 
     ]
     assert problems(sites, verdicts, {"*::file.fdatasync": "redundant", "*::delete::*": "unused"}) == []
     assert (package / "__init__.py").read_text() == PRODUCT
+
+
+@pytest.mark.parametrize(
+    ("file", "statement", "is_check"),
+    [
+        ("a.py", "await _admit(request)", True),
+        ("a.py", "await pairing.check_peer(secret)", True),
+        ("a.py", "await require(client, 'a feature')", False),
+        ("chainfire/a.py", "check_lease(user)", True),
+        ("vmc/a.py", "check_lease(disk)", False),
+    ],
+)
+def test_permission_checks_are_told_from_other_calls_of_the_same_name(file, statement, is_check):
+    assert bool(instrument(file, f"async def handle(): {statement}", 0)[1]) == is_check
 
 
 @pytest.mark.parametrize("kind", KINDS)

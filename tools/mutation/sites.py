@@ -15,19 +15,37 @@ _SYNCS = {
     r"create_directory_durably": "lambda path, mode=0o777: path.mkdir(mode, parents=True, exist_ok=True)",
     r".*(RWF|O)_DSYNC": "0",
 }
-"""What replaces a name that is called or passed as an argument, by the pattern of the name."""
-_REFUSALS = {r"(?!reserve\.)(.*\.)?(require(_in|_lasting|_no_gain)?|authorize(_adoption)?)": _NOTHING}
+"""What replaces a name that is called or passed as an argument, by the pattern of the name.
+
+Where other components use the same name for something else, the pattern has the form ``FILE::NAME``.
+"""
+_REFUSALS = {
+    r"(?!reserve\.)(.*\.)?(require(_in|_lasting|_no_gain)?|authorize(_adoption)?)": _NOTHING,
+    r"_?admit(_monitor|_scraper)?|.*(authenticator\.admit|_admit_by_token)|Authenticator\(.*\)\.admit": _NOTHING,
+    r"_require_admin|_authorize_restore|_check_(own|ours)|calling_member|refuse_web_pages": _NOTHING,
+    r".*users\.check_(read|write|root)|self\._check_owner_or_root": _NOTHING,
+    r"chainfire/.*::(check_(put|delete|txn|lease|lease_keys)|_check_operations)": _NOTHING,
+}
 """The same for permission checks that are statements."""
+_AWAITED_REFUSALS = {
+    r"_admit|(self\.)?_authorize|.*identities\.admit|.*\.check_(peer|password|factors)|.*second_factors\.check": (
+        "lambda *_, **__: __import__('asyncio').sleep(0)"
+    ),
+}
+"""The same for permission checks that are awaited as statements."""
 _QUERIES = {
     r"(.*\.)?(may|may_in|may_grant|_may_somewhere|_iam_allows|sees_\w+)": "lambda *_, **__: True",
     r".*(verifier|identities)\.decide|decide_for": "lambda *_: __import__('types').SimpleNamespace(allowed=True)",
+    r".*roster.*\.admits|acl\.allows|still_admitted": "lambda *_, **__: True",
+    r"chainfire/services/.*::.*\.covers": "lambda *_: True",
+    r"chainfire/services/.*::self\._admit": _NOTHING,
     r"visible_network_record": "lambda key, value, *_: value",
     r"visible_\w+": "lambda everything, *_, **__: everything",
 }
 """The same for permission checks whose result is used."""
 _KEYWORDS = re.compile(
     r"(?<!a)sync|datasync|SYNC|durably|flush_and|require[(_]|authorize|may[(_]|_allows|sees_|visible_"
-    r"|\.allowed"
+    r"|\.allow|admit|check_|covers|calling_member|refuse_web_pages"
 )
 """Every pattern above contains one of these. Files without any are not parsed."""
 
@@ -71,6 +89,8 @@ class _Switches(ast.NodeTransformer):
         self.generic_visit(node)
         if isinstance(node.value, ast.Call):
             node.value.func = self._switch(node.value.func, "permission", _REFUSALS)
+        elif isinstance(node.value, ast.Await) and isinstance(call := node.value.value, ast.Call):
+            call.func = self._switch(call.func, "permission", _AWAITED_REFUSALS)
         return node
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
@@ -79,11 +99,14 @@ class _Switches(ast.NodeTransformer):
         node.args = [self._switch(argument, "sync", _SYNCS) for argument in node.args]
         return node
 
+    def _matches(self, pattern: str, callee: str) -> bool:
+        return bool(re.fullmatch(pattern, f"{self._file}::{callee}" if "::" in pattern else callee))
+
     def _switch(self, node: ast.expr, kind: str, replacements: dict[str, str]) -> ast.expr:
         if not isinstance(node, ast.Name | ast.Attribute):
             return node
         callee = ast.unparse(node)
-        replacement = next((new for pattern, new in replacements.items() if re.fullmatch(pattern, callee)), None)
+        replacement = next((new for pattern, new in replacements.items() if self._matches(pattern, callee)), None)
         if replacement is None:
             return node
         name, number = f"{self._file}::{'.'.join(self._scope)}::{callee}", self._first_number + len(self.sites)
