@@ -1,6 +1,7 @@
 """Root's commands run the API's handlers in their own process, without any API server, and are audited."""
 
 import asyncio
+import contextlib
 import re
 import socket
 from pathlib import Path
@@ -91,6 +92,19 @@ def test_without_iam_only_callers_that_the_store_trusts_administer(action, token
         return True
 
     assert (admits("cluster.change"), admits(action)) == (True, is_admitted)
+
+
+@pytest.mark.parametrize("action", ["cluster.read", "cluster.admin"])
+@pytest.mark.parametrize(("machine", "token"), [("m1", ""), ("", ""), ("", "shared"), ("", "other")])
+def test_a_closed_cluster_without_iam_admits_only_its_machines_and_its_token(monkeypatch, action, machine, token):
+    roster = MagicMock(closed=True, machine_of=lambda _: machine)
+    monkeypatch.setattr(f"{Callers.__module__}.roster_of", lambda _: roster)
+    headers = [(b"host", b"127.0.0.1"), (b"authorization", b"Bearer shared")]
+    request = Request({"type": "http", "method": "GET", "headers": headers, "state": {}})
+    callers = Callers(Access(Address("127.0.0.1", 1), token, None), None)
+    is_admitted = machine or (token, action) == ("shared", "cluster.read")
+    with contextlib.nullcontext() if is_admitted else pytest.raises(Problem):
+        asyncio.run(callers.admit(request, MagicMock(opt=needs(action))))
 
 
 @pytest.fixture
