@@ -10,7 +10,8 @@ from disk_rig import DISK, SIZE, first_bytes, intercepted, open_files
 from replica_rig import BLOCK, OPEN, checksum, flip, write
 
 from plasmacloud.vmc.storage.builtin.disk.rollback import restore_volume
-from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES
+from plasmacloud.vmc.storage.builtin.files.checksum_file import ChecksumFile
+from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, digest
 
 
 @pytest.fixture
@@ -260,3 +261,14 @@ def test_a_write_is_not_damage_if_a_power_cut_takes_its_modification_time_and_th
         return bool(open_files(crashes.root).group.volumes[""].read(0, SIZE))
 
     crashes.verify(recover)
+
+
+def test_the_digests_that_a_clone_has_inherited_survive(crashes, tmp_path):
+    files = open_files(crashes.root)
+    files.directory.path(DISK).write_bytes(b"damaged".ljust(CHUNK_BYTES))
+    (origin := ChecksumFile(tmp_path / "origin.sums", b"origin")).create()
+    origin.write(0, CHUNK_BYTES, {0: digest(b"intact".ljust(CHUNK_BYTES))})
+    with crashes.recording(b"d"):
+        files.adopt("", origin)
+        crashes.acknowledge(None)
+    crashes.verify(lambda: open_files(crashes.root).group.volumes[""].read_intact(0, 1))
