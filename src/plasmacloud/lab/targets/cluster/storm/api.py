@@ -49,18 +49,27 @@ class Response(NamedTuple):
             return f"{self.status} {self.body[:200].decode(errors='replace')}"
 
 
+def _session_for_reads() -> aiohttp.ClientSession:
+    return open_session(aiohttp.TCPConnector(keepalive_timeout=4))
+
+
 class Api:
     """Sends each change once, over a new connection, so a failure to connect proves that it was not executed."""
 
     def __init__(self, deployment: Deployment) -> None:
         self._deployment = deployment
         self._changes = open_session(aiohttp.TCPConnector(force_close=True))
-        self._reads = open_session(aiohttp.TCPConnector(keepalive_timeout=4))
+        self._reads = _session_for_reads()
         self._tls: dict[str, ClientTls] = {}
 
     async def close(self) -> None:
         await self._changes.close()
         await self._reads.close()
+
+    async def disconnect(self) -> None:
+        """Close the connections that reads keep open. No read may be in progress."""
+        await self._reads.close()
+        self._reads = _session_for_reads()
 
     def tls(self, machine: str) -> ssl.SSLContext:
         """Return the context for a forwarded port, whose address is not in the machine's certificate."""

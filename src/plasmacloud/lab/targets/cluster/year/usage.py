@@ -27,6 +27,7 @@ class _Process(NamedTuple):
 
 async def measure_usage(year: Year, store: StoreMeter) -> None:
     """Add a value to each gauge, and write the details that locate a leak to the transcript."""
+    await year.storm.api.disconnect()  # The lab's own connections would count as the cluster's descriptors.
     details = await _measure_processes(year.deployment)
     pool_mib, details["files"] = _measure_files(year.deployment)
     store_mib, details["store-keys"] = await year.storm.read(store.measure)
