@@ -55,8 +55,8 @@ async def test_without_iam_changes_and_secrets_need_the_token_and_administration
 
 @asynchronous
 async def test_in_a_closed_cluster_a_certificate_has_full_rights_only_for_a_current_machine(tmp_path):
-    async def statuses(verifier, options):
-        callers = Callers(Access(LOOPBACK, tls=TlsFiles.of(tmp_path, "n1")), verifier)
+    async def statuses(verifier, options, token=""):
+        callers = Callers(Access(LOOPBACK, token, TlsFiles.of(tmp_path, "n1")), verifier)
         return [await status(callers, options, "GET", each) for each in certificates]
 
     pki.init_authority(tmp_path)
@@ -65,7 +65,8 @@ async def test_in_a_closed_cluster_a_certificate_has_full_rights_only_for_a_curr
     certificates, realm = [*(pki.first_certificate(each.path.read_bytes()) for each in issued), None], Installation()
     write_roster(tmp_path / "n1.machines", {pki.key_digest(certificates[0]): "n1"})
     realm.give("ann", "default", Role.VIEWER)
-    assert await statuses(None, needs("vm.read")) == [200, 401, 401, 401]
+    for token in ("", "not sent"):
+        assert await statuses(None, needs("vm.read"), token) == [200, 401, 401, 401]
     assert await statuses(realm.verifier, lists("vm.read") | OPEN_UNLESS_CLOSED) == [200, 200, 401, 401]
     assert await statuses(realm.verifier, {}) == [200, 403, 401, 401]
     realm.give("ann", "*", Role.ADMIN)
