@@ -4,9 +4,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from plasmacloud.cli.common.options import FILE as FILE
-from plasmacloud.cli.common.options import FOLDER as FOLDER
-from plasmacloud.cli.common.options import address_option, option, options
+from plasmacloud.cli.common.options import FILE, address_option, option, options
 from plasmacloud.cli.common.settings import Settings, duration_option
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.units import format_duration
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.output import safe as safe
+from plasmacloud.cli.common.output import safe
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud, LiveState
