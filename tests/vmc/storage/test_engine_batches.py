@@ -7,7 +7,7 @@ import os
 import random
 from array import array
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from replica_rig import DATA, OPEN, Replicas, checksum, write
@@ -205,3 +205,15 @@ def test_a_seek_counts_less_only_while_large_syncs_are_fast():
         costs.begin_sync()
         costs.end_sync(seeks, took_s)
         assert costs.charge(0, 512) == seek_bytes + 512
+
+
+def test_a_full_backlog_waits_for_the_running_sync_but_not_for_another(tmp_path, monkeypatch):
+    group, volume = opened(tmp_path)
+    for chunk in range(3):
+        write(group, chunk * CHUNK_BYTES, b"x")
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.engine.volume.BACKLOG_BYTES", CHUNK_BYTES)
+    volume._syncing = running = MagicMock()
+    running.__enter__.side_effect = lambda: setattr(volume, "_synced", 2 * CHUNK_BYTES)
+    syncs = spy(monkeypatch, os, "fdatasync")
+    assert not write(group, 0, b"y")
+    assert (running.__enter__.call_count, syncs.call_count) == (1, 0)
