@@ -65,6 +65,8 @@ def _jobs(scene: PageContext) -> Markup:
         for field in settings.__struct_fields__:
             value = settings.zone if field == "time_zone" else getattr(settings, field)
             values[field] = "\n".join(value) if isinstance(value, tuple) else str(value)
+        level = Level.FAIL if job.problem else Level.WARN if job.selected_nothing else Level.PASS
+        state = scene.hidden.redact(job.describe(scene.snapshot.now_ns))
         return [
             job.name,
             job.when,
@@ -73,7 +75,7 @@ def _jobs(scene: PageContext) -> Markup:
             ", ".join(settings.tags) or "any",
             ", ".join(settings.exclude_disks) or "none",
             components.moment(job.finished_ns) if job.finished_ns else "never",
-            scene.hidden.redact(job.describe(scene.snapshot.now_ns)),
+            components.status(level, state) if job.finished_ns or job.problem else state,
             actions(
                 button(scene, "backup job run", job=job.name),
                 None if job.table else button(scene, "backup job put", "Edit", **values),

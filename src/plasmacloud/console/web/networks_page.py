@@ -28,9 +28,9 @@ def networks_page(scene: PageContext) -> Page:
         panels += [_resources(scene, kind, table) for kind, table in topology_tables(state).items()]
     if scene.sees_cluster:
         health = scene.hidden.redact(judge_networks(state))
-        said = health.sentence if state.hosts or not health.safe else said
+        said = health.sentence.removeprefix("Networks: ") if state.hosts or not health.safe else said
         level = Level.PASS if health.safe else Level.WARN if health.serving else Level.FAIL
-        remarks = [el("p", each, class_="why") for each in health.problems[1:]]
+        remarks = [el("p", components.check(each, holds=False), class_="why") for each in health.problems[1:]]
         panels += [components.listing("OVN on the hosts", HOST_COLUMNS, scene.hidden.redact(host_rows(state)))]
     return Page(
         title="Networks",

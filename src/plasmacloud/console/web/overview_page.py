@@ -27,7 +27,7 @@ def overview_page(scene: PageContext) -> Page:
         title=f"{verdict.level.sign} {verdict.headline}",
         at="/",
         said=f"{verdict.headline}. {verdict.up} of {verdict.wanted} VMs up",
-        hint=f"host what-if {now.hosts[0].status.name}" if now.hosts else "vm launch ticker clock",
+        hint=f"host what-if {now.hosts[0].status.name}" if now.hosts else "vm create ticker clock",
         top={
             "verdict": components.verdict(scene, running),
             "hosts": components.host_map(now.hosts),

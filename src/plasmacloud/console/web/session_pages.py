@@ -90,7 +90,7 @@ def recovery_page(codes: Sequence[str]) -> str:
 
 
 def _form(action: str, button: str, *fields: Markup, **attributes: object) -> Markup:
-    return el("form", fields, el("button", button), method="post", action=action, **attributes)
+    return el("form", fields, el("button", button, class_="primary"), method="post", action=action, **attributes)
 
 
 def _field(label: str, name: str, kind: str, **attributes: object) -> Markup:

@@ -60,7 +60,7 @@ def vms_page(scene: PageContext) -> Page:
         title="VMs",
         at="/vms",
         said=f"{states['running']} of {len(vms)} VMs running",
-        hint="vm launch IMAGE NAME",
+        hint="vm create IMAGE NAME",
         assets=("bulk.js",),
         top={
             "verdict": components.heading("VMs", summary),
