@@ -255,3 +255,26 @@ async def test_placement_neither_ends_an_unfinished_move_nor_doubles_a_store(fie
         await client.put(f"{records.STORES}{number}", msgspec.json.encode(store))
     async with client.mirror([records.PREFIX]) as mirror:
         assert bool(RegionPlacement(300, random.Random(1)).decide(records.RegionMap(mirror.view), 0)) == changes
+
+
+def test_a_move_neither_ends_before_the_new_replica_has_the_log_nor_is_undone_by_an_older_placement():
+    def run(*reachable):
+        for _ in range(40):
+            group.wake()
+            group.tick()
+            index, term = group.raft.last_index, group.raft.term
+            groups.step([Message(MessageType.APPEND_RESPONSE, OWN, each, term, index=index) for each in reachable])
+            groups.turn(durable=10**6)
+        return group.raft.conf.all_voters(), group.settled
+
+    (groups, group), before, after = group_with(), frozenset({OWN, LEADER, 3}), frozenset({OWN, LEADER, 4})
+    group.raft.campaign()
+    for kind in (MessageType.PRE_VOTE_RESPONSE, MessageType.VOTE_RESPONSE):
+        groups.step([Message(kind, OWN, LEADER, 2)])
+        groups.turn(durable=10**6)
+    group.wanted = 5, after
+    assert run(LEADER, 3) == (before, 0)
+    assert run(LEADER, 3, 4) == (after, 5)
+    for members in (before, after):
+        group.wanted = 4, members
+        assert run(LEADER, 3, 4) == (after, 0)

@@ -322,3 +322,20 @@ async def test_a_provider_login_needs_its_own_nonce_and_the_providers_current_se
         corp.person = {"sub": "u-2", "preferred_username": "dave"}
         with pytest.raises(LoginRefused):
             await log_in()
+
+
+@asynchronous
+async def test_a_lost_answer_excuses_only_the_refresh_token_before_the_current_one(iam):
+    for _ in range(2):
+        tokens = await iam.sessions.refresh(iam.bob.refresh_token)
+    await iam.sessions.refresh(tokens.refresh_token)
+    with pytest.raises(LoginRefused, match="already used"):
+        await iam.sessions.refresh(iam.bob.refresh_token)
+
+
+@asynchronous
+async def test_only_one_of_two_concurrent_logins_with_the_same_code_succeeds(iam):
+    code, *_ = await iam.enrol("bob")
+    iam.client.before_write(lambda: iam.sessions.second_factors.check("bob", code))
+    with pytest.raises(IamError):
+        await iam.sessions.second_factors.check("bob", code)

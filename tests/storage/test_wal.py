@@ -280,6 +280,16 @@ def test_a_mark_frees_old_segments_but_keeps_the_requested_entries() -> None:
     assert wal.term(101) == 2
 
 
+@pytest.mark.parametrize("marked", range(1, 16))
+def test_a_mark_frees_no_segment_with_a_later_entry(marked: int) -> None:
+    wal = open_wal(disk := FaultDisk(), segment_bytes=4096)
+    for i in range(1, 31):
+        wal.append_blocking(HardState(1, 0, i), [entry(i)])
+    wal.mark_blocking(marked, 1, b"")
+    wal.close()
+    assert [each.index for each in open_wal(disk).entries(marked + 1, 31, ALL)] == list(range(marked + 1, 31))
+
+
 def test_a_mark_beyond_the_last_index_replaces_the_log() -> None:
     disk = FaultDisk()
     wal = open_wal(disk, segment_bytes=4096)

@@ -22,7 +22,7 @@ Where other components use the same name for something else, the pattern has the
 _REFUSALS = {
     r"(?!reserve\.)(.*\.)?(require(_in|_lasting|_no_gain)?|authorize(_adoption)?)": _NOTHING,
     r"_?admit(_monitor|_scraper)?|.*(authenticator\.admit|_admit_by_token)|Authenticator\(.*\)\.admit": _NOTHING,
-    r"_require_admin|_authorize_restore|_check_(own|ours)|calling_member|refuse_web_pages": _NOTHING,
+    r"require_bucket_admin|_authorize_restore|_check_(own|ours)|calling_member|refuse_web_pages": _NOTHING,
     r".*users\.check_(read|write|root)|self\._check_owner_or_root": _NOTHING,
     r"chainfire/.*::(check_(put|delete|txn|lease|lease_keys)|_check_operations)": _NOTHING,
 }

@@ -220,3 +220,15 @@ def test_no_lease_expires_before_its_ttl(steps: list[tuple[float, str, int]]) ->
             table.forget(over)
     lessor.follow(now)
     assert set(expired_ids(lessor, now + 10.0)) == {lease.id for lease in table}, "every lease must expire eventually"
+
+
+def test_a_reused_lease_id_inherits_neither_the_idle_time_nor_a_late_withdrawal(table: LeaseTable) -> None:
+    lessor, (earlier,) = Lessor(table, now=0.0), table
+    table.forget(7)
+    table.grant(7, 10, 2)
+    assert lessor.remaining_s(7, 5.0) == 10.0
+    lessor.inherit([(earlier, 9.0)], 5.0)
+    assert lessor.remaining_s(7, 5.0) == 10.0
+    assert lessor.mark_idle(14.0)
+    lessor.withdrawn([(7, earlier.granted_at, 0)], executed=True)
+    assert lessor.is_marked(7)

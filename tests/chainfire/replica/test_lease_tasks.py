@@ -5,9 +5,11 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from dict_store import new_machine
 
 from plasmacloud.chainfire.leases.forwarding import LeaseAnswer, LeaseQuery, decode_answers, encode_queries
+from plasmacloud.chainfire.leases.idle_leases import IdleLeases
 from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.replica import frames
 from plasmacloud.chainfire.replica.lease_tasks import LeaseTasks
@@ -175,5 +177,52 @@ def test_a_local_renewal_waits_for_a_quorum_and_fails_fast_without_a_leader() ->
         scene.leaderless = True
         scene.lease_tasks.ask(1, client, renew=True)  # type: ignore[arg-type]
         assert told == [(TTL_S, TTL_S), (StatusCode.UNAVAILABLE, NO_LEADER)]
+
+    scene(scenario)
+
+
+@pytest.mark.parametrize(("is_leader", "term"), [(False, 3), (True, 5)])
+def test_a_held_renewal_is_not_acknowledged_on_the_confirmation_of_a_lost_leadership(
+    is_leader: bool, term: int
+) -> None:
+    def scenario(scene: FakeLeader) -> None:
+        ending = scene.expire()
+        scene.ask(10)
+        scene.confirm_all()
+        ending.fail(StatusCode.UNAVAILABLE, NO_LEADER)
+        scene.is_leader, scene.raft.term = is_leader, term
+        scene.lease_tasks.settle()
+        assert not scene.sent
+
+    scene(scenario)
+
+
+def test_a_renewal_is_not_acknowledged_while_the_log_may_call_the_lease_idle() -> None:
+    def scenario(scene: FakeLeader) -> None:
+        for passed_s in (0, TTL_S - 1):
+            scene.lease_tasks.poll(scene.now + passed_s)
+        scene.ask(10)
+        scene.confirm_all()
+        _, (_, withdrawal) = scene.commands
+        withdrawal.fail(StatusCode.UNAVAILABLE, TIMED_OUT)
+        scene.lease_tasks.settle()
+        assert not scene.sent
+
+    scene(scenario)
+
+
+def test_a_reelected_leader_restarts_all_ttls_and_trusts_idle_marks_only_after_applying_its_log(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def scenario(scene: FakeLeader) -> None:
+        monkeypatch.setattr(IdleLeases, "left_by", lambda *_: [(scene.lease, TTL_S)])
+        scene.lease_tasks.poll(scene.now)
+        scene.raft.term = 5
+        for start_s, applied_term in ((TTL_S, 4), (TTL_S + 10, 5)):
+            assert not scene.commands
+            scene.machine.applied_term = applied_term
+            for passed_s in range(start_s, start_s + 10):
+                scene.lease_tasks.poll(scene.now + passed_s)
+        assert encode_expiry(5, scene.lease) in dict(scene.commands)
 
     scene(scenario)
