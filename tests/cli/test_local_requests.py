@@ -13,6 +13,7 @@ import pytest
 from litestar import Litestar, Request
 
 from plasmacloud.base.address import Address
+from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.tls import TlsFiles
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.client import Client, OutcomeUnknown, RequestRefused, SyncClient
@@ -145,10 +146,17 @@ def test_changes_to_the_store_are_audited_on_a_machine_without_their_values(keys
     machine = Cli(env={"PLASMA_SERVER_CONFIG": str(config), "PLASMA_ENDPOINTS": None})
     keys.put(HEAD, "{}")
     root.ok("kv", "put", "elsewhere", "secret")
-    for command in ("kv put door secret", "kv get door", "chainfire role add jobs"):
+    for command in ("kv put door secret", "kv get door", "kv del --prefix do", "chainfire role add jobs"):
         machine.ok(*command.split())
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
-    assert [it.what for it in entries] == ["kv put door", "chainfire role add jobs"]
+    assert [it.what for it in entries] == ["kv put door", "kv del do --prefix", "chainfire role add jobs"]
+
+
+def test_a_url_without_a_scheme_stays_out_of_the_audit_log(keys, root):
+    keys.put(HEAD, "{}")
+    root.fails("flaredb", "tenant", "forward", "shop", "ann:secret@127.0.0.1:1/write", exit_code=ConfigError.exit_code)
+    entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
+    assert [it.what for it in entries] == ["flaredb tenant forward shop"]
 
 
 def test_the_intent_is_stored_before_the_change(keys, root, monkeypatch):

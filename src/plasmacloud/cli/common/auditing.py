@@ -39,15 +39,17 @@ AUDITED_ON_MACHINES: Final = {
 
 
 def _describe(settings: "Settings", ctx: click.Context) -> str:
-    """Return the entry of an audited command, without the options, values and URLs, which may hold secrets."""
+    """Return the entry of an audited command: its arguments and switches. Values and URLs may hold secrets."""
     words = ctx.command_path.removeprefix(ctx.find_root().command_path).split()
     tables = [AUDITED, AUDITED_ON_MACHINES] if settings.own_cluster else [AUDITED] if settings.endpoints_given else []
     is_listed = any(ctx.info_name in table.get(" ".join(words[:-1]), "").split() for table in tables)
     if not is_listed or ctx.params.get("dry_run") or ctx.params.get("place", "").startswith(IN_CLUSTER):
         return ""
-    for argument in ctx.command.params:
-        if isinstance(argument, click.Argument) and argument.name != "value":
-            given = ctx.params[str(argument.name)]
+    for parameter in ctx.command.params:
+        given = ctx.params.get(str(parameter.name))
+        if given is True:
+            words.append(parameter.opts[0])
+        elif isinstance(parameter, click.Argument) and parameter.name not in ("value", "url"):
             values = given if isinstance(given, tuple) else (given,)
             words += (printable(it if isinstance(it, bytes) else os.fsencode(str(it))) for it in values if it)
     return " ".join(word for word in words if "://" not in word)
