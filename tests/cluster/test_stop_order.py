@@ -24,6 +24,7 @@ from plasmacloud.operations.maintenance.shutdown import start_order
 from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, DiskServer, VmSpec, encode_record
 from plasmacloud.vmc.model.storage_records import ResyncProgress
 
+NO_QUORUM = Unavailable("no quorum")
 ROLES = ("store", "cluster", "pool", "host")
 
 
@@ -139,7 +140,6 @@ def resync_view(**changes):
         pytest.param(resync_view(replica="offline"), False, id="its target is offline"),
         pytest.param(resync_view(server="elsewhere"), False, id="another machine is its source"),
         pytest.param(resync_view(), True, id="its target stops too"),
-        pytest.param(Unavailable("no quorum"), False, id="the store is unavailable"),
     ],
 )
 def test_a_storage_only_machine_waits_only_for_a_resync_that_needs_it(monkeypatch, view, target_stops):
@@ -161,3 +161,19 @@ def test_a_storage_only_machine_waits_only_for_a_resync_that_needs_it(monkeypatc
         return await anext(needs), await anext(needs)
 
     assert asyncio.run(first_two_needs()) == (peer_wait.FOR_SLOW_GUESTS, frozenset())
+
+
+@pytest.mark.parametrize(
+    ("reads", "logged_vms"),
+    [
+        pytest.param([NO_QUORUM, resync_view()] * 12 + [resync_view(in_sync=True)], ["web", None], id="single errors"),
+        pytest.param([resync_view()] + [NO_QUORUM] * 11, ["web", None], id="an outage during the wait"),
+        pytest.param([NO_QUORUM] * 2, [None], id="an outage before the stop"),
+    ],
+)
+def test_the_wait_for_a_resync_is_logged_and_survives_store_errors_but_no_outage(monkeypatch, reads, logged_vms):
+    monkeypatch.setattr(replica_hold, "read_prefixes", AsyncMock(side_effect=reads))
+    monkeypatch.setattr(replica_hold, "log", log := Mock())
+    wait = replica_hold.ResyncWait(Mock(), "a")
+    assert [asyncio.run(wait.continues({"a"})) for _ in reads] == [True] * (len(reads) - 1) + [False]
+    assert [call.kwargs.get("vms") for call in log.method_calls] == logged_vms

@@ -17,7 +17,7 @@ from plasmacloud.base.tls import ClientTls
 from plasmacloud.client import Client, ClientError
 from plasmacloud.cluster import records
 from plasmacloud.cluster.machine_config import MachineConfig
-from plasmacloud.cluster.replica_hold import announce_storage_stop, hold_replicas, is_resyncing_last_replica
+from plasmacloud.cluster.replica_hold import ResyncWait, announce_storage_stop, hold_replicas
 from plasmacloud.cluster.supervisor.halt import STORAGE_ROLES
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
 from plasmacloud.cluster.supervisor.readiness import ANSWER_S, ask_state
@@ -63,6 +63,7 @@ async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
             found = await client.get(records.ALIVE, prefix=True, serializable=True)
             alive = [records.decode(kv.value, records.MachineStatus) for kv in found]
             roles = {each.name: [role.name for role in each.roles] for each in alive}
+            resync_wait = ResyncWait(client, machine.name)
             if awaits_resync := _is_storage_only(read_state(machine.run_dir)):
                 with contextlib.suppress(ClientError):
                     await announce_storage_stop(client, machine.name)
@@ -74,7 +75,7 @@ async def follow_peers(machine: MachineConfig) -> AsyncIterator[frozenset[str]]:
                     with contextlib.suppress(ClientError):
                         await hold_replicas(client, {each.name: each.url for each in alive if each.name in stopping})
                         held |= stopping
-                if awaits_resync := awaits_resync and await is_resyncing_last_replica(client, machine.name, stopping):
+                if awaits_resync := awaits_resync and await resync_wait.continues(stopping):
                     yield FOR_SLOW_GUESTS
                 else:
                     yield EVERYTHING if early and not all(each.stopping for each in others) else needed_roles(others)
