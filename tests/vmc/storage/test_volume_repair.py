@@ -111,6 +111,20 @@ def test_damage_without_an_intact_copy_fails_a_backup_until_the_operator_accepts
     assert replicas.scrub() == {}
 
 
+def test_one_scrub_clears_damage_that_the_operator_has_accepted_on_both_replicas(replicas):
+    checksum(*replicas.volumes)
+    replicas.link(1)
+    for mask, path in enumerate(replicas.paths[:2], 1):
+        flip(path, 0)
+        flip(path, CHUNK_BYTES, mask)
+    assert replicas.scrub() == {0: Problem.CHECKSUM, 1: Problem.CHECKSUM}
+    accepted = replicas.paths[0].read_bytes()
+    for path in replicas.paths[:2]:
+        path.with_suffix(".crc").unlink()
+    assert (replicas.scrub(), replicas.volumes[1].damage.unrepaired) == ({}, {})
+    assert replicas.intact(accepted)[:2] == [True, True]
+
+
 def test_checksums_tell_which_of_two_copies_is_right(replicas):
     replicas.link(1)
     assert replicas.scrub() == {}

@@ -79,7 +79,8 @@ def _problem(trust: Trust) -> Problem:
 
 
 def _read_local(volume: Volume, chunk: int) -> ChunkCopy:
-    volume.renew_checksums()
+    for accepted in volume.renew_checksums():
+        recover_chunk(volume, (), accepted)  # Only a block with a CRC can replace a secondary's damaged one.
     return volume.call(functools.partial(queries.read_chunk, volume, chunk, cached=True))
 
 
