@@ -13,8 +13,9 @@ import pytest
 from litestar import Litestar, Request
 
 from plasmacloud.base.address import Address
-from plasmacloud.base.errors import ConfigError
+from plasmacloud.base.errors import ConfigError, ExitCode
 from plasmacloud.base.tls import TlsFiles
+from plasmacloud.cli.common.auditing import run_audited
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.client import Client, OutcomeUnknown, RequestRefused, SyncClient
 from plasmacloud.client.calls import NO_SPACE
@@ -157,6 +158,16 @@ def test_a_url_without_a_scheme_stays_out_of_the_audit_log(keys, root):
     root.fails("flaredb", "tenant", "forward", "shop", "ann:secret@127.0.0.1:1/write", exit_code=ConfigError.exit_code)
     entries = [msgspec.json.decode(it.value, type=Entry) for it in keys.get(ENTRIES, prefix=True)]
     assert [it.what for it in entries] == ["flaredb tenant forward shop"]
+
+
+def test_a_command_that_returns_a_failing_status_is_audited_as_failed(keys, root, monkeypatch):
+    keys.put(HEAD, "{}")
+    monkeypatch.setattr(
+        "plasmacloud.cli.common.settings.run_audited",
+        lambda settings, ctx, _: run_audited(settings, ctx, lambda: ExitCode.INCOMPLETE),
+    )
+    root("s3", "user", "create", "shop")
+    assert [msgspec.json.decode(it.value, type=Entry).outcome for it in keys.get(ENTRIES, prefix=True)] == ["failed"]
 
 
 def test_the_intent_is_stored_before_the_change(keys, root, monkeypatch):

@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -55,12 +55,10 @@ def _describe(settings: "Settings", ctx: click.Context) -> str:
     return " ".join(word for word in words if "://" not in word)
 
 
-@contextlib.contextmanager
-def auditing(settings: "Settings", ctx: click.Context) -> Iterator[None]:
-    """Audit the command if it changes the cluster without a route."""
+def run_audited(settings: "Settings", ctx: click.Context, command: Callable[[], int | None]) -> int | None:
+    """Run a command and return its exit status. Audit it if it changes the cluster without a route."""
     if not (what := _describe(settings, ctx)):
-        yield
-        return
+        return command()
     from plasmacloud.operations.api.local_audit import LocalChange
 
     change = LocalChange(what)
@@ -70,7 +68,9 @@ def auditing(settings: "Settings", ctx: click.Context) -> Iterator[None]:
             settings.run(change.begin)
     failure: BaseException | None = None
     try:
-        yield
+        if status := command():
+            failure = click.exceptions.Exit(status)
+        return status
     except BaseException as error:
         failure = error
         raise

@@ -18,7 +18,7 @@ from click.core import ParameterSource
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.base.units import parse_duration, parse_size
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.auditing import auditing
+from plasmacloud.cli.common.auditing import run_audited
 from plasmacloud.cli.common.command_flags import read_config
 from plasmacloud.cli.common.options import FILE, Command, option, options
 from plasmacloud.cli.common.param_type import ParamType
@@ -283,8 +283,7 @@ def cluster_command(command: Command, *, own_timeout: bool = False) -> Command:
     def with_settings(*args: Any, **kwargs: Any) -> Any:
         settings = root_settings().with_changes({name: kwargs.pop(name, None) for name in _SHARED})
         try:
-            with auditing(settings, click.get_current_context()):
-                return command(settings, *args, **kwargs)
+            return run_audited(settings, click.get_current_context(), lambda: command(settings, *args, **kwargs))
         except PlasmaError as error:
             if _is_unreachable(error):
                 from plasmacloud.cli.common.cloud.choice import machine_only_hint
