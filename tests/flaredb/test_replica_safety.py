@@ -143,6 +143,17 @@ async def test_new_series_and_the_freeze_of_a_merge_survive_checkpoints_and_a_re
         assert await store.propose(OWN, append) == OUTDATED
 
 
+@asynchronous
+async def test_a_write_without_a_checkpoint_stays_in_the_log_before_and_after_a_restart(tmp_path):
+    for messages in ([appending(2)], []):
+        async with running(tmp_path, LEADER, 3) as store:
+            store.links.post = mock.Mock()
+            await deliver(store, *messages)
+            await wait_until_async(lambda: store.wal.durable_index)
+            await ReplicaMaintenance(store.client, store, seal_every_s=float("inf")).seal()
+            assert [write.member for _, write in store.directory.writes()] == [OWN]
+
+
 @pytest.mark.parametrize("pattern", ["checkpoint", "*.keys", "*.newest", "*.block", "an old log"])
 @asynchronous
 async def test_a_damaged_replica_is_reported_and_not_created_anew(tmp_path, pattern):

@@ -25,6 +25,15 @@ def test_the_log_is_kept_for_unsaved_writes_and_for_a_replica_that_is_not_runnin
     assert [call.args[0] for call in store.wal.mark.mock_calls] == marks
 
 
+@pytest.mark.parametrize("sequences", [(3, 5), (5, 3)])
+def test_the_log_is_kept_from_the_oldest_checkpoint_of_all_replicas_with_unsaved_writes(sequences):
+    store = Mock(full=True, wal=Mock(durable_index=9, log_mark=Mock(index=0)), groups=Mock(written={1: 7, 2: 8}))
+    store.replicas = {member: Mock(**{"saved.group.sequence": it}) for member, it in enumerate(sequences, 1)}
+    store.directory.label.members = dict.fromkeys(store.replicas, True)
+    asyncio.run(ReplicaMaintenance(None, store, 60).seal())
+    assert [call.args[0] for call in store.wal.mark.mock_calls] == [3]
+
+
 @pytest.mark.parametrize("received", [b"dat", b"date"])
 def test_a_truncated_or_corrupt_download_is_rejected(received):
     store, file = Mock(), Mock(size=4, checksum=crc32(b"data"))

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from drive_rig import DATA, SIZE, Server
-from replica_rig import checksum, write
+from replica_rig import OPEN, checksum, write
 
 from plasmacloud.base.files.identity import accept_replacement
 from plasmacloud.vmc.model.records import DiskServer
@@ -217,6 +217,39 @@ def test_a_target_that_fails_or_fills_ends_only_the_move(tmp_path, monkeypatch, 
     assert server.drives.allocate(VolumeRequest(), beside=server.drive["b"]) != server.drive["b"].folder
     assert server.drives_with_data() == ["a"]
     assert server.volume.read(0, SIZE) == b"later" + DATA[5:]
+
+
+def test_a_write_that_the_target_misses_after_the_last_copied_range_prevents_the_switch(tmp_path, monkeypatch):
+    server = Server(tmp_path)
+    server.files.create("", 4096)
+    assert not write(server.files.group, 0, b"first")
+
+    def write_during_a_brief_fault(_):
+        with monkeypatch.context() as patch:
+            intercept(patch, "pwrite", server.drive["b"], io_error)
+            assert not write(server.files.group, 0, b"later")
+
+    with pytest.raises(OSError, match="Input/output"):
+        server.move("b", write_during_a_brief_fault)
+    assert (server.drives_with_data(), server.volume.read(0, 5)) == (["a"], b"later")
+
+
+@pytest.mark.parametrize(("event", "error"), [("reset", "cancelled"), ("staged resync", "keeps using")])
+def test_a_reset_or_a_resync_after_the_last_copied_range_prevents_the_switch(tmp_path, monkeypatch, event, error):
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.drives.move._BUSY_S", -1)
+    server = Server(tmp_path)
+    server.files.create("", 4096)
+    assert not write(server.files.group, 0, b"first")
+    divert_writes = server.files.group.reset if event == "reset" else server.files.staged.begin
+
+    def write_past_the_target(_):
+        divert_writes()
+        assert not write(server.files.group, 0, b"later")
+
+    with pytest.raises(OSError, match=error):
+        server.move("b", write_past_the_target)
+    server.files.staged.apply(OPEN)
+    assert (server.drives_with_data(), server.volume.read(0, 5)) == (["a"], b"later")
 
 
 def test_a_volume_on_a_drive_with_errors_is_rebuilt_on_another(tmp_path, monkeypatch):
