@@ -138,6 +138,46 @@ def test_a_machine_keeps_its_release_when_apt_replaces_the_package(
     assert Path(release.environment, "code.py").read_text() == "revision 2"
 
 
+@pytest.mark.parametrize(
+    ("version", "python", "old_python_exists", "expected"),
+    [
+        ("0.5.0", "python3.13", True, "0.5.0-new"),
+        ("0.5.0", "python3.13", False, "0.5.0-new"),
+        ("0.5.0", "python3.11", True, "0.5.0-old"),
+        ("0.5.0", "python3.9", True, "0.5.0-old"),
+        ("0.6.0", "python3.13", True, "0.5.0-old"),
+        ("0.6.0", "python3.13", False, None),
+    ],
+)
+def test_a_start_accepts_the_package_only_if_it_is_the_same_version_for_a_newer_python(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    version: str,
+    python: str,
+    old_python_exists: bool,
+    expected: str | None,
+) -> None:
+    def packaged(name: str, interpreter: str) -> Path:
+        (tmp_path / name / "bin").mkdir(parents=True)
+        (tmp_path / interpreter).touch()
+        (tmp_path / name / "bin/python").symlink_to(tmp_path / interpreter)
+        (tmp_path / name / "release-name").write_text(name)
+        (tmp_path / name / "installed").touch()
+        return tmp_path / name
+
+    directory = tmp_path / "releases"
+    releases.accept(tmp_path, install(packaged("0.5.0-old", "python3.11"), directory))
+    monkeypatch.setattr(installation, "PACKAGED", packaged(f"{version}-new", python))
+    if not old_python_exists:
+        (tmp_path / "python3.11").unlink()
+    if expected is None:
+        with pytest.raises(ConfigError, match=r"release 0\.5\.0 is gone, and the package has version 0\.6\.0"):
+            installation.follow_debian_upgrade(tmp_path, directory)
+    else:
+        installation.follow_debian_upgrade(tmp_path, directory)
+    assert accepted_release(tmp_path) == Release(str(directory / (expected or "0.5.0-old")))
+
+
 @needs_dpkg
 def test_a_package_file_is_installed_as_a_release_or_refused_without_leftovers(tmp_path: Path) -> None:
     directory = tmp_path / "releases"

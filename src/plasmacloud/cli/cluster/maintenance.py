@@ -120,6 +120,9 @@ def _previous_environment(machine: MachineConfig) -> Path:
     from plasmacloud.operations.maintenance.machine import NotNow
 
     release = previous_release(machine.run_dir)
+    if release is not None and Path(release.python).is_symlink() and not Path(release.python).exists():
+        hint = "build that version on this Debian release, and name its package with --to"
+        raise NotNow(f"the Python of the previous release {Path(release.environment).name} is gone", hint=hint)
     if release is None or not Path(release.python).exists():
         raise NotNow(f"no previous release is installed on {machine.name}", hint="name its package or wheel with --to")
     return Path(release.environment)

@@ -172,10 +172,15 @@ def _become_release_in_force(file: Path, flags: Sequence[str]) -> None:
     After `plasma upgrade`, the systemd unit still points to the original installation. Raises `ConfigError`.
     """
     from plasmacloud.cluster.machine_config import read_machine
+    from plasmacloud.cluster.supervisor.machine_state import running_supervisor
     from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
-    from plasmacloud.cluster.supervisor.releases import LINK
+    from plasmacloud.cluster.supervisor.releases import LINK, ORIGINAL_PYTHON
+    from plasmacloud.operations.maintenance.installation import follow_debian_upgrade
 
     machine, _ = read_machine(file, lambda _roles: ())
+    with contextlib.suppress(OSError):  # The caller reports a data directory that it cannot use.
+        if ORIGINAL_PYTHON not in os.environ and not running_supervisor(machine.run_dir):  # This is a fresh start.
+            follow_debian_upgrade(machine.run_dir, machine.directory / "releases")
     switch = ReleaseSwitch(machine.run_dir, file, flags)
     if (release := switch.wanted()).python != sys.executable:
         try:

@@ -1,7 +1,8 @@
 """Install a release on this machine, without touching the running release.
 
 A machine never runs its roles from the Debian package's own files, because dpkg replaces those under running
-processes. It runs a copy in its data directory, which only `plasma upgrade` exchanges.
+processes. It runs a copy in its data directory, which only `plasma upgrade` exchanges, or the first start after an
+upgrade of Debian.
 """
 
 import contextlib
@@ -16,7 +17,7 @@ import zipfile
 from collections.abc import Callable, Collection, Iterator
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.cluster.supervisor.releases import (
@@ -66,11 +67,50 @@ def install(source: Path, directory: Path) -> Release:
 def adopt_packaged_release(run_dir: Path, directory: Path) -> None:
     """Give a machine that starts from the Debian package its own copy of that release. Raises `ConfigError`."""
     if runs_from_package() and not accepted_release(run_dir).environment:
-        release = install(PACKAGED, directory)
-        try:
-            accept(run_dir, release)
-        except OSError as error:
-            raise ConfigError(f"cannot write to {run_dir}: {error.strerror}") from error
+        _accept_package(run_dir, directory)
+
+
+def follow_debian_upgrade(run_dir: Path, directory: Path) -> None:
+    """Accept the installed package if it is the accepted version, built for a newer Python. Raises `ConfigError`.
+
+    Nothing depends on the old Python any more, so apt may remove it at any time. The same version needs no trial,
+    because it has the same formats and protocols. Another version must go through `plasma upgrade`.
+    """
+    release = accepted_release(run_dir)
+    if not release.environment or not (PACKAGED / _COMPLETE).exists():
+        return
+    old, new = _read_build(Path(release.environment)), _read_build(PACKAGED)
+    if old is None or new is None or new.python <= old.python:
+        return
+    if new.version == old.version:
+        _accept_package(run_dir, directory)
+    elif not Path(release.python).exists():
+        raise ConfigError(
+            f"the Python of this machine's release {old.version} is gone, and the package has version {new.version}",
+            hint=f"install version {old.version}, built for this Debian release, and upgrade PlasmaCloud afterwards",
+        )
+
+
+class _Build(NamedTuple):
+    version: str
+    python: list[int]
+
+
+def _read_build(environment: Path) -> _Build | None:
+    """Return the versions of a release that came from a Debian package, or None. Its Python need not exist."""
+    try:
+        numbers = re.findall(r"\d+", (environment / "bin" / "python").readlink().name)
+        return _Build(_release_name(environment).partition("-")[0], [int(number) for number in numbers])
+    except OSError:
+        return None
+
+
+def _accept_package(run_dir: Path, directory: Path) -> None:
+    release = install(PACKAGED, directory)
+    try:
+        accept(run_dir, release)
+    except OSError as error:
+        raise ConfigError(f"cannot write to {run_dir}: {error.strerror}") from error
 
 
 def remove_unused(directory: Path, keep: Collection[Release]) -> list[str]:
