@@ -3,13 +3,14 @@
 import argparse
 import contextlib
 import os
+import platform
 import shutil
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-from tools.package.acceptance.debian_root import debian_root
+from tools.package.acceptance.debian_root import debian_13_downloads, debian_root
 from tools.package.acceptance.walkthrough import STEPS
 from tools.package.debian_package import DEPENDS, OVN
 from tools.package.programs import REPOSITORY, run, say
@@ -38,6 +39,9 @@ def run_test(arguments: list[str]) -> None:
         _prepare(directory, options.package, options.upgrade_to)
     elif not (directory / _MARKER).exists():
         raise PlasmaError(f"{directory} has no machines to continue with", hint="begin with the step install")
+    if "debian" in options.steps:
+        shutil.copyfile(options.debian_13, directory / "share/debian-13.deb")
+        shutil.copytree(debian_13_downloads(base), directory / "share/trixie", dirs_exist_ok=True)
     cgroups = _cgroups(f"plasma-package-test-{os.getpid()}")
     namespaces = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
     steps = (sys.executable, "-m", "tools.package.acceptance.walkthrough", directory, base, ",".join(options.steps))
@@ -68,9 +72,11 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--package", type=Path, metavar="DEB", help="the package to install (default: build one)")
     parser.add_argument("--upgrade-to", type=Path, metavar="DEB", help="the package to upgrade to (default: build one)")
     parser.add_argument(
+        "--debian-13", type=Path, metavar="DEB", help="the same version, built on Debian 13; adds the step debian"
+    )
+    parser.add_argument(
         "--steps",
         type=lambda text: text.split(","),
-        default=list(STEPS),
         metavar="STEP,…",
         help="run only these steps; without install, continue with the machines of the last run",
     )
@@ -82,6 +88,12 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("--mirror", metavar="URL", help="the Debian mirror (default: that of debootstrap)")
     options = parser.parse_args(arguments)
+    options.steps = options.steps or [name for name in STEPS if name != "debian" or options.debian_13]
+    if "debian" in options.steps:
+        if options.debian_13 is None or not options.debian_13.is_file():
+            parser.error("the step debian needs a package file for --debian-13")
+        if platform.freedesktop_os_release().get("VERSION_CODENAME") != "bookworm":
+            parser.error("the step debian must be run on Debian 12")
     if unknown := [name for name in options.steps if name not in STEPS]:
         parser.error(f"unknown step {unknown[0]!r}; the steps are {', '.join(STEPS)}")
     return options

@@ -9,6 +9,7 @@ from pathlib import Path
 from tools.package.programs import run, say
 
 _SYSTEM = ("systemd", "systemd-sysv", "dbus")
+_PRIVATE = ("unshare", "--mount", "--pid", "--fork", "--kill-child")  # No mount or process can stay behind.
 
 
 def debian_root(cache: Path, packages: Sequence[str], mirror: str | None) -> Path:
@@ -22,8 +23,7 @@ def debian_root(cache: Path, packages: Sequence[str], mirror: str | None) -> Pat
     shutil.rmtree(unfinished, ignore_errors=True)
     (unfinished / "etc/dpkg/dpkg.cfg.d").mkdir(parents=True)
     (unfinished / "etc/dpkg/dpkg.cfg.d/unsafe-io").write_text("force-unsafe-io\n")
-    private = ("unshare", "--mount", "--pid", "--fork", "--kill-child")  # No mount or process can stay behind.
-    run(*private, "debootstrap", "--variant=minbase", suite, unfinished, *([mirror] if mirror else []))
+    run(*_PRIVATE, "debootstrap", "--variant=minbase", suite, unfinished, *([mirror] if mirror else []))
     no_services = unfinished / "usr/sbin/policy-rc.d"
     no_services.write_text("#!/bin/sh\nexit 101\n")
     no_services.chmod(0o755)
@@ -31,9 +31,29 @@ def debian_root(cache: Path, packages: Sequence[str], mirror: str | None) -> Pat
         "mount -t proc proc /proc && apt-get update && DEBIAN_FRONTEND=noninteractive "
         f"apt-get install -y --no-install-recommends {' '.join([*_SYSTEM, *packages])} && apt-get clean"
     )
-    run(*private, "chroot", unfinished, "sh", "-c", script)
+    run(*_PRIVATE, "chroot", unfinished, "sh", "-c", script)
     no_services.unlink()
     (unfinished / "etc/machine-id").write_text("")
     (unfinished / "etc/openvswitch/system-id.conf").unlink(missing_ok=True)
     unfinished.rename(root)
     return root
+
+
+def debian_13_downloads(root: Path) -> Path:
+    """Return a folder with the sources, package lists and archives that apt needs to upgrade ``root`` to Debian 13."""
+    downloads = root.with_name(f"{root.name}-to-trixie")
+    if downloads.exists():
+        return downloads
+    say(f"downloading the upgrade to Debian 13 into {downloads}; this is needed once")
+    unfinished = downloads.with_suffix(".unfinished")
+    for folder in ("lists", "archives"):
+        (unfinished / folder / "partial").mkdir(parents=True, exist_ok=True)
+    (unfinished / "sources.list").write_text((root / "etc/apt/sources.list").read_text().replace("bookworm", "trixie"))
+    places = "-o Dir::Etc::sourcelist=/mnt/sources.list -o Dir::State::lists=/mnt/lists -o Dir::Cache=/mnt"
+    apt = f'chroot "$2" apt-get {places}'
+    script = (
+        f'mount --bind "$1" "$2/mnt" && {apt} update --error-on=any && '
+        f"{apt} -y --download-only --no-install-recommends full-upgrade python3.13"
+    )
+    run(*_PRIVATE, "sh", "-c", script, "sh", unfinished, root)
+    return unfinished.rename(downloads)

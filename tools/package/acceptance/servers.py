@@ -13,7 +13,7 @@ from tools.package.acceptance.cluster import (
 from tools.package.acceptance.machines import POOL, Machine, wait_for
 from tools.package.acceptance.networks import expect_floating_address
 
-_APT = "apt-get -y -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
+APT = "apt-get -y -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
 _BACKUPS = "/mnt/nas/plasma"
 _KEY = "--key-file /etc/plasma/backup.key"
 _SERVICE = "systemctl show plasma -p MainPID -p ActiveState"
@@ -125,7 +125,7 @@ def upgrade(cluster: Cluster) -> None:
     first, *others = cluster.machines
     before, old = last_commit(first, "db1"), first.read(_ACCEPTED)
     supervisor = first.read("systemctl show plasma -p MainPID")
-    first.run(f"{_APT} install /mnt/nas/new.deb")
+    first.run(f"{APT} install /mnt/nas/new.deb")
     expect(first.read("systemctl show plasma -p MainPID") == supervisor, "apt restarted the service")
     expect(first.read(_ACCEPTED) == old, "apt changed the machine's release")
     first.run("plasma upgrade --dry-run")
@@ -189,17 +189,17 @@ def remove(cluster: Cluster) -> None:
     """Remove and purge the package, check that the data is untouched, and install it again."""
     host = cluster.host_of("db1")
     before = last_commit(host, "db1")
-    host.run(f"{_APT} remove plasmacloud")
+    host.run(f"{APT} remove plasmacloud")
     left = host.read("grep -alE 'plasmaclou[d]|qem[u]|ovsdb-serve[r]' /proc/[0-9]*/cmdline", check=False)
     expect("/cmdline\n" not in left, f"processes are left: {left}")
     contents = f"find /etc/plasma {POOL} /var/lib/plasma/store -type f | sort | xargs cksum"
     data = host.read(contents)
-    host.run(f"{_APT} purge plasmacloud")
+    host.run(f"{APT} purge plasmacloud")
     expect(host.read(contents) == data and "/disks/db1" in data, "the purge changed data, or there was none")
     host.run(
         "test ! -e /usr/lib/plasmacloud; test ! -e /usr/bin/plasma; test ! -e /etc/systemd/system/plasma.service.d"
     )
-    host.run(f"{_APT} install /mnt/nas/old.deb")
+    host.run(f"{APT} install /mnt/nas/old.deb")
     host.run("systemctl enable --now plasma")
     _wait_for_return(cluster, host)
     expect_no_restart(host, "db1", before)
@@ -217,7 +217,7 @@ def _full_copies(cluster: Cluster) -> list[int]:
 def _install_package(machine: Machine, package: str) -> None:
     machine.run(f"mkdir -p {POOL}; echo '/drives/first {POOL} none bind' >>/etc/fstab; systemctl daemon-reload")
     machine.run(f"mount {POOL}")
-    machine.run(f"{_APT} install /mnt/nas/{package}")
+    machine.run(f"{APT} install /mnt/nas/{package}")
     machine.read("systemctl disable --now ovn-host ovn-central openvswitch-switch")
 
 

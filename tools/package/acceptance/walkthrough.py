@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
-from tools.package.acceptance import networks, servers
+from tools.package.acceptance import debian_upgrade, networks, servers
 from tools.package.acceptance.cluster import Cluster, on_each
 from tools.package.acceptance.machines import Machine, create_switches
 
@@ -21,6 +21,7 @@ STEPS: dict[str, Callable[[Cluster], None]] = {
     "networks": networks.set_up_networks,
     "traffic": networks.check_networks,
     "upgrade": servers.upgrade,
+    "debian": debian_upgrade.upgrade_debian,
     "reboot": servers.reboot,
     "drive": servers.lose_drive,
     "disaster": servers.restore_cluster,
