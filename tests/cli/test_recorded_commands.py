@@ -20,7 +20,7 @@ def test_maintenance_commands_are_recorded_only_in_a_cloud(kv, tmp_path, monkeyp
     monkeypatch.setattr("plasmacloud.flaredb.sample_files.export_file", AsyncMock(return_value=7))
     monkeypatch.setattr("plasmacloud.lightningstor.operations.set_leaving", AsyncMock(return_value=[]))
     monkeypatch.setattr(Client, "rebuild_member", AsyncMock())
-    monkeypatch.setattr(Client, "compact", AsyncMock())
+    monkeypatch.setattr(Client, "compact", AsyncMock(return_value=Mock(header=Mock(cluster_id=1, member_id=1))))
     kv.ok("kv", "put", "a", "b")
     kv.ok("backup", "run", tmp_path / "backups", "--no-trial")
     (backup,) = kv.json("backup", "list", tmp_path / "backups")
