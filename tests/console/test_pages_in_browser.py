@@ -99,6 +99,18 @@ def test_every_page_fits_the_window_and_has_enough_contrast_and_one_heading(
         assert tab.evaluate("document.querySelectorAll('h1:not(#silence h1)').length") == 1, path
 
 
+@pytest.mark.extended
+def test_long_names_in_advice_and_reasons_do_not_widen_the_overview(tab, tmp_path: Path) -> None:
+    story = Story()
+    story.run(erp=8)
+    story.cluster.lose("h3")
+    tab.set_viewport_size({"width": 390, "height": 900})
+    tab.goto(page_file(tmp_path, story, "/").as_uri())
+    assert tab.locator(".list b").count()
+    tab.locator(".list b, .why span, .side .soft").evaluate_all("all => all.forEach(it => it.append('x'.repeat(80)))")
+    assert tab.evaluate("document.documentElement.scrollWidth") <= 390
+
+
 def test_a_button_fills_the_command_bar_and_the_slash_key_focuses_it(tab, tmp_path: Path) -> None:
     tab.goto(page_file(tmp_path, calm(), "/vms/db1").as_uri())
     tab.keyboard.press("/")
