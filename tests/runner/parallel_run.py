@@ -159,6 +159,8 @@ class Worker:
 
 def worker_count(config: pytest.Config) -> int:
     """Return the number of workers for ``-n auto``. Short runs get fewer, because each has to collect the tests."""
+    if is_default_tier(config):
+        return min(_CORES + 1, _MOST_WORKERS)  # One of them mostly waits for the failovers.
     if not config.getoption("all") or config.args_source is pytest.Config.ArgsSource.ARGS:
         return min(_CORES, _MOST_WORKERS)
     return min(_CORES * 3, _MOST_WORKERS)
