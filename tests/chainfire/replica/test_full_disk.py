@@ -83,7 +83,8 @@ def test_writes_are_refused_on_full_disks_and_resume_when_space_is_freed(cluster
         client.delete(acknowledged.pop())
         wait_until(lambda: all(health(node)["reason"] == "ALARM NOSPACE" for node in cluster.nodes), "three alarms")
         wait_until(lambda: health(cluster.nodes[0], "?exclude=NOSPACE")["health"] == "true", "no other problem")
-        assert len(client.alarms()) >= 2
+        # A restarted member notices its full disk only at its next checkpoint, so both others must know of theirs.
+        wait_until(lambda: len(client.alarms()) == 3, "every member has noticed its full disk")
 
         # Elections, and linearizable reads with the new leader; and the old one comes back.
         old = cluster.leader()
