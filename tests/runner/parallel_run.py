@@ -26,7 +26,7 @@ _WORKERS_PER_BACKGROUND_WORKER = 4
 _BACKGROUND_NICENESS = 10  # a tenth of a normal share; at 19, a saturated machine starves a test beyond its timeout
 _BACKGROUND_TIMEOUT_S = 3600
 _SPARE_CORES = 0.4
-_SPARE_WAIT_S = 90.0
+_SPARE_WAIT_S = 30.0
 _SHORT_MODULE_S = 5.0  # a shorter module is not worth waiting for spare CPU time
 _YOUNG_OBJECTS = 20_000  # the garbage collector's first threshold; the default of 700 slows simulations down
 _CORES = len(os.sched_getaffinity(0))
@@ -163,7 +163,7 @@ def worker_count(config: pytest.Config) -> int:
         return min(_CORES + 1, _MOST_WORKERS)  # One of them mostly waits for the failovers.
     if not config.getoption("all") or config.args_source is pytest.Config.ArgsSource.ARGS:
         return min(_CORES, _MOST_WORKERS)
-    return min(_CORES * 3, _MOST_WORKERS)
+    return min(_CORES * 2, _MOST_WORKERS)
 
 
 def port_range(ports: str, worker: int, workers: int) -> str:
