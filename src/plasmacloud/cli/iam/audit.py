@@ -110,7 +110,7 @@ def _lines(client: IamClient, query: str) -> list[bytes]:
     type=Parsed("number:digest", _parse_link),
     help="A previously printed head that the log must still contain.",
 )
-@option("--anew", is_flag=True, help="Discard the remembered head, after restoring the store from a backup.")
+@option("--anew", is_flag=True, help="Forget the entry that the last run saved. Use this after restoring the store.")
 @iam_command
 def verify(client: IamClient, file: Path | None, known: Link | None, anew: bool) -> None:
     """Verify that the audit log, or the export FILE, has not been altered.

@@ -24,7 +24,10 @@ from plasmacloud.vmc.service import failover
 
 _READ: Final[dict[str, Any]] = {"responses": refusals(STORE), "opt": needs("cluster.admin")}
 _IN_STATE: Final[dict[str, Any]] = _READ | {"opt": needs("vm.read", project=EVERYWHERE)}
-"""For records that ``/v1/state`` shows to the same callers. Only root could read the others in release 0.4.0."""
+"""These routes need only ``vm.read``, because ``/v1/state`` already shows their records to the same callers.
+
+The other reads need ``cluster.admin``, because only root could read those records in release 0.4.0.
+"""
 _CHANGE: Final[dict[str, Any]] = {
     "responses": refusals(CONFLICT, OUTCOME_UNKNOWN, STORE),
     "opt": needs("cluster.admin"),

@@ -126,12 +126,7 @@ async def change(
             raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
         spec = now.sized(before, spec)
         seed = cloud_init(await stored_seed(client, before)) if callable(cloud_init) else cloud_init
-        if has_network_settings(spec) and not before.managed_network:
-            # Until the guest has the new vendor data, it reads a network-config only as a new instance.
-            spec = msgspec.structs.replace(spec, managed_network=True, instance_id=f"{spec.uuid}-network")
-            if warn is not None and before.cloud_init:
-                warn(f"cloud-init will repeat the first boot of {name} once, which by default renews its SSH host keys")
-            seed = seed or (None if before.cloud_init else CloudInit(user_data=""))
+        spec, seed = _with_managed_network(name, before, spec, seed, warn)
         if seed is not None and digest(check_size(seed)) != before.cloud_init:
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
@@ -149,3 +144,16 @@ async def change(
 
     async with in_turn(client):
         return await write_spec(client, name, changed, dry_run=dry_run)
+
+
+def _with_managed_network(
+    name: str, before: VmSpec, spec: VmSpec, seed: CloudInit | None, warn: Warn
+) -> tuple[VmSpec, CloudInit | None]:
+    """Return the spec and the new cloud-init data, adjusted if the VM gets its first network settings."""
+    if has_network_settings(spec) and not before.managed_network:
+        # Until the guest has the new vendor data, it reads a network-config only as a new instance.
+        spec = msgspec.structs.replace(spec, managed_network=True, instance_id=f"{spec.uuid}-network")
+        if warn is not None and before.cloud_init:
+            warn(f"cloud-init will repeat the first boot of {name} once, which by default renews its SSH host keys")
+        seed = seed or (None if before.cloud_init else CloudInit(user_data=""))
+    return spec, seed
