@@ -9,6 +9,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from plasmacloud.base import logging
 from plasmacloud.base.compiled import VARIABLE
@@ -119,7 +120,19 @@ def pytest_configure(config: pytest.Config) -> None:
         suppress_health_check={*hypothesis.settings().suppress_health_check, hypothesis.HealthCheck.too_slow},
     )
     hypothesis.settings.load_profile("untimed")
+    if config.getoption("hypothesis_seed") is None:
+        _fix_remaining_randomness()
     _register_plugins(config)
+
+
+def _fix_remaining_randomness() -> None:
+    """Make every run use the same examples and the same order of sets. `./dev soak` varies both.
+
+    Even with ``derandomize``, Hypothesis draws on the literals of all modules that are imported at the time, and so on
+    the tests that a worker happened to run before. It has no setting for this.
+    """
+    providers._get_local_constants = lambda: providers._local_constants
+    os.environ.setdefault("PYTHONHASHSEED", "0")  # This reaches the workers and the servers.
 
 
 def _register_plugins(config: pytest.Config) -> None:
