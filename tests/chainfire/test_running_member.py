@@ -37,7 +37,7 @@ from plasmacloud.storage.install import prepare_state
 from plasmacloud.storage.state import StateStore
 from plasmacloud.storage.wal_errors import WriteFailed
 from plasmacloud.storage.wal_pool import SegmentPool
-from support.wait import DEADLINE_S
+from support.wait import DEADLINE_S, wait_until_async
 
 
 def test_a_member_starts_and_stops_in_an_injected_environment(tmp_path: Path) -> None:
@@ -246,10 +246,7 @@ def test_a_member_restarts_from_a_received_snapshot(tmp_path: Path) -> None:
 def test_a_failed_cleanup_of_old_data_is_reported_but_not_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tried = threading.Event()
-
     def refused(*_: object, **__: object) -> list[str]:
-        tried.set()
         raise WriteFailed("removing what was kept aside", hint="")
 
     monkeypatch.setattr("plasmacloud.chainfire.running_member.forget_asides", refused)
@@ -259,15 +256,13 @@ def test_a_failed_cleanup_of_old_data_is_reported_but_not_fatal(
         stop = asyncio.Event()
         running = asyncio.create_task(member.run(stop))
         await listener.serving.wait()
-        await asyncio.to_thread(tried.wait, 30)
+        await wait_until_async(lambda: "cannot delete the backup copy of the replaced data" in capsys.readouterr().err)
         await put(member, b"k")
         stop.set()
         assert await running is None
         await member.close()
 
     run(main)
-    assert tried.is_set()
-    assert "cannot delete the backup copy of the replaced data" in capsys.readouterr().err
 
 
 def test_an_exception_while_announcing_the_member_stops_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,10 +48,10 @@ SERVERS = {
 
 
 @pytest.fixture
-def run(shared_cluster):
-    with shared_cluster.client() as client:
+def run(store):
+    with store.client() as client:
         client.delete("/plasmacloud/", prefix=True)
-    return lambda scenario: run_with_client(shared_cluster, scenario)
+    return lambda scenario: run_with_client(store, scenario)
 
 
 async def start(client, kind, encode=encode_registration):

@@ -104,7 +104,7 @@ WRITERS = {
 
 
 @pytest.mark.parametrize("key", WRITERS)
-def test_a_writer_keeps_unknown_fields_and_refuses_a_record_of_a_higher_level(shared_cluster, key):
+def test_a_writer_keeps_unknown_fields_and_refuses_a_record_of_a_higher_level(store, key):
     record, change = WRITERS[key]
 
     async def scenario(client):
@@ -119,4 +119,4 @@ def test_a_writer_keeps_unknown_fields_and_refuses_a_record_of_a_higher_level(sh
             await change(client)
         assert (await client.get(key)).first.mod_revision == written.header.revision
 
-    run_with_client(shared_cluster, scenario)
+    run_with_client(store, scenario)

@@ -116,6 +116,7 @@ def test_an_epoch_that_waits_for_a_missing_standby_makes_no_leader_and_leaves_no
             await admin.execute("SELECT pg_reload_conf()")
             b = contend(url_of(server), "b", election, short)
             await wait_until_async(lambda: b.candidate.leadership.leader_id == "a", "b waits")
+            await admin.execute("CHECKPOINT")  # Commits wait only once the checkpointer has read the new setting.
             await a.end()
             await wait_until_async(lambda: "too long" in b.candidate.problem, "b gives up")
             assert not b.leads

@@ -34,6 +34,10 @@ def write_some(cluster: ChainFire, count: int = 50) -> None:
     with cluster.client() as client:
         for n in range(count):
             client.put(f"k{n}", f"v{n}")
+        wait_until(
+            lambda: len({member.match for member in client.cluster_view(cluster.leader().client).members}) == 1,
+            "every member has acknowledged the whole log",
+        )
     cluster.wait_converged()
 
 

@@ -216,7 +216,7 @@ def test_no_lease_expires_before_its_ttl(steps: list[tuple[float, str, int]]) ->
         elif what == "forget" and lease in table:
             table.forget(lease)
         for over in expired_ids(lessor, now) if what == "look" else []:
-            assert now - alive_since[over] >= over
+            assert now >= alive_since[over] + over
             table.forget(over)
     lessor.follow(now)
     assert set(expired_ids(lessor, now + 10.0)) == {lease.id for lease in table}, "every lease must expire eventually"

@@ -68,14 +68,17 @@ def test_a_member_that_never_starts_blocks_neither_writes_nor_other_joins(growin
 
 def test_an_interrupted_join_resumes(growing: Growing) -> None:
     first = growing.start("n1", "--bootstrap")
+    growing.start("n3", "--join", first.client)  # This keeps a quorum even if n2 is promoted before it is killed.
+    wait_for_voters(first, 2)
     put(first, "k")
     second = growing.launch(growing.node("n2"), "--join", first.client)
     second.wait_for_log("added to the cluster as a learner")
     second.process.kill()
     put(first, "while it was dead")
+    starts = second.log.count("ready to serve clients")
     growing.launch(second, "--join", first.client)
-    second.wait_for_log("ready to serve clients")
-    wait_for_voters(first, 2)
+    second.wait_for_log("ready to serve clients", times=starts + 1)
+    wait_for_voters(first, 3)
     assert [m.name for m in view(first).members if m.role == "learner"] == [], "the member must not be added twice"
 
 

@@ -34,8 +34,9 @@ def test_a_zero_limit_disables_compaction() -> None:
     assert {limit.compaction_target(written, written) for written in range(0, 10**9, 10**7)} == {0}
 
 
-@given(st.lists(st.tuples(st.integers(0, 500), st.integers(0, 3)), max_size=200), st.integers(1, 3000))
+@given(st.lists(st.tuples(st.integers(0, 500), st.integers(0, 3)), max_size=200), st.integers(256, 3000))
 def test_retained_history_stays_slightly_above_the_limit(steps: list[tuple[int, int]], size: int) -> None:
+    """Below 256 bytes, the distance between marks is rounded down so far that there can be more of them."""
     limit = HistoryLimit(size)
     written, revision = 0, 5
     at = {revision: 0}  # revision -> bytes written when it was made

@@ -45,6 +45,7 @@ def fill(cluster: ChainFire) -> None:
 
 
 def restart_altered(cluster: ChainFire, node: Node) -> None:
+    cluster.wait_converged()
     assert cluster.terminate(node) == 0
     alter(node)
     cluster.start(node)

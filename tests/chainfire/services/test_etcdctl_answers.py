@@ -136,7 +136,11 @@ def plain(text: str) -> str:
 @pytest.mark.extended
 def test_etcdctl_prints_the_same_for_chainfire_and_etcd(tmp_path: Path) -> None:
     program = etcd_binary().with_name("etcdctl")
-    with running_etcd(tmp_path, "--bcrypt-cost=4") as etcd, ChainFire(tmp_path, flags=["--bcrypt-cost=4"]) as cluster:
+    # A login at etcd 3.5.16 still sees a deleted user until the next batch is committed.
+    with (
+        running_etcd(tmp_path, "--bcrypt-cost=4", "--backend-batch-limit=1") as etcd,
+        ChainFire(tmp_path, flags=["--bcrypt-cost=4"]) as cluster,
+    ):
         for command in COMMANDS.strip().splitlines():
             ours, theirs = (answer(program, address, command) for address in (cluster.endpoints[0], etcd.address))
             assert ours == theirs, command

@@ -129,11 +129,11 @@ def test_a_watch_ends_when_its_client_disconnects(member: str) -> None:
             text = connection.getresponse().read().decode()
         return int(float(text.split("\nplasma_rpc_connections ")[1].split("\n")[0]))
 
-    before = open_connections()
+    wait_until(lambda: open_connections() == 1, "the connections of earlier tests are closed")
     with stream(member, "/v3/watch", '{"create_request":{"key":"cXVpZXQ="}}') as answer:
         assert json.loads(answer.readline())["result"]["created"]
-        assert open_connections() > before
-    wait_until(lambda: open_connections() <= before, "the watch has ended")
+        assert open_connections() > 1
+    wait_until(lambda: open_connections() == 1, "the watch has ended")
 
 
 def test_a_slow_client_receives_all_events(member: str) -> None:

@@ -7,6 +7,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from plasmacloud.client import (
     ClientError,
     ClientTls,
     KeyValue,
+    LeaseNotFound,
     RetryPolicy,
     SyncClient,
     TlsFiles,
@@ -62,7 +64,8 @@ def chainfire(stores: tuple[Store, Store]) -> Iterator[SyncClient]:
 def clear(client: SyncClient) -> None:
     client.delete("", prefix=True)
     for lease in client.leases():
-        client.lease_revoke(lease)
+        with suppress(LeaseNotFound):  # It has just expired.
+            client.lease_revoke(lease)
 
 
 def command(source: str | Path, target: SyncClient, *more: str) -> list[str]:
