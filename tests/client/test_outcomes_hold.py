@@ -94,8 +94,15 @@ async def inject_faults(load: Load) -> None:
 
 @pytest.mark.extended
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Etcd, ChainFire], ids=["etcd", "chainfire"])
-@pytest.mark.parametrize("retry", [NO_RETRY, None], ids=["one-attempt", "retries"])
+@pytest.mark.parametrize(
+    ("kind", "retry"),
+    [
+        pytest.param(ChainFire, NO_RETRY, id="one-attempt-chainfire"),
+        pytest.param(ChainFire, None, id="retries-chainfire"),
+        pytest.param(Etcd, NO_RETRY, id="one-attempt-etcd"),
+        pytest.param(Etcd, None, id="retries-etcd", marks=pytest.mark.release("third-party")),
+    ],
+)
 def test_reported_write_outcomes_match_the_store_after_failovers(
     tmp_path: Path, kind: type[Etcd], retry: RetryPolicy | None
 ) -> None:

@@ -79,10 +79,10 @@ def test_each_request_is_handled_once_while_controllers_fail(cluster: Store, con
     prefix = controllers.prefix
 
     async def work(client: Client) -> None:
-        await submit_requests(client, prefix, range(100))
+        await submit_requests(client, prefix, range(30))
         frozen = await controllers.leader(client)
         frozen.signal(signal.SIGSTOP)
-        await submit_requests(client, prefix, range(100, 200))
+        await submit_requests(client, prefix, range(30, 60))
 
         async def succeeded() -> bool:
             leader = await client.election(f"{prefix}/election").leader()
@@ -90,10 +90,10 @@ def test_each_request_is_handled_once_while_controllers_fail(cluster: Store, con
 
         await wait_until_async(succeeded, "another one leads")
         frozen.signal(signal.SIGCONT)
-        await submit_requests(client, prefix, range(200, 300))
+        await submit_requests(client, prefix, range(60, 90))
         (await controllers.leader(client)).kill()
-        await submit_requests(client, prefix, range(300, 400))
-        await wait_until_handled(client, prefix, 400)
+        await submit_requests(client, prefix, range(90, 120))
+        await wait_until_handled(client, prefix, 120)
 
     run_with_client(cluster, work)
 

@@ -56,6 +56,7 @@ def test_a_resigning_leader_is_succeeded_in_the_next_epoch(etcd: str) -> None:
     run(main())
 
 
+@pytest.mark.release("third-party")
 def test_a_dead_leader_is_succeeded_when_its_lease_expires(etcd: str) -> None:
     async def main() -> None:
         async with contest(etcd, "a", "b", election=new_election(), timers=EXPIRING) as (a, b):

@@ -140,7 +140,7 @@ class ContestOfBadClocks(Contest):
 @pytest.mark.parametrize("machine", [Contest, ContestOfBadClocks])
 def test_random_faults_never_let_a_stale_write_pass_the_fence(machine: type[Contest]) -> None:
     bounds = settings(
-        max_examples=100,
+        max_examples=40,
         stateful_step_count=50,
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],

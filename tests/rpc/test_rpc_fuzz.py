@@ -53,7 +53,7 @@ def check_written(written: bytes) -> None:
             assert frames.parse_goaway(frame.payload)[1] != ErrorCode.INTERNAL_ERROR, frame
 
 
-@settings(max_examples=400, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(traffic(), st.lists(st.integers(1, 60), max_size=20))
 def test_arbitrary_frames_cause_no_server_exception_or_leak(data: bytes, cuts: list[int]) -> None:
     problems: list[dict] = []

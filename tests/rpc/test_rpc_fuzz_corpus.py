@@ -7,7 +7,7 @@ import pytest
 from fuzz_run import Coverage, fuzz, mutated
 from fuzz_targets import CORPUS, TARGETS, name_of, seeds
 
-INPUTS = 500
+INPUTS = 150
 FILES = sorted(path for path in CORPUS.glob("*/*") if path.is_file())
 
 

@@ -39,6 +39,7 @@ async def drive(client: Path, port: int) -> list[dict[str, str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.release("third-party")
 def test_grpc_js_passes_all_call_types_with_each_compression(client: Path) -> None:
     async def main() -> None:
         service = EchoService()

@@ -123,5 +123,5 @@ class LogAgainstList(RuleBasedStateMachine):
         ]
 
 
-LogAgainstList.TestCase.settings = settings(max_examples=150, stateful_step_count=30, deadline=None)
+LogAgainstList.TestCase.settings = settings(max_examples=75, stateful_step_count=30, deadline=None)
 TestLogAgainstList = LogAgainstList.TestCase

@@ -168,7 +168,8 @@ class Requests:
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_random_auth_requests_are_answered_as_by_etcd(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [1500, pytest.param(4000, marks=pytest.mark.release("third-party"))])
+def test_random_auth_requests_are_answered_as_by_etcd(tmp_path: Path, count: int) -> None:
     seen: Counter[str] = Counter()
     with (
         # A login at etcd 3.5.16 still sees a deleted user until the next batch is committed.
@@ -177,7 +178,7 @@ def test_random_auth_requests_are_answered_as_by_etcd(tmp_path: Path) -> None:
     ):
         servers = Server(cluster.endpoints[0]), Server(etcd.address)
         requests = Requests(1)
-        for number in range(4000):
+        for number in range(count):
             path, request, name = requests.draw()
             ours, theirs = (server.ask(path, request, name) for server in servers)
             assert ours == theirs, f"request {number}, {path} {request} of {name or 'nobody'}"

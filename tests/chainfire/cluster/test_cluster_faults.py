@@ -370,6 +370,7 @@ def _can_mount_unprivileged() -> bool:
 
 @pytest.mark.extended
 @pytest.mark.skipif(not _can_mount_unprivileged(), reason="needs a mount in a user namespace, for a small disk")
+@pytest.mark.release("scenarios")
 def test_a_full_disk_is_logged_and_the_other_members_keep_serving(tmp_path: Path) -> None:
     cluster = ChainFire(tmp_path, members=3)
     node, *others = cluster.nodes
@@ -413,15 +414,10 @@ def test_a_member_that_restarts_at_another_peer_address_is_reached_there(cluster
 # Shutdown
 
 
-def test_a_single_member_serves_alone_and_stops_cleanly(tmp_path: Path) -> None:
+def test_a_single_member_serves_alone_and_stops_cleanly_on_sigterm_and_sigint(tmp_path: Path) -> None:
     with ChainFire(tmp_path) as cluster:
         assert_serves(cluster)
         assert cluster.terminate(cluster.nodes[0]) == 0
         cluster.start()
         assert_serves(cluster)
-
-
-def test_sigint_stops_a_member_with_exit_code_zero(cluster: ChainFire) -> None:
-    node = cluster.nodes[0]
-    node.process.signal(signal.SIGINT)
-    assert node.process.wait(DEADLINE_S) == 0
+        assert cluster.terminate(cluster.nodes[0], signal.SIGINT) == 0

@@ -153,6 +153,7 @@ def test_a_delete_that_a_stop_interrupts_is_complete_after_the_restart(tmp_path:
 @pytest.mark.extended
 @pytest.mark.slow
 @needs_stable_leader
+@pytest.mark.release("scenarios")
 def test_a_large_delete_under_load_causes_no_election(cluster: ChainFire) -> None:
     """On a busy machine the delete can exceed the request timeout. Its duration is not under test."""
     with cluster.client() as client:

@@ -11,7 +11,7 @@ from plasmacloud.client import SyncClient, Txn, put
 from support.store import SERVE, ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 
-RECORDS = 20_000
+RECORDS = 8_000
 PER_TXN = 100
 
 

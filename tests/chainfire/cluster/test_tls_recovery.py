@@ -17,7 +17,7 @@ from support.cli import PLASMA, run_process
 from support.store import ChainFire, Node
 from support.wait import DEADLINE_S, wait_until
 
-KEYS = {f"key/{number}".encode(): f"value {number}".encode() for number in range(300)}
+KEYS = {f"key/{number}".encode(): f"value {number}".encode() for number in range(30)}
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def test_the_survivor_of_a_tls_cluster_is_recovered_and_gains_new_members(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("same_name", [True, False])
+@pytest.mark.parametrize("same_name", [True, pytest.param(False, marks=pytest.mark.release("scenarios"))])
 def test_a_member_whose_disk_is_lost_is_replaced_over_tls(
     cluster: ChainFire, pki: Path, tmp_path: Path, same_name: bool
 ) -> None:

@@ -130,6 +130,7 @@ def test_a_downgrade_works_only_until_the_cluster_version_rises(tmp_path: Path, 
             late.process.kill()
 
 
+@pytest.mark.release("scenarios")
 def test_machines_of_either_release_join_a_cluster_that_is_being_upgraded(tmp_path: Path, released: list[str]) -> None:
     """One joiner receives its snapshot from a leader of the old release, and one from a leader of the current code."""
     with old_cluster(tmp_path, released) as cluster, cluster.client() as client:
@@ -198,6 +199,7 @@ def test_members_of_mixed_releases_bootstrap_one_cluster(tmp_path: Path, release
         assert cluster.wait_converged().keys() == {b"founded"}
 
 
+@pytest.mark.release("scenarios")
 def test_a_rolling_upgrade_works_with_mutual_tls(tmp_path: Path, released: list[str]) -> None:
     pki = make_pki(tmp_path / "pki")
     tls = ClientTls(TlsFiles.of(pki, "client"))

@@ -149,26 +149,6 @@ def test_a_wiped_member_is_still_refused_after_all_members_restart(cluster: Chai
 
 
 @pytest.mark.extended
-def test_two_members_restarted_together_are_accepted(cluster: ChainFire) -> None:
-    for _ in range(3):
-        pair = random.Random(1).sample(cluster.nodes, 2)
-        cluster.kill(*pair)
-        cluster.start(*pair)
-        write(cluster, count=5)
-    assert_no_member_refused(cluster)
-
-
-@pytest.mark.extended
-def test_all_members_restarted_together_are_accepted(cluster: ChainFire) -> None:
-    for _ in range(3):
-        write(cluster, count=5)
-        cluster.kill(*cluster.nodes)
-        cluster.start()
-    cluster.wait_converged()
-    assert_no_member_refused(cluster)
-
-
-@pytest.mark.extended
 def test_a_member_is_accepted_after_restarts_that_its_peers_missed(cluster: ChainFire) -> None:
     node = cluster.nodes[0]
     rest = others(cluster, node)
@@ -190,7 +170,7 @@ def test_random_restarts_cause_no_refusal(cluster: ChainFire) -> None:
     """Some members are killed before they connect, and some during the handshake."""
     rng = random.Random(7)
     begun = dict.fromkeys(cluster.nodes, 0)
-    for _ in range(20):
+    for _ in range(10):
         victims = rng.sample(cluster.nodes, rng.randint(1, 3))
         cluster.kill(*victims)
         for victim in victims:

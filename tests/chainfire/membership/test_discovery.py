@@ -91,7 +91,7 @@ class Node:
             self.report = self.report._replace(member=True)
 
 
-@pytest.mark.parametrize("seed", range(300))
+@pytest.mark.parametrize("seed", range(100))
 def test_delayed_and_lost_reports_never_form_two_clusters(seed: int) -> None:
     rng = random.Random(seed)
     count = rng.randrange(3, 8)

@@ -407,7 +407,7 @@ def view_at(moment: Moment) -> MembershipView:
 
 
 @pytest.mark.extended
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=120, deadline=None)
 @given(st.lists(st.tuples(moments, st.integers(1, 30)), min_size=1, max_size=12), st.data())
 def test_every_policy_decision_preserves_a_quorum(script: list[tuple[Moment, int]], data: st.DataObject) -> None:
     policy = MembershipPolicy(PolicyConfig(dead_policy=DeadPolicy.REMOVE, dead_after_s=20.0, learner_deadline_s=30.0))

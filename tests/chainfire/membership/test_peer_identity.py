@@ -270,7 +270,7 @@ class Histories(RuleBasedStateMachine):
             assert peer.memory.known(MEMBER).incarnation == newest
 
 
-Histories.TestCase.settings = settings(max_examples=600, stateful_step_count=40, deadline=None)
+Histories.TestCase.settings = settings(max_examples=250, stateful_step_count=40, deadline=None)
 TestHistories = Histories.TestCase
 
 

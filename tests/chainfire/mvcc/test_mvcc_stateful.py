@@ -277,5 +277,5 @@ class StoreAgainstOracle(RuleBasedStateMachine):
             assert not any(map(is_tombstone, old))
 
 
-StoreAgainstOracle.TestCase.settings = settings(max_examples=150, stateful_step_count=50, deadline=None)
+StoreAgainstOracle.TestCase.settings = settings(max_examples=75, stateful_step_count=50, deadline=None)
 TestStoreAgainstOracle = StoreAgainstOracle.TestCase

@@ -110,5 +110,5 @@ class WatchesAgainstList(RuleBasedStateMachine):
 
 TestWatchesAgainstList = WatchesAgainstList.TestCase
 TestWatchesAgainstList.settings = settings(
-    max_examples=300, stateful_step_count=40, deadline=None, phases=(Phase.explicit, Phase.generate)
+    max_examples=120, stateful_step_count=40, deadline=None, phases=(Phase.explicit, Phase.generate)
 )

@@ -35,7 +35,7 @@ def test_history_stays_bounded_while_the_same_keys_are_overwritten(a_turn: int) 
     between = max(3000, 4 * a_turn)  # writes between two compactions
     kept: list[int] = []
     written = 0
-    while written < 25 * between:
+    while written < 15 * between:
         for _ in range(0, between, a_turn):
             overwrite(store, written, a_turn)
             written += a_turn

@@ -16,10 +16,10 @@ from support.wait import DEADLINE_S
 HERE = Path(__file__).parent
 _INSTALL_S = 240.0
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release("third-party")]
 
 
-@pytest.fixture(params=[pytest.param("etcd", marks=pytest.mark.release("third-party")), "chainfire"])
+@pytest.fixture(params=["etcd", "chainfire"])
 def endpoints(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[str]]:
     if request.param == "chainfire":
         cluster: ChainFire = request.getfixturevalue("calm_cluster")

@@ -76,11 +76,12 @@ class RestartingMember:
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.release("third-party")) for seed in (1, 2))]
+    ("seed", "count"),
+    [(0, 2000), *(pytest.param(seed, 4000, marks=pytest.mark.release("third-party")) for seed in (1, 2))],
 )
-def test_random_requests_are_answered_as_etcd_answers_them(etcd: GrpcExecutor, seed: int) -> None:
+def test_random_requests_are_answered_as_etcd_answers_them(etcd: GrpcExecutor, seed: int, count: int) -> None:
     member = RestartingMember(seed)
-    seen = run(member, etcd, RequestSource(seed), 4000)
+    seen = run(member, etcd, RequestSource(seed), count)
     for outcome in ("Put ok", "Range ok", "DeleteRange ok", "Txn ok", "Compact ok", "LeaseGrant ok", "LeaseRevoke ok"):
         assert seen.get(outcome), f"the run proves nothing about {outcome!r}: {seen}"
     for refusal in REFUSALS:

@@ -286,7 +286,7 @@ def test_large_ranges_are_answered_without_causing_an_election(calm_cluster: Cha
 
 @pytest.mark.extended
 @pytest.mark.parametrize("count", [400, pytest.param(1500, marks=pytest.mark.release("third-party"))])
-@pytest.mark.parametrize("through", ["leader", "follower"])
+@pytest.mark.parametrize("through", [pytest.param("leader", marks=pytest.mark.release("third-party")), "follower"])
 def test_random_requests_are_answered_as_etcd_answers_them(
     cluster: ChainFire, tmp_path: Path, through: str, count: int
 ) -> None:

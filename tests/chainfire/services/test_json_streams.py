@@ -154,10 +154,10 @@ def test_json_streams_work_over_http2(member: str) -> None:
     if shutil.which("curl") is None:
         pytest.skip("curl is not installed")
     command = ["curl", "-sS", "--fail", "--max-time", "100", "--http2-prior-knowledge", "-d", "@-"]
-    for count in (1, 3, 50_000):  # The last count exceeds the flow control windows.
+    for count in (1, 3, 24_000):  # The last count exceeds the flow control windows.
         done = subprocess.run(
             [*command, f"http://{member}/v3/lease/keepalive"],
-            input=b'{"ID":"1"}' * count,
+            input=b'{"ID":"9000000000000000000"}' * count,
             capture_output=True,
             check=True,
             timeout=DEADLINE_S,

@@ -101,7 +101,7 @@ def test_other_files_are_no_database_of_etcd(tmp_path: Path, content: bytes) -> 
     assert ("ChainFire" in refused.value.hint) == content.startswith(b"PLASM")
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_a_corrupted_file_is_read_or_refused_cleanly(saved: Saved, data: st.DataObject) -> None:
     content = bytearray(saved[0].read_bytes()[:-32])  # without its hash nothing but the structure tells

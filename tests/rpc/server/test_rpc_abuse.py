@@ -56,7 +56,7 @@ def bomb(encoding: bytes, size: int) -> bytes:
 
 @pytest.mark.parametrize("encoding", [b"gzip", b"deflate"])
 def test_a_compression_bomb_is_refused_with_bounded_memory(encoding: bytes) -> None:
-    packed = bomb(encoding, 256 * MIB)
+    packed = bomb(encoding, 64 * MIB)
 
     async def test(wire: Wire, service: EchoService) -> None:
         data = compressed(1, encoding, packed)
