@@ -1,5 +1,6 @@
 """`plasma chainfire import`, as an operator runs it: from a real etcd, and from the file of one."""
 
+import asyncio
 import json
 import os
 import signal
@@ -26,8 +27,9 @@ from plasmacloud.client import (
     delete,
     put,
 )
+from plasmacloud.client.transfer.store_copy import StoreCopy
 from reference_etcd import etcd_binary
-from support.cli import PLASMA, Cli, run_process
+from support.cli import PLASMA, Cli, invoke, run_process
 from support.store import ChainFire, Etcd, Store
 from support.wait import DEADLINE_S, wait_until
 
@@ -222,15 +224,20 @@ def test_follow_copies_writes_until_the_cutover(etcd: SyncClient, chainfire: Syn
     assert [kv.key for kv in by_creation(chainfire, "election/")] == order
 
 
-def test_writes_after_the_cutover_are_detected(etcd: SyncClient, chainfire: SyncClient) -> None:
-    writer = Writer(etcd)
-    writer.start()
-    process = start_following(etcd, chainfire)
-    _, err = process.communicate("\n", timeout=DEADLINE_S)
-    writer.stopped.set()
-    writer.join()
-    assert process.returncode == 1, err
-    assert "its clients are still writing" in err or "a client may be writing" in err
+def test_writes_after_the_cutover_are_detected(
+    etcd: SyncClient, chainfire: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compare = StoreCopy.compare
+
+    async def compare_and_write(copy: StoreCopy, revision: int = 0) -> object:
+        comparison = await compare(copy, revision)
+        await asyncio.to_thread(etcd.put, "late", "1")
+        return comparison
+
+    monkeypatch.setattr(StoreCopy, "compare", compare_and_write)
+    result = invoke(*command(url(etcd), chainfire, "--follow"))
+    assert result.exit_code == 1, result.output
+    assert "its clients are still writing" in result.stderr
 
 
 def test_follow_keeps_imported_leases_alive(etcd: SyncClient, chainfire: SyncClient) -> None:
