@@ -1,11 +1,13 @@
 """Server processes of one data service, on a store with one member."""
 
+import contextlib
 import json
 import os
 import urllib.error
 import urllib.request
 
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.client import LeaseNotFound
 from support.cli import PLASMA, invoke
 from support.store import STEADY_TIMERS, ChainFire
 from support.wait import DEADLINE_S, wait_until
@@ -68,6 +70,15 @@ class ServedCluster:
         for name in names:
             self.launch(name)
         wait_until(lambda: all(map(self.is_ready, names)), "the servers are ready")
+
+    def kill_all(self):
+        """Kill every server and end its leases, so that nothing waits for their expiry."""
+        for process in self.servers.values():
+            process.kill()
+        with self.store.client() as store:
+            for lease in store.leases():
+                with contextlib.suppress(LeaseNotFound):
+                    store.lease_revoke(lease)
 
     def is_ready(self, name):
         assert self.servers[name].running, self.log(name)

@@ -101,7 +101,7 @@ def test_closing_an_alarm_frees_its_descriptor_and_is_idempotent(run: Run) -> No
         alarm.set(0.0)
         alarm.cancel()
         await asyncio.sleep(0.005)
-        assert set(os.listdir("/proc/self/fd")) == before
+        assert set(os.listdir("/proc/self/fd")) <= before  # The garbage collector may close those of other tests.
 
     run(main())
 

@@ -349,7 +349,7 @@ def test_rules_record_and_alert(flare, tmp_path):
     (tmp_path / "rules").write_text(json.dumps({"groups": [group]}))
     flare.write([({"__name__": "heat", "n": "oven"}, int(time.time() * 1000), 40)])
     flare.run("flaredb", "tenant", "rules", "default", tmp_path / "rules")
-    assert ALERTS.get(timeout=60)["annotations"] == {"say": "oven has 80"}
+    assert ALERTS.get(timeout=DEADLINE_S)["annotations"] == {"say": "oven has 80"}
     assert flare.get("query", query='ALERTS{alertname="Hot",alertstate="firing"}')["result"]
 
     def shown(kind):

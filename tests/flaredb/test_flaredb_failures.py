@@ -95,7 +95,7 @@ def test_samples_survive_splits_merges_disk_loss_corruption_and_salvage(tmp_path
         cluster.store.start()
         cluster.run("flaredb", "salvage", tmp_path / "n1", tmp_path / "saved")
         cluster.run("flaredb", "tenant", "delete", "default", "--yes")
-        wait_until(lambda: not cluster.status()["stores"], "their leases are over")
+        cluster.kill_all()
         cluster.start("n1", "n5", "n6")
         cluster.run("flaredb", "import", tmp_path / "saved")
         assert cluster.samples("load") == written
@@ -125,7 +125,7 @@ def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
         with load(here, written):
             here.run("flaredb", "tenant", "forward", "default", f"{there.url()}/api/v1/write")
         wait_until(lambda: there.samples("load") == written, "the second cluster has all samples")
-        there.servers["n1"].kill()
+        there.kill_all()
         with load(here, written):
             wait_until(
                 lambda: any(
@@ -135,7 +135,7 @@ def test_a_second_cluster_converges_after_outages_of_both(tmp_path):
                 ),
                 "the lag shows",
             )
-        here.servers["n1"].kill()
+        here.kill_all()
         here.start("n1")
         there.start("n1")
         wait_until(lambda: there.samples("load") == written, "the second cluster has all samples")

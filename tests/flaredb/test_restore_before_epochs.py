@@ -162,7 +162,8 @@ def test_a_restored_cluster_expires_no_sample_until_it_is_resumed():
 
 
 def test_a_restore_below_level_5_undoes_no_split_merge_or_move(tmp_path):
-    with FlareCluster(tmp_path, "--no-monitoring", "--copies", "1") as cluster, cluster.store.client() as store:
+    cluster = FlareCluster(tmp_path, "--no-monitoring", "--copies", "1", long_leases=True)
+    with cluster, cluster.store.client() as store:
         store.put(HOLD_KEY, "")
         cluster.start("n1")
         tenant, written = SiteTenant(cluster, "default"), {}

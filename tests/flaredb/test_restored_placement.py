@@ -156,20 +156,19 @@ def test_a_shorter_retention_in_a_restored_record_deletes_nothing(tmp_path):
 
 
 def test_a_restore_undoes_no_move_split_merge_creation_or_deletion(tmp_path):
-    with FlareCluster(tmp_path, "--no-monitoring", "--copies", "1") as cluster, cluster.store.client() as store:
+    cluster = FlareCluster(tmp_path, "--no-monitoring", "--copies", "1", long_leases=True)
+    with cluster, cluster.store.client() as store:
 
         def back_up():
             prefixes = records.TENANTS, records.DELETED, records.RETIRED
             return {each.key: each.value for prefix in prefixes for each in store.get(prefix, prefix=True)}
 
         def restore(backup, *names):
-            for server in cluster.servers.values():
-                server.kill()
+            cluster.kill_all()
             for key in back_up():
                 store.delete(key)
             for key, value in backup.items():
                 store.put(key, value)
-            wait_until(lambda: not cluster.status()["stores"], "the registrations have expired")
             for name in names:
                 cluster.launch(name)
             wait_until(lambda: len(cluster.status()["stores"]) == len(names), "the servers have registered")
@@ -206,6 +205,7 @@ def test_a_restore_undoes_no_move_split_merge_creation_or_deletion(tmp_path):
         backup = back_up()
         for each in (reused, deleted):
             each.run("delete", "--yes")
+        wait_until(lambda: reused.write({}) == 404, "the server knows of the deletion")
         created = SiteTenant(cluster, reused.name), SiteTenant(cluster)
         assert [each.write({("a", 1): 1}) for each in created] == [204, 204]
         tenant.run("set", "--regions", "1")

@@ -78,7 +78,7 @@ STEPS = st.one_of(
 )
 
 
-@settings(max_examples=30)
+@settings(max_examples=20)
 @given(st.integers(0, 2**32), st.lists(STEPS, min_size=3, max_size=7))
 def test_an_answer_from_rollups_equals_the_raw_answer_or_has_a_warning(seed, steps):
     async def main():

@@ -57,7 +57,7 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
             backup = await take_backup(client, place.below(name), source, machine="n1", key=None, trial=True, keep=9)
         return PointInTime(backup.taken_ns)
 
-    with S3Cluster(tmp_path, "--copies", "1") as cluster:
+    with S3Cluster(tmp_path, "--copies", "1", long_leases=True) as cluster:
         cluster.start("n1")
         s3 = cluster.user("ann")
         for bucket in ("books", "damaged"):
@@ -74,7 +74,7 @@ def test_keys_and_intact_objects_of_the_chosen_time_come_back(tmp_path, webhook)
         s3.put_object(Bucket="books", Key="ledger", Body=b"Tuesday")
         call(back_up)
         min(tmp_path.glob("nas/buckets/damaged/chunks/*/*")).unlink()
-        cluster.servers["n1"].kill()
+        cluster.kill_all()
         (tmp_path / "n1").rename(tmp_path / "lost")
         link = records.StoreLink(endpoints=[cluster.url().removeprefix("http://")])  # Nothing listens there now.
         call(lambda client: client.put(records.STORE, msgspec.json.encode(link)))

@@ -210,6 +210,7 @@ def test_a_renamed_object_resumes_by_part_and_keeps_its_old_name_until_it_has_ar
     first, second = sites
     first.write(old=b"1")
     first.wait_until_sent()
+    wait_until(lambda: second.status()["received"], "the source has sent its first report")
     link.limit = 6 * MIB
     upload_in_parts(s3, first.name, "new", [bytes(5 * MIB)] * 3)
     written_ms = records.now_ms()

@@ -62,7 +62,7 @@ def test_many_concurrent_writers_are_batched(loop, clients, group):
 
 @pytest.mark.parametrize(("clients", "pause_s"), [(5, 0), (15, 0.001), (100, 0.2), (500, 0.5)])
 def test_the_mean_batching_delay_is_shorter_than_a_write(loop, clients, pause_s):
-    waited_s = [each for _, each in waits(loop, clients, pause_s)]
+    waited_s = [each for _, each in waits(loop, clients, pause_s, writes=30)]
     assert 0 < mean(waited_s) < WRITE_S
     assert max(waited_s) < 2.001 * WRITE_S
 

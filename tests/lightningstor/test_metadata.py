@@ -18,6 +18,7 @@ from plasmacloud.lightningstor.metadata.listing import walk
 from plasmacloud.lightningstor.metadata.object_change import HeadState
 from plasmacloud.lightningstor.records import Blob, Version
 from plasmacloud.rpc.status import StatusCode
+from support.wait import DEADLINE_S
 
 
 class Counting(Client):
@@ -31,7 +32,7 @@ class Counting(Client):
 @contextlib.asynccontextmanager
 async def writing(objects, name):
     """Yield a ``put`` that assumes at first that the key is missing, and returns the head that it finds."""
-    async with Counting([objects.endpoint]) as client:
+    async with Counting([objects.endpoint], timeout=DEADLINE_S) as client:
         catalog = Catalog(client, "test")
         bucket = next(each for each in await catalog.buckets() if each.name == name)
         seen = HeadState((await catalog.read(b"any")).revision, None, 0)
@@ -107,7 +108,7 @@ def test_a_listing_is_correct_with_a_lagging_member_and_ambiguous_keys(objects, 
 
     async def main():
         base = records.upload_key(bucket)
-        async with Lagging([objects.endpoint]) as client:
+        async with Lagging([objects.endpoint], timeout=DEADLINE_S) as client:
             for key in (keys := ["a", f"b\0{base.decode()}c", "é"]):
                 revision = (await client.put(base + key.encode(), b"")).header.revision
             await client.delete(base, prefix=True)

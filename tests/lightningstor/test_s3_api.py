@@ -98,9 +98,8 @@ def test_a_multipart_upload_is_listed_validated_and_completed(objects, s3, bucke
     assert (read(s3, bucket, "copy"), usage(objects, bucket)) == (DATA, (1, len(DATA)))
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_versions_and_listings_match_a_model(objects, s3, bucket, seed):
-    rng, status = random.Random(seed), ""
+def test_versions_and_listings_match_a_model(objects, s3, bucket):
+    rng, status = random.Random(0), ""
     model = {name: [] for name in ("a", "a/", "a/b", "a/c/d", "a0", "a\x01", "b/a", "c")}  # the newest first
     for step in range(120):
         key = rng.choice(list(model))

@@ -102,15 +102,16 @@ def test_erasure_coded_objects_survive_a_removal_and_two_crashes(tmp_path):
 
 @pytest.mark.extended
 def test_a_second_site_catches_up_and_disks_are_not_mixed_up(tmp_path):
-    with S3Cluster(tmp_path / "a", "--copies", "1") as here, S3Cluster(tmp_path / "b", "--copies", "1") as there:
+    here, there = (S3Cluster(tmp_path / site, "--copies", "1", long_leases=True) for site in "ab")
+    with here, there:
         s3 = begin(here, "n1")
         begin(there, "n1")
-        written = fill(s3, "before ", [0, 100, 17 * MIB])
+        written = fill(s3, "before ", [0, 100, MIB])
         replicate = "s3", "bucket", "replicate", "data", "s3://data", "--deletes"
         assert "is the source bucket itself" in here.run(*replicate, env=here.variables(), code=6).output
         here.run(*replicate, env=there.variables())
         wait_until(lambda: here.ask("bucket", "list")[0]["behind"] == 0, "all is sent")
-        there.servers["n1"].kill()
+        there.kill_all()
         written |= fill(s3, "während+", [5, 5])
         s3.delete_object(Bucket="data", Key="before 1")
         del written["before 1"]

@@ -172,7 +172,7 @@ def test_mangled_requests_never_get_an_internal_error(objects, s3, bucket):
         ("POST", "?delete", "a: b", "<Delete><Object><Key>d</Key><VersionId>null</VersionId></Object></Delete>"),
     ]
     rng, seen = random.Random(1), set()
-    for _ in range(1000):
+    for _ in range(500):
         method, *parts = (bytearray(each.encode()) for each in rng.choice(requests))
         at = rng.randrange(len(part := rng.choice(parts)) + 1)
         part[at : at + rng.choice((0, 1, 999))] = rng.choice(

@@ -26,6 +26,8 @@ from support.wait import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.slow]
 NAMES = "n1", "n2", "n3"
+LONG_LEASES = {"PLASMA_MIN_FAILURE_TIMEOUT": "15s"}
+"""Unlike ``long_leases``, this does not delay the start of a new store. Registrations outlast its restart."""
 
 
 def contents(s3):
@@ -120,6 +122,7 @@ def on_store(cluster, work):
 @pytest.mark.extended
 def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
     with S3Cluster(tmp_path, "--trash-for", "100ms") as cluster:
+        cluster.env |= LONG_LEASES
         cluster.start(*NAMES)
         s3, rng = cluster.client(), random.Random(1)
         for name in ("plain", "versions", "gone"):
@@ -297,6 +300,7 @@ def test_objects_leave_space_in_the_store_and_can_be_deleted_when_it_is_full(tmp
 
     cluster = S3Cluster(tmp_path, "--copies", "1", "--store-share", "10", store_flags=("--quota-backend-bytes", "8MiB"))
     with cluster:
+        cluster.env |= LONG_LEASES
         cluster.start("n1")
         s3 = cluster.client()
         for name, *flags in (("small", "--quota", "100KiB"), ("few", "--max-objects", "3"), ("any",)):
@@ -319,6 +323,7 @@ def test_objects_leave_space_in_the_store_and_can_be_deleted_when_it_is_full(tmp
 @pytest.mark.extended
 def test_the_metadata_moves_to_a_separate_store(tmp_path):
     with S3Cluster(tmp_path / "a", "--copies", "1") as cluster, S3Cluster(tmp_path / "b") as other:
+        cluster.env |= LONG_LEASES
         cluster.start("n1")
         s3 = cluster.client()
         s3.create_bucket(Bucket="data")

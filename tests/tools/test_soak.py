@@ -36,7 +36,16 @@ def test_bad_arguments_are_refused(arguments: list[str]) -> None:
 @pytest.mark.slow
 @pytest.mark.extended
 def test_a_short_soak_ends_by_itself(tmp_path: Path) -> None:
-    command = [*SOAK, "--duration=1s", "--seed=1", "--only=sim-regions", f"--out={tmp_path}"]
+    short_turns = "from tools import soak; soak.SHORTEST_TURN_S = 0.4; raise SystemExit(soak.main())"
+    command = [
+        sys.executable,
+        "-c",
+        short_turns,
+        "--duration=100ms",
+        "--seed=1",
+        "--only=sim-regions",
+        f"--out={tmp_path}",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "nothing was found in 1 turns" in done.stdout

@@ -11,12 +11,18 @@ from plasmacloud.common.audit.requests import AuditedRequests, describe
 from plasmacloud.common.authorization.actor import UNRESTRICTED
 from plasmacloud.common.authorization.request_notes import current_notes
 from support.store import ChainFire
+from support.wait import DEADLINE_S
 
 
 @pytest.fixture(scope="module")
 def endpoints(tmp_path_factory):
     with ChainFire(tmp_path_factory.mktemp("store")) as running:
         yield running.endpoints
+
+
+@pytest.fixture(autouse=True)
+def _wait_for_a_slow_store(monkeypatch):
+    monkeypatch.setattr(writer, "ANSWER_S", DEADLINE_S)
 
 
 async def request(audit, method, action, status=200, dry_run=False):

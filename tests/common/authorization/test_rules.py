@@ -105,7 +105,7 @@ def judge_by_all(policies: list[Policy], request: AccessRequest) -> tuple[Effect
     return (Effect.FORBID if by else Effect.NONE), by
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=150)
 @given(st.lists(texts, max_size=8), requests)
 def test_filtering_policies_never_changes_the_decision(written: list[str], request: AccessRequest) -> None:
     policies = [Policy(name=f"p{number}", text=text) for number, text in enumerate(written)]

@@ -4,6 +4,7 @@ import asyncio
 import re
 import shutil
 import signal
+from unittest.mock import Mock
 
 import pytest
 from ovn_hosts import Hosts
@@ -13,16 +14,45 @@ from plasmacloud.base.tls import TlsFiles
 from plasmacloud.client import SyncClient
 from plasmacloud.cluster import records as cluster_records
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, site_problem
-from plasmacloud.prismnet import credentials
-from plasmacloud.prismnet.config import tls_flags
-from support.wait import DEADLINE_S, wait_until
+from plasmacloud.prismnet import credentials, supervisor
+from plasmacloud.prismnet.config import HostConfig, tls_flags
+from support.memory_store import MemoryClient, asynchronous
+from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 
 def test_the_network_role_and_the_cluster_use_the_same_store_keys():
     assert (credentials.CLOSED, credentials.MACHINES) == (cluster_records.CLOSED, cluster_records.MACHINES)
 
 
-@pytest.mark.extended
+@asynchronous
+async def test_ovn_gets_a_new_authority_when_the_cluster_closes_and_after_a_machine_is_shut_out(tmp_path, monkeypatch):
+    def start(_, config):
+        started.put_nowait(config.tls)
+        return Mock(run=lambda _: asyncio.Event().wait())
+
+    client, started, machine = MemoryClient(), asyncio.Queue(), TlsFiles.of(tmp_path, "h1")
+    tunnel = {"tunnel_address": None, "tunnel_interface": ""}
+    config = HostConfig(name="h1", directory=tmp_path, address="", userspace=True, uplinks={}, tls=machine, **tunnel)
+    monkeypatch.setattr(supervisor, "_Supervisor", start)
+    monkeypatch.setattr(credentials, "_LOOK_S", 0.01)
+    monkeypatch.setattr(credentials, "time", clock := Mock(monotonic=Mock(return_value=0)))
+    await client.put(credentials.MACHINES + "leaver")
+    serving = asyncio.create_task(supervisor.serve(client, config))
+    assert await started.get() == machine
+
+    await client.put(credentials.CLOSED)
+    authority = (await started.get()).authority.read_text()
+    await client.delete(credentials.MACHINES + "leaver")
+    await wait_until_async(lambda: clock.monotonic.call_count > 2, "the departure is noticed")
+    assert (await credentials.read_credentials(client)).authority == authority, "the leaver could still read a new key"
+
+    clock.monotonic.return_value = 60
+    assert (files := await started.get()).authority.read_text() != authority
+    assert credentials.HostCredentials(None, tmp_path, machine).files == files, "a host starts without the store"
+    serving.cancel()
+
+
+@pytest.mark.release("scenarios")
 @pytest.mark.timeout(400)
 def test_user_and_removed_machine_certificates_cannot_reach_the_ovn_databases(tmp_path):
     if problem := site_problem() or (None if shutil.which("busybox") else "there is no busybox"):
@@ -65,7 +95,9 @@ def test_user_and_removed_machine_certificates_cannot_reach_the_ovn_databases(tm
             wait_until(lambda: admitted_by(first) == 3, "all use the new credentials")
             assert admitted_by(TlsFiles(person.certificate, person.key, first.authority)) == 0
 
+            (outdated,) = cloud.directory("h1").glob("tls/*")
             store.delete(credentials.MACHINES + "leaver")
+            wait_until(lambda: not outdated.exists(), "h1 has the next credentials")
             wait_until(lambda: admitted_by(first) == 0, "they are replaced")
             second = copy_of_credentials("second")
             wait_until(lambda: admitted_by(second) == 3, "all use the next ones")

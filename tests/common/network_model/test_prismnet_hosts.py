@@ -1,23 +1,27 @@
 """Real OVN on three hosts, real packets, and `ovn-nbctl` beside our commands. Each test leaves the cloud as it was."""
 
 import asyncio
+import contextlib
 import json
 import shlex
 import shutil
 import signal
+from dataclasses import replace
 
 import pytest
 from ovn_hosts import Hosts, arrives
 
-from plasmacloud.client import SyncClient
+from plasmacloud.client import LeaseNotFound, SyncClient
 from plasmacloud.common.authorization.project_limits import LIMITS
 from plasmacloud.common.authorization.records import PROJECTS
 from plasmacloud.common.network_model.health import gateways
-from plasmacloud.common.network_model.state import NetworkState
+from plasmacloud.common.network_model.records import STATUS
+from plasmacloud.common.network_model.state import NetworkState, trial_key
 from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.lab.targets.prismnet.machines import GUESTS, OUTSIDE, site_problem
 from plasmacloud.prismnet.controller import EPOCH, read_northbound
 from plasmacloud.prismnet.jsonrpc import JsonRpc, PreconditionFailed
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until
 
@@ -36,6 +40,19 @@ balancer create shop --address 192.0.2.30 --port 8080 --member-port 80 --member 
 balancer create inner --address 10.0.2.100 --port 80 --member c"""
 
 
+class SteadyHosts(Hosts):
+    """Hosts that stay registered through a stall. A change fails unless every host acknowledges it."""
+
+    def host_plan(self, host, *other_roles):
+        return replace(super().host_plan(host, *other_roles), environment=LONG_TIMERS)
+
+    def expire(self, key):
+        """End the lease of a key now, unless it has already expired."""
+        with SyncClient(self.endpoints, timeout=DEADLINE_S) as client, contextlib.suppress(LeaseNotFound):
+            for record in client.get(key):
+                client.lease_revoke(record.lease)
+
+
 @pytest.fixture(scope="module")
 def cloud(tmp_path_factory):
     if problem := site_problem() or next(
@@ -43,7 +60,7 @@ def cloud(tmp_path_factory):
     ):
         pytest.skip(problem)
     data = tmp_path_factory.mktemp("a-directory-whose-name-is-too-long-for-the-address-of-a-unix-socket")
-    hosts = Hosts([*GUESTS.values(), "h4"], data, data / "logs", tls=False)
+    hosts = SteadyHosts([*GUESTS.values(), "h4"], data, data / "logs", tls=False)
     try:
         asyncio.run(hosts.start())
         hosts.settle()
@@ -184,14 +201,15 @@ def test_a_load_balancer_uses_only_healthy_members(cloud):
 
     wait_until(lambda: answers() == {"a", "b"}, "both answer")
     cloud.web_servers["b", 80].stop()
-    wait_until(lambda: answers() == {"a"}, "only a is asked")
+    wait_until(lambda: all(cloud.fetch(OUTSIDE, "192.0.2.30", 8080) == "a" for _ in range(12)), "only a is asked")
     cloud.serve("b", 80)
     wait_until(lambda: answers() == {"a", "b"}, "both answer again")
 
 
-def test_a_trial_change_applies_and_is_reverted_automatically(cloud):
-    cloud.enter("group set front-end --remove-allow tcp/22 --trial 12s")
+def test_a_trial_change_applies_and_is_reverted_when_its_lease_ends(cloud):
+    cloud.enter("group set front-end --remove-allow tcp/22 --trial 10m")
     assert not arrives(cloud, "a", "b", "10.0.1.3")
+    cloud.expire(trial_key())
     wait_until(lambda: arrives(cloud, "a", "b", "10.0.1.3"), "SSH is open again")
 
 
@@ -237,6 +255,7 @@ def test_an_epoch_from_before_a_store_restore_does_not_block_changes(cloud):
 def test_a_new_supervisor_adopts_the_switch_and_restores_its_address(cloud):
     before = [cloud.processes("h1", piece) for piece in ("vswitchd", "conf")]
     asyncio.run(cloud.stop_role("h1", "network"))
+    cloud.expire(STATUS + "h1")
     wait_until(lambda: "h1 is not reporting" in cloud.enter("status", None).stdout, "it is missed")
     cloud.carries()
     assert "not yet acknowledged by h1" in cloud.enter("group create unseen", 9).stderr

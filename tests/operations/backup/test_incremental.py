@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from simulated_disk import KEY, Disk
+from simulated_disk import BLOCK, KEY, Disk
 
 from plasmacloud.base.errors import StorageError
 from plasmacloud.operations.backup.chunks import blobs
@@ -38,7 +38,7 @@ def test_changing_one_percent_of_a_disk_stores_at_most_two_percent(tmp_path: Pat
 
 
 def test_without_change_tracking_only_changed_chunks_are_stored(tmp_path: Path) -> None:
-    disk = Disk(tmp_path)
+    disk = Disk(tmp_path, 9 << 20)
     disk.back_up()
     disk.data[5] ^= 1
     disk.incremental.clear()
@@ -48,8 +48,10 @@ def test_without_change_tracking_only_changed_chunks_are_stored(tmp_path: Path) 
     assert disk.restored(second) == disk.data
 
 
-def test_pruning_frees_space_and_leaves_every_kept_backup_whole(tmp_path: Path) -> None:
-    disk, kept = Disk(tmp_path, 12 << 20), []
+def test_pruning_frees_space_and_leaves_every_kept_backup_whole(tmp_path: Path, monkeypatch) -> None:
+    for module in ("chunks.manifest", "chunks.writer", "services.vms"):
+        monkeypatch.setattr(f"plasmacloud.operations.backup.{module}.CHUNK_BYTES", 4 * BLOCK)
+    disk, kept = Disk(tmp_path, 12 * BLOCK), []
     for number in range(10):
         disk.write(0.5, zeros=number % 4 == 3)
         kept = [*kept[-1:], (disk.back_up(keep=2), bytes(disk.data))]
