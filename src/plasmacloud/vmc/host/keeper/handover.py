@@ -144,14 +144,16 @@ class Handover:
         self._let_go()
         times = GuardTimes.of(lease.ttl_s)
         guests = (guest for guest in inheritance.guests if guest.order.vm in inheritance.running)
+        pause_at_s = lease.valid_until_s - times.pause_before_s
         pid, guard_socket = handover_guard.begin(
             tuple(handover_guard.RunningGuest(guest.monitor, guest.exit_fd) for guest in guests),
-            pause_at_s=lease.valid_until_s - times.pause_before_s,
+            pause_at_s=pause_at_s,
             kill_at_s=lease.valid_until_s - times.freeze_before_s,
         )
         problem = "the process that guards the lease during the handover did not start"
         try:
-            guard_socket.settimeout(_WATCHES_WITHIN_S)
+            # A busy machine is slow to start the guard. Nothing is due before the pause, so this keeper can wait.
+            guard_socket.settimeout(max(_WATCHES_WITHIN_S, (pause_at_s - boottime_s()) / 2))
             if guard_socket.recv(1) == handover_guard.READY:
                 begin(msgspec.structs.replace(inheritance, stand_in=guard_socket.fileno(), stand_in_pid=pid))
         except OSError as error:
