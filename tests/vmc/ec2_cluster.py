@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 
 from plasmacloud.base.process import ManagedProcess, free_ports
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from support.cli import PLASMA, Cli
 from support.store import ChainFire
 from support.wait import DEADLINE_S, wait_until
@@ -76,7 +77,8 @@ class Ec2Cluster:
 
     def _launch(self, name: str, *words: str, data: bool = True) -> None:
         argv = [*PLASMA, *words, *(["--data-dir", str(self._directory / name)] if data else [])]
-        self._processes[name] = ManagedProcess(name, argv, log_path=self._directory / f"{name}.log")
+        log = self._directory / f"{name}.log"
+        self._processes[name] = ManagedProcess(name, argv, log_path=log, env=os.environ | LONG_TIMERS)
         self._processes[name].start()
 
     def plasma(self, *words: str, text: str = "") -> str:

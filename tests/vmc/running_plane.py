@@ -32,7 +32,7 @@ class RunningPlane:
     async def _main(self) -> None:
         self._stop = asyncio.Event()
         async with (
-            Client(self.endpoints) as client,
+            Client(self.endpoints, timeout=DEADLINE_S / 4) as client,
             ScriptedPlane(client, alike=self._alike, lease_s=self._lease_s) as self.plane,
         ):
             controllers = [

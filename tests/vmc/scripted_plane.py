@@ -76,6 +76,12 @@ class ScriptedPlane:
     async def resume_pool(self) -> None:
         self._pool = asyncio.create_task(self._follow(self._serve))
 
+    async def finish_shutdowns(self) -> None:
+        """Let the guests in `obstinate` power off."""
+        self.obstinate.clear()
+        (pool,) = await self.client.get(records.POOLS + "default")
+        await self.client.put(pool.key, pool.value)  # The hosts look at their guests only after a change.
+
     async def power_on(self, name: str) -> None:
         """Returns when the host is ready."""
         self.lives[name] = self.lives.get(name, 0) + 1

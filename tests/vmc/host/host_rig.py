@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import os
 import tempfile
 import uuid
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ import msgspec
 import pytest
 from qemu.qmp import ConnectError, QMPClient
 
+from plasmacloud.base import failure_timeouts
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import SyncClient
@@ -195,11 +197,12 @@ class HostCluster:
         self._stack.close()
 
     def storage_server(self, name: str) -> ManagedProcess:
-        """Return a storage server that has not been started."""
+        """Return a storage server that has not been started. Its lease outlasts a stall of a busy machine."""
         self.pool_addresses[name] = f"127.0.0.1:{free_ports(1)[0]}"
         argv = [*PLASMA, "--endpoints", self.store.address, "pool", "serve"]
         argv += ["--data-dir", str(self.directory / name), "--listen", self.pool_addresses[name]]
-        return ManagedProcess(name, argv, log_path=self.directory / f"{name}.log")
+        env = os.environ | {failure_timeouts.VARIABLE: "8s"}
+        return ManagedProcess(name, argv, log_path=self.directory / f"{name}.log", env=env)
 
     def wait_ready(self) -> None:
         wait_until(lambda: self.plasma("host", "list").count(" ready ") == len(self.hosts), "the hosts are ready")

@@ -17,6 +17,7 @@ from host_rig import children, qemu_or_skip
 
 from plasmacloud.base.process import ManagedProcess
 from plasmacloud.client import Client
+from plasmacloud.guests import uefi_ticker
 from plasmacloud.vmc.host.firmware.ovmf import host_features
 from plasmacloud.vmc.service.freeze import frozen
 from support.store import Etcd, Store
@@ -31,13 +32,19 @@ class Cloud(ShellCluster):
     """Two hosts and two storage servers."""
 
     def __init__(self, directory: Path, store: Store) -> None:
-        super().__init__(directory, store, hosts=("h1", "h2"), pools=("a", "b"), lease="8s")
+        super().__init__(directory, store, hosts=("h1", "h2"), pools=("a", "b"), lease="12s")
 
     def until(self, vm: str, key: str, value: object) -> None:
         wait_until(lambda: self.show(vm)[key] == value, f"{vm} has {key} {value}", explain=lambda: self.show(vm))
 
     def pauses(self) -> int:
         return sum(host.log.read_text().count("guest: paused") for host in self.hosts.values())
+
+    def write_tpm(self, vm: str, value: str) -> None:
+        assert self.shell(vm, tpm(0x137, OWNER + INDEX, f"0004{value.encode().hex()}0000"))[12:20] == "00000000"
+
+    def read_tpm(self, vm: str) -> str:
+        return bytes.fromhex(self.shell(vm, READ_INDEX))[16:20].decode()
 
     def kill_primary(self, vm: str) -> ManagedProcess:
         """Kill the storage server of the VM once another can take over."""
@@ -55,20 +62,20 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
         pytest.skip("mtools is not installed")
     if not shutil.which("apt-get"):
         pytest.skip("the guest is built from Debian packages, which needs apt-get")
-    disk, iso = ensure_images()
+    disk, _ = ensure_images()
     directory = tmp_path_factory.mktemp("devices")
     with Etcd(directory) as store, Cloud(directory, store) as cloud:
         cloud.plasma("image", "import", disk, "--as", "shell")
-        cloud.plasma("image", "import", iso, "--as", "installer")
+        (iso := directory / "small.iso").write_bytes(uefi_ticker.installer_iso())
+        cloud.plasma("image", "import", iso, "--as", "cd")
         yield cloud
 
 
 @pytest.fixture(scope="module")
 def db(cloud: Cloud) -> Iterator[str]:
     """A running guest. The last test that uses it stops it."""
-    options = ("--memory", MEMORY, "--network", "lan", "--health-check", "agent,timeout=6s")
-    cloud.plasma("vm", "launch", "shell", "db", *options, "--guest-type", "windows", "--firmware", "bios")
-    cloud.wait_for_boot("db", 1)
+    options = ("--memory", MEMORY, "--network", "lan", "--guest-type", "windows", "--firmware", "bios", "--tpm")
+    launch(cloud, "tpm", "shell", "db", *options)
     yield "db"
     cloud.plasma("vm", "delete", "db", "--force")
 
@@ -88,13 +95,13 @@ def test_devices_are_plugged_in_grown_migrated_and_removed(cloud: Cloud, db: str
     cloud.shell(db, "until ifconfig eth1 up 2>/dev/null; do sleep 0.2; done")
     lease = "udhcpc -i eth1 -q -n -t 20 -T 1 -s /bin/true"
     assert "lease of 10.1.2.3 obtained" in cloud.shell(db, lease)
-    cloud.plasma("vm", "cdrom", "insert", db, "installer")
+    cloud.plasma("vm", "cdrom", "insert", db, "cd")
     # Linux probes the two SATA controllers in parallel, so the drives have no fixed names.
     drive = "/dev/$(ls /sys/bus/pci/devices/*:1f.2/ata*/host*/target*/*/block)"
     label = f"dd if={drive} bs=2048 skip=16 count=1 iflag=direct 2>/dev/null | grep -o CD001"
     cloud.shell(db, f"until {label}; do sleep 0.5; done")  # A drive first reports that its medium has changed.
 
-    cloud.plasma("vm", "set", db, "--driver-cdrom", "installer")
+    cloud.plasma("vm", "set", db, "--driver-cdrom", "cd")
     drivers = label.replace("1f.2", "19.0")
     cloud.shell(db, f"until {drivers}; do sleep 0.5; done")
     cloud.plasma("vm", "disk", "add", db, "8MiB", "--name", "log", "--bus", "scsi")
@@ -102,10 +109,13 @@ def test_devices_are_plugged_in_grown_migrated_and_removed(cloud: Cloud, db: str
     cloud.plasma("vm", "disk", "grow", db, "log", "16MiB")
     cloud.shell(db, f"until [ $(blockdev --getsize64 /dev/sda) = {16 << 20} ]; do sleep 0.2; done")
 
+    assert cloud.shell(db, DEFINE_INDEX)[12:20] == "00000000"
+    cloud.write_tpm(db, "1111")
     cloud.plasma("vm", "migrate", db, "--within", "120s")
     primary = cloud.kill_primary(db)
     cloud.shell(db, "echo two >>/mnt/file && umount /mnt")
     primary.start()
+    assert cloud.read_tpm(db) == "1111"
     assert cloud.shell(db, f"{label} && {drivers}").split() == ["CD001", "CD001"]
     assert cloud.shell(db, "dd if=/dev/sda count=1 iflag=direct 2>/dev/null | head -n 1") == "scsi"
     assert "lease of 10.1.2.3 obtained" in cloud.shell(db, lease)
@@ -146,6 +156,10 @@ def test_the_guest_agent_tells_addresses_freezes_and_sets_the_clock(cloud: Cloud
 
 
 def test_a_hung_guest_is_reset_but_not_while_its_storage_stalls(cloud: Cloud, db: str) -> None:
+    cloud.plasma("vm", "set", db, "--health-check", "agent,timeout=6s")
+    for address in ("192.0.2.8", "192.0.2.9"):  # The second report is from a check that began after the change.
+        cloud.shell(db, f"ifconfig eth0 {address} up")
+        cloud.until(db, "guest_addresses", [address])
     cloud.until(db, "health", "healthy")
     assert cloud.show(db)["resets"] == 0
     boots, pauses = cloud.console(db).count(READY), cloud.pauses()
@@ -169,6 +183,7 @@ def test_a_hung_guest_is_reset_but_not_while_its_storage_stalls(cloud: Cloud, db
     assert "the agent shuts down" in cloud.console(db)
 
 
+@pytest.mark.release("scenarios")
 def test_a_guest_whose_tcp_port_closes_is_reset_also_after_a_migration(cloud: Cloud) -> None:
     options = ("--memory", MEMORY, "--network", "front", "--health-check", "tcp:80,timeout=6s")
     cloud.plasma("vm", "launch", "shell", "web", *options)
@@ -212,18 +227,17 @@ def launch(cloud: Cloud, feature: str, *arguments: str) -> None:
     cloud.wait_for_boot(arguments[1], 1)
 
 
+@pytest.mark.release("scenarios")
 def test_the_tpm_keeps_its_state_and_the_watchdog_resets(cloud: Cloud) -> None:
-    def write(value: str) -> None:
-        assert cloud.shell("safe", tpm(0x137, OWNER + INDEX, f"0004{value.encode().hex()}0000"))[12:20] == "00000000"
-
     launch(cloud, "tpm", "shell", "safe", "--memory", MEMORY, "--tpm", "--watchdog")
     assert cloud.shell("safe", DEFINE_INDEX)[12:20] == "00000000"
-    survive(cloud, "safe", write, lambda: bytes.fromhex(cloud.shell("safe", READ_INDEX))[16:20].decode())
+    survive(cloud, "safe", lambda value: cloud.write_tpm("safe", value), lambda: cloud.read_tpm("safe"))
     cloud.type("safe", "watchdog -T 2 -t 1 /dev/watchdog; sleep 1; killall -STOP watchdog")
     cloud.until("safe", "last_reset", "its watchdog fired")
     cloud.plasma("vm", "delete", "safe", "--force")
 
 
+@pytest.mark.release("scenarios")
 def test_a_cd_boots_under_secure_boot_and_keeps_its_variables_and_sata_disk(cloud: Cloud) -> None:
     def write(value: str) -> None:
         cloud.shell("new", f"echo {value} | dd of=/dev/sda bs=1M seek=63 conv=fsync")
@@ -234,6 +248,7 @@ def test_a_cd_boots_under_secure_boot_and_keeps_its_variables_and_sata_disk(clou
         assert cloud.shell("new", f"[ -e {VARIABLE} ] || mount -t efivarfs efi /mnt; tail -c 4 {VARIABLE}") == on_disk
         return on_disk
 
+    cloud.plasma("image", "import", ensure_images()[1], "--as", "installer")
     options = ("--memory", "512MiB", "--disk", "64MiB,bus=sata", "--cdrom", "installer", "--firmware", "uefi-secure")
     launch(cloud, "uefi-secure", "blank", "new", *options)
     assert cloud.shell("new", f"mount -t efivarfs efi /mnt && xxd -p {SECURE_BOOT}").endswith("01")

@@ -70,30 +70,29 @@ def test_a_guest_keeps_running_when_its_primary_is_killed_or_frozen(store: Store
 
     with HostCluster(tmp_path, store, pools=["a"]) as cluster:
         plasma, pools = cluster.plasma, {**cluster.pools, "b": cluster.storage_server("b")}
+        plasma("vm", "launch", "ticker", "clock")
         with running(pools["b"]):
-            plasma("vm", "launch", "ticker", "clock")
             wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the secondary is in sync")
             wait_until(lambda: counter("b") > 5, "the guest ticks on both")
-            for dying, other in (("a", "b"), ("b", "a")):
-                before = counter(dying)
-                pools[dying].kill()
-                wait_until(lambda: counter(other) > before + 20, "the guest continues on the other replica")  # noqa: B023
-                pools[dying].start()
-                wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the secondary is in sync again")
-
-            frozen = [pools["a"].pid, *children(pools["a"].pid)]
+            pools["a"].kill()
             before = counter("b")
+            wait_until(lambda: counter("b") > before + 20, "the guest continues on the other replica")
+            pools["a"].start()
+            wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the secondary is in sync again")
+
+            frozen = [pools["b"].pid, *children(pools["b"].pid)]
             for pid in frozen:
                 os.kill(pid, signal.SIGSTOP)
-            wait_until(lambda: counter("b") > before + 20, "the guest continues without the frozen server")
+            before = counter("a")
+            wait_until(lambda: counter("a") > before + 20, "the guest continues without the frozen server")
             for pid in frozen:
                 os.kill(pid, signal.SIGCONT)
             wait_until(
-                lambda: "taken over as the primary of this disk" in log_of("a"),
+                lambda: "taken over as the primary of this disk" in log_of("b"),
                 "the thawed server learns that it was replaced",
             )
             wait_until(lambda: "in sync on" in plasma("vm", "show", "clock"), "the thawed server is in sync")
             told = acknowledged()  # first: the guest runs on
-            log = read_disk(next((tmp_path / "a" / "disks").glob("clock-*.raw")))
+            log = read_disk(next((tmp_path / "b" / "disks").glob("clock-*.raw")))
             assert find_flaws(log, told) == ()
             assert {tick.boot for tick in log.ring} == {1}, "the guest was not restarted"

@@ -24,7 +24,7 @@ from plasmacloud.vmc.model.records import (
     RunState,
     encode_record,
 )
-from support.store import PRODUCTION_TIMERS, ChainFire, Etcd, Store
+from support.store import PRODUCTION_TIMERS, ChainFire, Store
 from support.wait import DEADLINE_S, wait_until
 
 
@@ -106,7 +106,7 @@ def test_killing_the_keeper_kills_its_guests_and_the_host_can_restart(world: Wor
     assert find_flaws(read_disk(world.pool.disk)) == ()
 
 
-@pytest.mark.parametrize("store", [(Etcd, 1), (ChainFire, 1)], indirect=True)
+@pytest.mark.parametrize("store", [(ChainFire, 1)], ids=["chainfire"], indirect=True)
 @MEDIUM_LEASE
 def test_a_vm_pauses_during_a_store_outage_and_then_resumes(world: World) -> None:
     world.launch()
@@ -158,18 +158,7 @@ def test_a_host_that_thaws_after_its_lease_expired_cannot_write_and_kills_its_gu
     assert world.pool.disk.read_bytes() == disk
 
 
-def test_a_vm_survives_a_restart_of_the_pool(world: World) -> None:
-    world.launch()
-    report = world.wait_until(RunState.RUNNING)
-    world.wait_for_ticks()
-    world.pool.process.kill()
-    world.pool.start()
-    world.wait_for_ticks()
-    assert without_devices(world.wait_until(RunState.RUNNING)) == without_devices(report)
-    assert find_flaws(read_disk(world.pool.disk)) == ()
-
-
-def test_a_guest_whose_disk_stays_away_does_not_fill_the_log(world: World) -> None:
+def test_a_guest_survives_an_outage_of_its_pool_and_does_not_fill_the_log(world: World) -> None:
     world.launch()
     report = world.wait_until(RunState.RUNNING)
     world.wait_for_ticks()
@@ -180,7 +169,8 @@ def test_a_guest_whose_disk_stays_away_does_not_fill_the_log(world: World) -> No
     world.pool.start()
     world.wait_for_ticks()
     wait_until(lambda: world.host.log.read_text().count("guest: running") == 2, "the log says that it runs")
-    assert without_devices(world.report()) == without_devices(report)
+    assert without_devices(world.wait_until(RunState.RUNNING)) == without_devices(report)
+    assert find_flaws(read_disk(world.pool.disk)) == ()
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGHUP])

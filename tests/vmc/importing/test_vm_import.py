@@ -14,6 +14,7 @@ from foreign_vms import OVF, PROXMOX, VMX, export_by_the_manual, qemu_img, write
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.process import free_ports
 from plasmacloud.client import Client, SyncClient
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from plasmacloud.vmc.model.records import SEEDS, VMS
 from plasmacloud.vmc.service.importing.description import SourceError
 from plasmacloud.vmc.service.importing.disk_data import DiskData
@@ -39,7 +40,7 @@ def pool(tmp_path_factory):
 def cli(vm_store, pool):
     options = ("--endpoints", vm_store.address, "--timeout", "60s")
     serve = ("pool", "serve", "--data-dir", pool, "--listen", f"127.0.0.1:{free_ports(1)[0]}")
-    server, cli = start_process(*options, *serve, log_path=pool.with_suffix(".log")), Cli(*options)
+    server, cli = start_process(*options, *serve, log_path=pool.with_suffix(".log"), env=LONG_TIMERS), Cli(*options)
     try:
         wait_until(lambda: "ticker" in cli("pool", "list").output and not cli("image", "list").exit_code, "the pool")
         yield cli

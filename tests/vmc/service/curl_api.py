@@ -31,6 +31,7 @@ class Api:
         self.url = f"{scheme}://127.0.0.1:{port}"
         argv = [*PLASMA, "vm", "serve", "--listen", f"127.0.0.1:{port}"]
         argv += ["--endpoints", store.address, *flags]
+        argv += [] if "--timeout" in flags else ["--timeout", "30s"]
         self.process = ManagedProcess("api", argv, log_path=directory / "api.log")
 
     def start(self) -> None:

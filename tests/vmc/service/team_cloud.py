@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import httpx
 import msgspec
@@ -114,7 +115,8 @@ def with_cloud(test: Callable[[Cloud], Awaitable[None]]) -> Callable[[Store], No
             async with _cloud(vm_store) as cloud:
                 await test(cloud)
 
-        asyncio.run(main())
+        with mock.patch("plasmacloud.vmc.api.metrics._STORE_S", DEADLINE_S):  # A slow scrape would list no VMs.
+            asyncio.run(main())
 
     return run
 

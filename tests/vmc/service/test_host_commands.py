@@ -12,6 +12,7 @@ from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.process import launch
+from plasmacloud.cli.host.drain import _DrainWatcher
 from plasmacloud.vmc.service.vms import read_inventory
 from support.cli import PLASMA
 from support.wait import DEADLINE_S, wait_until, wait_until_async
@@ -23,7 +24,15 @@ def hosts(plasma: Plasma) -> dict[str, tuple[str, list[str]]]:
     return {host["name"]: (host["state"], host["vms"]) for host in found}
 
 
-def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma) -> None:
+def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma, monkeypatch) -> None:
+    def release_when_reported(watcher, name, text, say=_DrainWatcher._say):
+        """The command reports only the states that it sees, so the first shutdown lasts until then."""
+        say(watcher, name, text)
+        if "is shutting down" in text:
+            plane.do(lambda plane: plane.finish_shutdowns())
+
+    monkeypatch.setattr(_DrainWatcher, "_say", release_when_reported)
+    plane.plane.obstinate.add("a")
     for name, memory in (("a", "300MiB"), ("b", "300MiB"), ("c", "300MiB"), ("d", "100MiB")):
         assert plasma("vm", "launch", "ticker", name, "--memory", memory).exit_code == ExitCode.OK
     assert hosts(plasma)["h1"] == ("ready", ["a", "d"])
@@ -41,9 +50,7 @@ def test_a_host_is_drained_and_undrained(plane: RunningPlane, plasma: Plasma) ->
     assert drained.stdout.splitlines()[-1].startswith("h1 is drained after ")
     output = [line.split(maxsplit=1)[1] for line in drained.stderr.splitlines()]
     assert output[0] == "h1  draining; VMs to move: a, d"
-    assert output[1].startswith("a  ")
-    # The command reports the states that it sees, and the first VM may have stopped before the request is answered.
-    assert {"a  is shutting down on h1 to restart on h2", "d  is shutting down on h1 to restart on h3"} & {*output}
+    assert output[1] == "a  is shutting down on h1 to restart on h2"
     assert output[-1] == "d  runs on h3"
     assert hosts(plasma) == {"h1": ("drained", []), "h2": ("ready", ["a", "b"]), "h3": ("ready", ["c", "d"])}
 

@@ -33,7 +33,7 @@ def test_a_migration_is_one_task_to_its_end_and_cannot_be_cancelled_once_it_is_c
 
 def test_a_start_without_capacity_is_listed_watched_and_cancelled(plane, vm_store) -> None:
     def plasma(*words):
-        return invoke("--endpoints", vm_store.address, *words)
+        return invoke("--endpoints", vm_store.address, "--timeout", "60s", *words)
 
     plasma("vm", "launch", "ticker", "huge", "--memory", "100GiB", "--no-wait")
     assert [task["id"] for task in json.loads(plasma("task", "list", "-o", "json").stdout)] == ["start/huge"]

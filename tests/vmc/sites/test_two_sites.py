@@ -54,6 +54,9 @@ class Site:
         consoles = self.cloud.directory.glob("*/host/vms/db-????????.console")
         return [report for file in consoles for report in scribe.read_reports(file.read_bytes()) if not report.drive]
 
+    def boots(self):
+        return {report.boot for report in self.reports()}
+
     def ticks(self):
         consoles = self.cloud.directory.glob("*/host/vms/db-????????.console")
         return [
@@ -71,6 +74,9 @@ class Site:
         self.ok("vm", "create", *(options or ("guest", "db")), "--stop-timeout", "1s")
         self.ok("site", "add", "db")
         self.wait_for(other_role="standby", problem="")
+
+    def wait_until_in_sync(self):
+        self.wait("the disk has two replicas", lambda: self.copies()["in_sync"])
 
     def wait_until_equal(self):
         self.wait_for(problem="")
@@ -148,6 +154,7 @@ def test_the_token_of_the_other_site_opens_only_the_peer_routes(sites):
 
 def test_replication_continues_through_changed_disks_a_migration_and_a_rollback(sites):
     a, b = sites
+    a.wait_until_in_sync()
     a.ok("vm", "snapshot", "create", "db", "before")
     a.ok("vm", "disk", "add", "db", "4MiB", "--name", "data")
     a.ok("vm", "disk", "grow", "db", "root", "8MiB")
@@ -161,18 +168,6 @@ def test_replication_continues_through_changed_disks_a_migration_and_a_rollback(
     a.wait_until_equal()
 
 
-def test_replication_continues_after_each_site_has_lost_its_primary_replica(sites):
-    for site in sites:
-        site.wait("the disk has two replicas", lambda site=site: site.copies()["in_sync"])
-        before, pid = site.copies()["server"], site.cloud.servers[site.primary()].roles()["pool"].pid
-        os.kill(pid, signal.SIGSTOP)
-        site.wait("the secondary has taken over", lambda site=site, old=before: site.copies()["server"] != old)
-        site.wait_until_equal()
-        with contextlib.suppress(ProcessLookupError):  # The supervisor may have replaced it.
-            os.kill(pid, signal.SIGCONT)
-        site.wait_until_equal()
-
-
 def test_a_deleted_disk_leaves_the_standby(sites):
     a, b = sites
     a.ok("vm", "stop", "db", "--force")
@@ -184,6 +179,7 @@ def test_a_deleted_disk_leaves_the_standby(sites):
 
 
 def test_a_rehearsal_boots_an_isolated_copy_and_deletes_it(sites, tmp_path):
+    sites[1].wait_until_in_sync()
     result = sites[1].cloud.on("b1", process=True)(
         "site", "rehearse", "--all", "--expect", "=[0-9A-F]{36}", "--within", "60s", "--out", tmp_path / "out"
     )
@@ -194,9 +190,8 @@ def test_a_rehearsal_boots_an_isolated_copy_and_deletes_it(sites, tmp_path):
 
 def test_a_switchover_loses_nothing(sites):
     a, b = sites
-    earlier = a.reports()
-    a.wait("the guest writes", lambda: len(a.reports()) > len(earlier))
-    boot = next(report.boot for report in a.reports() if report not in earlier)
+    earlier = set(a.reports())
+    boot = wait_until(lambda: set(a.reports()) - earlier, "the guest writes").pop().boot
     a.ok("site", "switchover", "db", "--yes", "--within", "60s")
     b.wait("the guest runs at the second site", b.reports)
     assert b.reports()[0].first_length >= max(report.length for report in a.reports() if report.boot == boot)
@@ -211,6 +206,7 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
     b.wait_for(role="fenced", is_urgent=True)
     assert "fenced" in b.run("status").output
     assert not b.spec()["running"]
+    b.wait("the guest is off", lambda: b.record("/plasmacloud/vmc/v1/owners/db")["phase"] == "stopped")
     assert "writes that the other site lacks" in b.run("vm", "delete", "db").output
     b.ok("vm", "clone", "db", "saved", "--stopped")
     b.ok("vm", "delete", "saved")
@@ -223,7 +219,7 @@ def test_a_source_with_a_new_history_overwrites_its_standby_only_after_a_demotio
     assert "selected by its tag" in a.run("site", "remove", "db", "--yes").output
     a.ok("site", "remove", "--tag", "prod", "--yes")
     a.ok("site", "add", "db")
-    b.wait("the standby refuses", lambda: "earlier source" in b.item()["problem"])
+    b.wait("the standby refuses", lambda: "earlier source" in b.item().get("problem", ""))
     b.ok("site", "demote", "db", "--yes")
     b.wait_until_equal()
 
@@ -231,11 +227,11 @@ def test_a_source_with_a_new_history_overwrites_its_standby_only_after_a_demotio
 def test_a_vm_that_stopped_with_its_cluster_runs_after_a_promotion_and_stays_off_when_that_cluster_starts(sites):
     a, b = sites
     a.ok("cluster", "shutdown", "--yes", "--force", "--guest-timeout", "2s")
-    count = len(a.reports())
+    earlier = set(a.reports())
     assert "db runs at this site" in b.ok("site", "promote", "--all", "--yes", "--within", "60s")
     result = a.run("cluster", "start")
     assert (result.exit_code, "has taken over db" in result.output) == (0, True), result.output
-    assert len(a.reports()) == count
+    assert set(a.reports()) <= earlier
     a.wait_for(role="fenced", other_role="primary")
     a.ok("site", "demote", "--all", "--yes")
     b.wait_until_equal()
@@ -246,9 +242,24 @@ def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pai
     a.ok("vm", "delete", "db", "--force")
     b.wait_for(role="standby", other_role="")
     b.ok("site", "unpair", "--yes")
-    count = len(b.reports())
+    earlier = b.boots()
     b.ok("site", "promote", "db", "--yes", "--within", "60s")
-    b.wait("it is an ordinary, running VM", lambda: b.spec()["site"] is None and len(b.reports()) > count)
+    b.wait("it is an ordinary, running VM", lambda: b.spec()["site"] is None and b.boots() - earlier)
+
+
+@pytest.mark.release("scenarios")
+def test_replication_continues_after_each_site_has_lost_its_primary_replica(new_pair):
+    a, b, _ = new_pair
+    a.replicate(scribe.disk_content())
+    for site in (a, b):
+        site.wait_until_in_sync()
+        before, pid = site.copies()["server"], site.cloud.servers[site.primary()].roles()["pool"].pid
+        os.kill(pid, signal.SIGSTOP)
+        site.wait("the secondary has taken over", lambda site=site, old=before: site.copies()["server"] != old)
+        site.wait_until_equal()
+        with contextlib.suppress(ProcessLookupError):  # The supervisor may have replaced it.
+            os.kill(pid, signal.SIGCONT)
+        site.wait_until_equal()
 
 
 @pytest.mark.release("scenarios")
@@ -277,7 +288,7 @@ def test_a_link_outage_raises_the_alert_stalls_no_guest_and_is_followed_by_only_
     assert 0 < b.item()["received_bytes"] - received < len(unchanged) / 10
     a.wait_until_equal()
     assert "replication of" not in a.run("status").output
-    assert len({report.boot for report in a.reports()}) == 1
+    assert len(a.boots()) == 1
 
 
 @pytest.mark.release("scenarios")

@@ -5,8 +5,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from host_rig import MEDIUM_LEASE, World
+from host_rig import MEDIUM_LEASE, World, children
 
+from plasmacloud.base.hang_clock import is_stopped
 from plasmacloud.guests.ticker import find_flaws, read_disk
 from plasmacloud.vmc.host.keeper.handover import REPLACES
 from plasmacloud.vmc.host.keeper.handover_guard import has_stopped
@@ -16,6 +17,25 @@ from support.wait import DEADLINE_S, wait_until
 pytestmark = pytest.mark.real_starts
 
 TAKEN_OVER = "the new keeper version has taken over"
+
+
+@pytest.fixture(autouse=True)
+def stop_next_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Return a function that makes the next keeper, or its trial run, stop itself as soon as Python has started.
+
+    A signal from the test could arrive after the handover is over.
+    """
+    (directory := tmp_path / "startup").mkdir()
+    monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
+
+    def arrange(*, trial: bool) -> None:
+        (directory / "sitecustomize.py").write_text(
+            "import signal, sys\n"
+            f"if 'take-over' in sys.orig_argv and ('--trial' in sys.orig_argv) == {trial}:\n"
+            "    signal.raise_signal(signal.SIGSTOP)\n"
+        )
+
+    return arrange
 
 
 def begin(world: World) -> int:
@@ -36,9 +56,9 @@ def command_of(pid: int) -> list[bytes]:
 
 
 def wait_for_the_next_program(world: World) -> int:
-    """Wait until the keeper has executed the new version, and return its PID."""
+    """Wait until the keeper has executed the new version and stopped itself, and return its PID."""
     pid = world.host.process.pid
-    wait_until(lambda: b"take-over" in command_of(pid), "the process runs another program")
+    wait_until(lambda: b"take-over" in command_of(pid) and is_stopped(pid), "the process runs another program")
     return pid
 
 
@@ -68,11 +88,11 @@ def test_guests_keep_running_through_a_keeper_upgrade(world: World) -> None:
 
 
 @pytest.mark.parametrize("lease", ["16s"])
-def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(world: World) -> None:
+def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(world: World, stop_next_version) -> None:
     """The lease is long enough for a busy machine to observe the pause before the lease expires."""
+    stop_next_version(trial=False)
     pid = begin(world)
     keeper = wait_for_the_next_program(world)
-    os.kill(keeper, signal.SIGSTOP)
     wait_until(lambda: world.status() == "paused", "the guest is paused")
     assert world.incarnation(), "the lease has not run out yet"
     os.kill(keeper, signal.SIGCONT)
@@ -81,22 +101,25 @@ def test_guests_are_paused_before_the_lease_expires_if_the_new_keeper_hangs(worl
 
 
 @MEDIUM_LEASE
-def test_killing_the_keeper_during_a_handover_kills_its_guests_and_it_can_restart(world: World) -> None:
+def test_killing_the_keeper_during_a_handover_kills_its_guests_and_it_can_restart(
+    world: World, stop_next_version
+) -> None:
+    stop_next_version(trial=False)
     pid = begin(world)
     os.kill(wait_for_the_next_program(world), signal.SIGKILL)
     wait_until(lambda: not Path(f"/proc/{pid}").exists(), "QEMU is gone")
     world.host.process.kill()
+    earlier = len(world.host.log.read_text())
     world.host.process.start()
-    wait_until(lambda: "managing VMs" in world.host.log.read_text().rpartition("consoles=")[2], "the host is back")
+    wait_until(lambda: "managing VMs" in world.host.log.read_text()[earlier:], "the host is back")
 
 
-def test_a_version_that_cannot_take_over_changes_nothing(world: World) -> None:
+def test_a_version_that_cannot_take_over_changes_nothing(world: World, stop_next_version) -> None:
+    stop_next_version(trial=True)
     pid = begin(world)
 
     def trial() -> int:
-        keeper = world.host.process.pid
-        children = Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split()
-        return next((int(child) for child in children if b"--trial" in command_of(int(child))), 0)
+        return next((child for child in children(world.host.process.pid) if b"--trial" in command_of(child)), 0)
 
     os.kill(wait_until(trial, "the trial process runs"), signal.SIGKILL)
     wait_until(lambda: "keeper handover failed" in world.host.log.read_text(), "the old keeper continues")

@@ -1,0 +1,45 @@
+"""A watchdog or a closed TCP port resets a guest, unless the guest has been waiting for its storage."""
+
+import asyncio
+import contextlib
+from unittest import mock
+
+import pytest
+
+from plasmacloud.vmc.host.agent import guest_watch
+from plasmacloud.vmc.host.protocol import GuestState, GuestView
+from plasmacloud.vmc.model.devices import GuestStatus
+from plasmacloud.vmc.model.records import Phase
+from support.virtual_time import in_virtual_time, running
+
+GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
+
+
+async def resets_in_a_minute(events=(), port_answers=True, **settings):
+    """Watch a guest that was healthy, and return the number of its resets and the reason for the last one."""
+    queue = asyncio.Queue()
+    for event in events:
+        queue.put_nowait((event, {}))
+    execute = mock.AsyncMock(side_effect=lambda command: {"status": "running"} if command == "query-status" else [])
+    connection = contextlib.nullcontext(mock.Mock(execute=execute, next_event=queue.get))
+    situation = guest_watch.Situation(guest=GUEST, phase=Phase.RUNNING, **settings)
+    probe, clock = mock.AsyncMock(return_value=port_answers), mock.Mock(monotonic=asyncio.get_running_loop().time)
+    watch = guest_watch.GuestWatch(mock.Mock(), situation, GuestStatus(health="healthy"), asyncio.Event(), probe, print)
+    with mock.patch.multiple(guest_watch, connect=lambda _: connection, time=clock):
+        async with running(watch.run()):
+            await asyncio.sleep(60)
+    return execute.call_args_list.count(mock.call("system_reset")), watch.status.last_reset
+
+
+@in_virtual_time
+async def test_a_watchdog_resets_its_guest_except_after_a_storage_stall():
+    assert await resets_in_a_minute(["WATCHDOG"], watchdog=True) == (1, "its watchdog fired")
+    assert await resets_in_a_minute(["BLOCK_IO_ERROR", "WATCHDOG"], watchdog=True) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"), [(False, (1, "TCP port 80 did not answer for 6 s")), (True, (0, "")), (None, (0, ""))]
+)
+@in_virtual_time
+async def test_a_guest_is_reset_once_and_only_if_its_port_was_tried_and_is_closed(answers, expected):
+    assert await resets_in_a_minute(port_answers=answers, health_check="tcp:80,timeout=6s") == expected
