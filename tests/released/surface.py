@@ -235,7 +235,9 @@ def grpc_services(address):
         reflect = channel.stream_stream("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", **same)
 
         def ask(request, kind):
-            return next(data for number, data in fields(next(reflect(iter([request]), timeout=10))) if number == kind)
+            return next(
+                data for number, data in fields(next(reflect(iter([request]), timeout=OPEN_S))) if number == kind
+            )
 
         names = [dict(fields(service))[1].decode() for _, service in fields(ask(field(7, b"*"), 6))]
         files = {}
@@ -271,9 +273,9 @@ def grpc_services(address):
                     }
                     if not (method.client_streaming or method.server_streaming):
                         try:
-                            channel.unary_unary(f"/{name}/{method.name}", **same)(b"", timeout=10)
+                            channel.unary_unary(f"/{name}/{method.name}", **same)(b"", timeout=2)
                             about["served"] = True
-                        except grpc.RpcError as error:
+                        except grpc.RpcError as error:  # A method that blocks, such as Lock, is served too.
                             about["served"] = error.code() is not grpc.StatusCode.UNIMPLEMENTED
                     services[f"{name}/{method.name}"] = about
         return {"methods": services, "messages": messages}
@@ -439,9 +441,8 @@ def collect(machine, known):
     variables = {*re.findall(r"\"(PLASMA_[A-Z]+(?:_[A-Z]+)*|NO_COLOR)\"", source + json.dumps(found["commands"]))}
     found["other environment"] = dict.fromkeys(sorted(variables), True)
     found["lab names"] = lab_names(machine.plasma("lab", "list"))
-    machine.plasma(
-        "lab", "run", "leader-kill", "--quick", "--trials", 1, "--rate", 50, "--out", folder / "lab", codes=(0, 1)
-    )
+    one_trial = "--quick", "--trials", 1, "--rate", 50, "--seed", 11, "--untimed"
+    machine.plasma("lab", "run", "leader-kill", *one_trial, "--out", folder / "lab", codes=(0, 1))
     files = [file for file in (folder / "lab").rglob("*") if file.is_file()]
     found["evidence files"] = dict.fromkeys(
         sorted({*(str(f.relative_to(folder / "lab")) for f in files), *EVIDENCE.findall(source)}), True
@@ -514,8 +515,8 @@ def in_folder(kind, work):
         try:
             return work(machine)
         finally:
-            with contextlib.suppress(Wrong):
-                machine.stop(clean=False)
+            while machine.started:  # The store stops last, or the other servers would wait for it.
+                machine.stop(machine.started[-1], clean=False)
 
 
 def everything(known):

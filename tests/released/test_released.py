@@ -4,7 +4,9 @@ import contextlib
 import importlib
 import json
 import os
+import runpy
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -106,13 +108,24 @@ def test_data_stored_by_each_release_opens_completely(archive):
                 machine.stop(machine.started[-1], clean=False)
 
 
-@pytest.mark.parametrize("program", ["program.py", "program_0_2.py", "program_0_4.py"])
-def test_a_program_written_for_a_release_still_runs(program):
-    require_programs(program)
+def test_a_program_written_for_the_first_release_still_runs():
+    require_programs("program.py")
     os.environ.update(LONG_TIMERS, PLASMA_TIMEOUT="25s", PLASMA_UP_READY_TIMEOUT=f"{DEADLINE_S:g}s")
-    command = [sys.executable, Path(__file__).with_name(program), "run"]
+    command = [sys.executable, Path(__file__).with_name("program.py"), "run"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
     assert result.returncode == 0, result.stdout[-4000:] + result.stderr[-4000:]
+
+
+@pytest.mark.parametrize("program", ["program_0_2.py", "program_0_4.py"])
+def test_a_program_written_for_a_later_release_still_runs(program, monkeypatch):
+    """The program runs in this process, so that its servers and commands can use the fork server."""
+    require_programs(program)
+    monkeypatch.setattr(sys, "argv", [program, "run"])
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        runpy.run_path(str(Path(__file__).with_name(program)), run_name="__main__")
+    finally:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def test_nothing_is_gone_from_the_surface_of_any_release():

@@ -6,7 +6,7 @@ from core.keys import b64, listing
 from user_machine import ask
 
 from . import metrics, vms
-from .common import address, call, pick, same
+from .common import address, call, http, pick, same
 
 SUBJECTS = {"store": (), "vm": ("--of", "vms/erp"), "metrics": ("--of", "metrics/default")}
 VALUES = {"mine/a": "one", "mine/größe": "zwei ✓", "mine/empty": ""}
@@ -28,6 +28,12 @@ def own_keys(cloud):
     return [
         [key, record[0]] for key, record in listing(cloud.url)[1].items() if base64.b64decode(key).startswith(b"mine/")
     ]
+
+
+def revoke_leases(cloud):
+    """End the restored registrations. A server would wait for those of an outdated release to expire."""
+    for lease in ask(f"{cloud.url}/v3/lease/leases", {}).get("leases", ()):
+        http("POST", f"{cloud.url}/v3/lease/revoke", lease)  # A short lease may have expired meanwhile.
 
 
 def make(cloud):
@@ -63,6 +69,7 @@ def check(cloud, expected):
         cloud.run("backup", "restore", place, "--name", "n1", "--data-dir", folder, "--listen-peer", peer, *key)
         cloud.shut_down()
         cloud.store(folder, peer=peer)
+        revoke_leases(cloud)
         same(expected["keys"], own_keys(cloud), (place.name, "keys"))
         same(expected["vm"], call("GET", f"{cloud.api('api', 'vm', 'serve')}/v1/vms/erp"), (place.name, "erp"))
     cloud.shut_down()

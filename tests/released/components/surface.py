@@ -123,6 +123,10 @@ def collect(cloud, shape, metrics, open_api):
     wait_for("a bucket", lambda: s3.do("PUT", "/photos"))
     s3.do("PUT", "/photos/a", body=b"a")
     flaredb.write(urls["flaredb"], "default", 0, 2)
+    wait_for(
+        "FlareDB reports its replicas",
+        lambda: any(each["replicas"] for each in cloud.json("flaredb", "status", codes=(0, 1))["stores"]),
+    )
 
     files = {
         "vms": cloud.file("vms.toml", VMS),
