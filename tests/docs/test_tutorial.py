@@ -15,7 +15,7 @@ from support.wait import wait_until
 PAGE = Path(__file__).parents[2] / "docs" / "start" / "tutorial.md"
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 @cloud_timeout
 def test_the_tutorial_works_as_written(tmp_path):
     require_qemu()

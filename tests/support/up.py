@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.process import free_ports, launch
+from plasmacloud.base.process import _port_range, free_ports, launch
 from plasmacloud.operations.local_cluster.plan import check_port
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from support.cli import PLASMA, Cli
@@ -19,9 +19,11 @@ _PORTS = 33
 
 
 def free_port_base():
-    """Return a value for --port-base whose ports are all free."""
+    """Return a value for --port-base whose ports are all free, and in this worker's range."""
     for _ in range(50):
         (base,) = free_ports(1)
+        if base + _PORTS > _port_range()[1]:
+            continue
         try:
             for port in range(base, base + _PORTS):
                 check_port(port, "the test", fixed=False)

@@ -14,7 +14,7 @@ from support.cloud import cloud_timeout, require_namespaces, require_qemu
 from support.up import Up
 from support.wait import wait_until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.release("scenarios")
 
 PAINTER = bytes.fromhex("b81300 cd10 6800a0 07 30e4 cd16 31ff b900fa 2c60 f3aa ebf1").ljust(510, b"\0") + b"\x55\xaa"
 """A guest that fills its screen with the colour of each key: a is blue, b green."""
