@@ -4,7 +4,7 @@ import secrets
 import time
 from typing import Any
 
-from plasmacloud.guests.ticker import find_flaws, read_disk
+from plasmacloud.guests.ticker import RING_SECTORS, find_flaws, read_disk
 from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.targets.cluster import slow_guest, workloads
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
@@ -40,6 +40,7 @@ async def drive_recovery(rig: ClusterRig) -> None:
     await rig.plasma("h1", "backup", "restore-all", place, *key)
     await until_ticking(rig, "db")
     rig.measure("rto_ms", began_s)
+    resumed_after = min(tick.counter for tick in printed_ticks(rig, "db")) - 1
     await rig.plasma("h1", "backup", "resume", "--yes")
 
     await rig.until_protected()
@@ -50,7 +51,9 @@ async def drive_recovery(rig: ClusterRig) -> None:
     await rig.plasma("h1", "vm", "stop", "db")
     for file in await rig.current_replicas("db"):
         log = read_disk(file)
-        first_boot_end = max((tick.counter for tick in log.ring if tick.boot == 1), default=0)
+        # Within a minute the guest overwrites its ring, and then only its console shows what was restored.
+        overwritten = resumed_after if len(log.ring) == RING_SECTORS else 0
+        first_boot_end = max((tick.counter for tick in log.ring if tick.boot == 1), default=overwritten)
         lost = sum(tick.counter > first_boot_end for tick in printed)
         rig.count_writes("ticks before the backup", len(printed), lost + len(find_flaws(log)))
     rig.count_writes("objects", OBJECTS, int(await _objects(rig, "check")))
