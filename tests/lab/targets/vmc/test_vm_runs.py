@@ -3,6 +3,7 @@
 import pytest
 
 from plasmacloud.lab.targets.vmc.role_exits import read_exits
+from plasmacloud.sandbox.cloud.plan import LONG_TIMERS
 from support.lab import lab_timeout, require, run_lab, start_lab
 
 pytestmark = lab_timeout
@@ -39,17 +40,29 @@ def assert_passed(run, scenario=None):
     assert set(run.verdicts(scenario).values()) == {"PASS"}, run.explain()
 
 
+def test_a_vm_survives_a_frozen_host_and_a_restart_of_the_control_plane(tmp_path):
+    scenarios = ("vm-host-freeze", "vm-control-plane-restart")
+    require(*scenarios)
+    run = run_lab(tmp_path / "evidence", *scenarios, "--trials", 1, *ONE_VM, env=LONG_TIMERS)
+    for scenario in scenarios:
+        assert_passed(run, scenario)
+    assert f"this cluster has already passed {scenarios[0]}" in (run.out / scenarios[1] / "events.jsonl").read_text()
+
+
+@pytest.mark.release("scenarios")
 @pytest.mark.parametrize("scenario", HOST_FAULTS)
 def test_vms_recover_from_a_host_fault_and_never_run_twice(host_faults, scenario):
     assert_passed(host_faults, scenario)
 
 
+@pytest.mark.release("scenarios")
 def test_the_lab_detects_an_unfenced_second_instance(host_faults):
     assert host_faults.verdicts(UNFENCED)["one-writer"] == "FAIL", host_faults.explain()
     assert "TWO INSTANCES RAN" in host_faults.text
     assert host_faults.process.returncode == 1
 
 
+@pytest.mark.release("scenarios")
 def test_consecutive_scenarios_share_one_cluster_and_leave_nothing_running(host_faults):
     events = (host_faults.out / UNFENCED / "events.jsonl").read_text()
     assert f"this cluster has already passed {', '.join(HOST_FAULTS)}" in events
@@ -57,6 +70,7 @@ def test_consecutive_scenarios_share_one_cluster_and_leave_nothing_running(host_
     host_faults.reevaluate()
 
 
+@pytest.mark.release("scenarios")
 def test_a_killed_role_appears_in_the_supervisor_log_of_its_own_scenario_only(host_faults):
     def exits(scenario):
         log = (host_faults.out / scenario / "logs/h1-server.log").read_text()
@@ -66,6 +80,7 @@ def test_a_killed_role_appears_in_the_supervisor_log_of_its_own_scenario_only(ho
     assert exits(UNFENCED) == []
 
 
+@pytest.mark.release("scenarios")
 @pytest.mark.parametrize("scenario", REPLICATED_DISK_FAULTS)
 def test_vms_with_replicated_disks_keep_every_write(replicated_disk_faults, scenario):
     assert_passed(replicated_disk_faults, scenario)
@@ -93,11 +108,13 @@ def interrupted_on_etcd(tmp_path_factory):
         return run.interrupt()
 
 
+@pytest.mark.release("scenarios")
 def test_etcd_can_be_the_store(interrupted_on_etcd):
     assert_passed(interrupted_on_etcd, "vm-qemu-kill")
     assert '"etcdserver/' in (interrupted_on_etcd.out / "vm-qemu-kill/logs/h1-store.log").read_text()
 
 
+@pytest.mark.release("scenarios")
 def test_an_interrupt_during_a_failover_leaves_no_process_and_no_data(interrupted_on_etcd):
     assert "INTERRUPTED" in interrupted_on_etcd.output
     assert interrupted_on_etcd.processes() == []

@@ -3,7 +3,8 @@
 Every machine runs `plasma server` with the configuration, certificates and store records that `plasma cluster init` and
 `join` would give it. The cluster uses TLS and is closed. A scenario leaves out the roles that it does not touch. The
 lab enters an operator's commands on a further machine, `client`, and learns the cluster's state from the store's public
-records. With `--store etcd`, the supervisor runs etcd in the place of the store role.
+records. With `--store etcd`, the supervisor runs etcd in the place of the store role. The machines inherit the
+variables of `LONG_TIMERS` from the lab. Set them only for scenarios whose fault lasts until the VMs have recovered.
 
 A role that a fault kills is restarted by its supervisor, with the usual backoff, unless the fault is a lasting outage.
 Any other exit of a role fails the check `completed`, even if the supervisor repairs it. The evidence has each machine's

@@ -1,5 +1,6 @@
 """The machines of a VM scenario and their roles."""
 
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,6 +12,7 @@ from plasmacloud.sandbox.cloud.plan import (
     CONSOLE_PORT,
     DEFAULT_ROLES,
     IDENTITY_PORT,
+    LONG_TIMERS,
     PEER_PORT,
     CloudPlan,
     MachinePlan,
@@ -69,6 +71,7 @@ class Layout:
 
     def cloud_plan(self, data: Path, address_of: Callable[[str], str]) -> CloudPlan:
         """Return the plan of the cloud, with each machine's files in a directory of its name below ``data``."""
+        timers = {name: os.environ[name] for name in LONG_TIMERS if name in os.environ}
         machines = []
         for name in self.servers:
             tables = {}
@@ -89,5 +92,8 @@ class Layout:
             if name in self.storages:
                 sharing = {"shared": True, "data-dir": self.pool_directory(data, name)} if self.shared else {}
                 tables[POOL] = {"replicas": self.replicas, **sharing, **self.pool_settings}
-            machines.append(MachinePlan(name, address_of(name), data / name, tables, witness=name == names.WITNESS))
+            is_witness = name == names.WITNESS
+            machines.append(
+                MachinePlan(name, address_of(name), data / name, tables, environment=timers, witness=is_witness)
+            )
         return CloudPlan(tuple(machines))
