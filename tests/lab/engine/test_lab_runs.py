@@ -37,7 +37,7 @@ def test_a_frozen_leader_is_replaced_and_reads_nothing_stale(target: str, tmp_pa
     run.reevaluate()
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_nothing_is_acknowledged_without_a_quorum(tmp_path: Path) -> None:
     """Not on etcd: release 3.5.1 loses a write in it now and then."""
     out = tmp_path / "evidence"
@@ -46,7 +46,7 @@ def test_nothing_is_acknowledged_without_a_quorum(tmp_path: Path) -> None:
     run.reevaluate()
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_nodes_join_under_load_and_dead_learners_block_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     run = run_lab(out, "cluster-join", "--target", "chainfire", "--quick")
@@ -59,7 +59,7 @@ def test_nodes_join_under_load_and_dead_learners_block_nothing(tmp_path: Path) -
     run.reevaluate()
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_a_lost_majority_is_recovered_from_and_the_cluster_grown_again(tmp_path: Path) -> None:
     require("etcd-tuned")
     out = tmp_path / "evidence"
@@ -71,7 +71,11 @@ def test_a_lost_majority_is_recovered_from_and_the_cluster_grown_again(tmp_path:
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("scenario", "check"), [("watch-recovery", "every-event-once"), ("lease-expiry", "never-early")]
+    ("scenario", "check"),
+    [
+        pytest.param("watch-recovery", "every-event-once", marks=pytest.mark.release("scenarios")),
+        ("lease-expiry", "never-early"),
+    ],
 )
 def test_watches_and_leases_survive_their_leader(scenario: str, check: str, tmp_path: Path) -> None:
     out = tmp_path / "evidence"

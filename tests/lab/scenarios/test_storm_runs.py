@@ -7,7 +7,7 @@ import pytest
 from plasmacloud.lab.scenarios.storm.schedule import open_schedule
 from support.lab import LabRun, lab_timeout
 
-pytestmark = [pytest.mark.extended, lab_timeout]
+pytestmark = [pytest.mark.release("scenarios"), lab_timeout]
 
 SCHEDULE = """\
 {"target": "canary", "nodes": 3}

@@ -35,7 +35,8 @@ def test_a_host_without_its_management_link_must_keep_forwarding():
 @pytest.mark.parametrize(
     ("name", "trials"),
     [
-        ("prismnet-ovn-leader", 5),
+        ("prismnet-ovn-leader", 1),
+        pytest.param("prismnet-ovn-leader", 5, marks=pytest.mark.release("scenarios")),
         pytest.param("prismnet-partition", 2, marks=pytest.mark.release("scenarios")),
         pytest.param("prismnet-migration", 1, marks=pytest.mark.release("scenarios")),
     ],

@@ -136,7 +136,12 @@ def test_the_reports_agree_and_can_be_computed_again(run: LabRun, evidence: Path
 
 
 @pytest.mark.parametrize(
-    ("signum", "after"), [(signal.SIGINT, "fault-proof"), (signal.SIGTERM, "node-started")], ids=["SIGINT", "SIGTERM"]
+    ("signum", "after"),
+    [
+        pytest.param(signal.SIGINT, "fault-proof", marks=pytest.mark.release("scenarios")),
+        (signal.SIGTERM, "node-started"),
+    ],
+    ids=["SIGINT", "SIGTERM"],
 )
 def test_an_interrupt_leaves_no_server_and_no_database(tmp_path: Path, signum: signal.Signals, after: str) -> None:
     out, port = tmp_path / "evidence", two_ports()
@@ -178,6 +183,7 @@ class Apart(Val13):
         return rig
 
 
+@pytest.mark.release("scenarios")
 def test_servers_that_do_not_contend_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SUITES, "val13", Apart())
     monkeypatch.setattr(runner, "configure_logging", lambda *_: None)  # this process is not the lab's own

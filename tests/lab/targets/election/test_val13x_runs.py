@@ -37,7 +37,7 @@ def cmdline(pid: int) -> bytes:
         return b""
 
 
-@pytest.mark.parametrize("network", [NAMESPACES, PROXIES])
+@pytest.mark.parametrize("network", [NAMESPACES, pytest.param(PROXIES, marks=pytest.mark.release("scenarios"))])
 def test_frozen_partitioned_and_stale_leaders_lose_no_writes(network: str, tmp_path: Path) -> None:
     if network == NAMESPACES and namespaces_problem() is not None:
         pytest.skip(f"no network namespaces here: {namespaces_problem()}")
@@ -62,6 +62,7 @@ def test_frozen_partitioned_and_stale_leaders_lose_no_writes(network: str, tmp_p
     run.reevaluate()
 
 
+@pytest.mark.release("scenarios")
 def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     only = ["--only", names.POOLER, "--only", "VAL13X-10"]
@@ -76,6 +77,7 @@ def test_a_pooler_is_refused_and_split_brains_are_found_and_ended(tmp_path: Path
     assert "lock-held-by-stranger" in book
 
 
+@pytest.mark.release("scenarios")
 def test_an_interrupt_leaves_no_process_and_no_namespace(tmp_path: Path) -> None:
     """The lab runs as an unprivileged user and is interrupted during a partition."""
     out = tmp_path / "evidence"

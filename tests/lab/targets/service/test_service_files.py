@@ -300,10 +300,10 @@ class Client:
         found: dict[str, AttemptOutcome | None] = {}
         for key in ("good", "refuse", "hang", "break"):
             try:
-                found[key] = await client.write(key, "v", 0.2)
+                found[key] = await client.write(key, "v", 0.2 if key == "hang" else DEADLINE_S)
             except AttemptFailed as error:
                 found[key] = error.known
-        assert await client.read("k", 5.0) == "k"
+        assert await client.read("k", DEADLINE_S) == "k"
         return found
 
     assert asyncio.run(outcomes()) == {

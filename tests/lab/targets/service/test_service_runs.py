@@ -21,6 +21,8 @@ EXAMPLES = Path(examples.__path__[0])
 RATE = "40"
 """Writes per second for the examples that sync each write. On a busy machine they manage fewer than the default 100,
 so that requests would queue up without end."""
+LONG_TIMEOUT = '[load]\ntimeout = "5s"\n'
+"""The smoke test reports its last attempt, which must get an answer even if the service stalls."""
 
 
 def findings(result: dict) -> str:
@@ -43,7 +45,7 @@ def describe(folder: Path, server: str, *settings: str, within: str = "120s") ->
     return file
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     # The service still syncs a write whose client has given up, so early retries would keep it overloaded.
@@ -55,6 +57,7 @@ def test_the_service_with_sqlite_survives_a_power_loss_and_a_restart(tmp_path: P
     run.reevaluate()
 
 
+@pytest.mark.release("scenarios")
 def test_the_service_that_acknowledges_before_it_writes_is_caught(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
     # A power cut that comes just after the service's periodic write loses nothing, so one trial is not enough.
@@ -78,7 +81,7 @@ def test_the_replicated_service_survives_the_loss_of_its_leader(tmp_path: Path) 
         assert {sample.node for sample in later if sample.claims_leadership} - set(trial.fault.nodes)
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_the_replicated_service_survives_quorum_loss_and_a_frozen_leader(tmp_path: Path) -> None:
     """The service must be safe and recover. How promptly it refuses requests depends on the machine."""
     out = tmp_path / "evidence"
@@ -110,7 +113,7 @@ def test_redis_with_sentinel_fails_over_and_loses_nothing(tmp_path: Path) -> Non
     assert (result["verdict"], result["lost"], result["trials"]) == ("PASS", 0, 1)
 
 
-@pytest.mark.extended
+@pytest.mark.release("third-party")
 @pytest.mark.skipif(not shutil.which("nats-server"), reason="no nats-server here")
 def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out = tmp_path / "evidence"
@@ -119,7 +122,7 @@ def test_nats_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     assert (result["verdict"], result["lost"]) == ("PASS", 0)
 
 
-@pytest.mark.extended
+@pytest.mark.release("third-party")
 @pytest.mark.skipif(not (shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")), reason="no haproxy here")
 def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -> None:
     out, file = tmp_path / "evidence", tmp_path / "target.toml"
@@ -129,7 +132,7 @@ def test_a_service_behind_proxies_fails_over_and_loses_nothing(tmp_path: Path) -
     assert_nothing_keeps_running(tmp_path)
 
 
-@pytest.mark.extended
+@pytest.mark.release("third-party")
 def test_check_writes_and_reads_postgresql_in_sql() -> None:
     require("patroni")
     checked = run_process("lab", "check", EXAMPLES / "patroni.toml", timeout=HANG_TIMEOUT_S)
@@ -190,7 +193,7 @@ timeout = "5s"
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("setting", "sections"),
-    [("python = 'client.py:Client'", f"[load]\nrate = {RATE}"), ("", BY_COMMAND)],
+    [("python = 'client.py:Client'", f"{LONG_TIMEOUT}rate = 10"), ("", BY_COMMAND)],
     ids=["class", "command"],
 )
 def test_a_client_class_or_command_can_write_and_read(setting: str, sections: str, tmp_path: Path) -> None:
@@ -206,7 +209,7 @@ def test_a_client_class_or_command_can_write_and_read(setting: str, sections: st
     assert run.result("power-loss")["acknowledged"] > 10
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_without_a_leader_any_node_is_killed(tmp_path: Path) -> None:
     (tmp_path / "replicated.py").write_bytes((EXAMPLES / "replicated.py").read_bytes())
     text = (EXAMPLES / "replicated.toml").read_text()
@@ -224,7 +227,7 @@ def test_without_a_leader_any_node_is_killed(tmp_path: Path) -> None:
 FORKS_AWAY = """
 import os, sys, time
 first = os.getpid()
-if os.fork(): os._exit(0)
+if os.fork(): os.wait(), os._exit(0)  # A scan for leftover processes could miss one that is being forked.
 os.setsid()
 if os.fork(): os._exit(0)
 try:
@@ -258,7 +261,9 @@ notes.main()
     ids=["forks away", "never ready", "ends at once", "acknowledges nothing"],
 )
 def test_a_service_that_cannot_be_tested_is_refused_with_the_cause(server: str, message: str, tmp_path: Path) -> None:
-    run = run_lab(tmp_path / "evidence", "--target", describe(tmp_path, server, within="5s"), status=1)
+    file = describe(tmp_path, server, within="5s" if server == NEVER_READY else "120s")
+    file.write_text(file.read_text() + LONG_TIMEOUT)
+    run = run_lab(tmp_path / "evidence", "--target", file, status=1)
     assert message in run.output
     assert "plasma lab check" in run.output
     assert not (tmp_path / "evidence").exists()
@@ -277,7 +282,7 @@ def test_check_names_the_section_that_is_wrong_and_the_answer(
     right: str, wrong: str, message: str, tmp_path: Path
 ) -> None:
     file = describe(tmp_path, "notes.main()")
-    file.write_text(file.read_text().replace(right, wrong))
+    file.write_text(file.read_text().replace(right, wrong) + LONG_TIMEOUT)
     checked = run_process("lab", "check", file)
     assert checked.returncode == 1
     (bad,) = [line for line in checked.stdout.splitlines() if line.startswith("BAD")]

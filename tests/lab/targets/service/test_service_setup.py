@@ -121,8 +121,10 @@ def test_in_a_network_that_can_be_cut_the_command_gets_the_addresses_of_that_net
 
 @pytest.mark.slow
 def test_a_step_that_keeps_failing_is_reported_with_its_output(tmp_path: Path) -> None:
-    (step,) = check(tmp_path, 'command = "echo no such option; exit 3"\nshell = true\nwithin = "1s"')
-    assert step == Step("setup", False, "the setup step did not succeed on n1 within 1 s: status 3: no such option")
+    (step,) = check(tmp_path, 'command = "echo no such option; exit 3"\nshell = true\nwithin = "5s"')
+    assert (step.section, step.good) == ("setup", False)
+    first_failure = step.what.partition("; later: ")[0]  # The deadline can cut the last attempt short.
+    assert first_failure == "the setup step did not succeed on n1 within 5 s: status 3: no such option"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from plasmacloud.lab.targets.vmc.linux.scenarios import guest_problem
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from support.lab import lab_timeout, require, run_lab
 
-pytestmark = [pytest.mark.slow, lab_timeout]
+pytestmark = [pytest.mark.release("scenarios"), lab_timeout]
 
 NO_FLUSH_ON_THE_SECONDARY = """
 import sys
@@ -42,11 +42,9 @@ def _prerequisites():
 @pytest.mark.parametrize(
     ("scenario", "fault"),
     [
-        pytest.param(
-            "vm-power-cut", "power cut under a VM and its primary replica", marks=pytest.mark.release("scenarios")
-        ),
-        pytest.param("vm-power-cut-all", "all machines lost power and one stayed off", marks=pytest.mark.extended),
-        pytest.param("vm-migration-under-load", "live migration", marks=pytest.mark.release("scenarios")),
+        ("vm-power-cut", "power cut under a VM and its primary replica"),
+        ("vm-power-cut-all", "all machines lost power and one stayed off"),
+        ("vm-migration-under-load", "live migration"),
     ],
     ids=["power-cut", "power-cut-all", "migration"],
 )
@@ -61,7 +59,6 @@ def test_the_reference_vm_keeps_its_data_and_serves_its_client_again(tmp_path, s
     run.reevaluate()
 
 
-@pytest.mark.release("scenarios")
 def test_the_lab_notices_a_flush_that_does_not_reach_the_secondary(tmp_path):
     """The storage servers are broken on purpose. If this passed, the scenario would prove nothing about flushes.
 
