@@ -1,6 +1,7 @@
 """The supervisor with real processes, controlled by signals."""
 
 import asyncio
+import fcntl
 import gc
 import os
 import signal
@@ -10,14 +11,22 @@ import venv
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cluster.supervisor import liveness
-from plasmacloud.cluster.supervisor.machine_state import FILE, MachineState, read_state, running_supervisor, write_state
+from plasmacloud.cluster.supervisor import liveness, supervisor_locks
+from plasmacloud.cluster.supervisor.machine_state import (
+    FILE,
+    OWN_LOCK,
+    MachineState,
+    read_state,
+    running_supervisor,
+    write_state,
+)
 from plasmacloud.cluster.supervisor.policy import RoleState
 from plasmacloud.cluster.supervisor.releases import Release, accept
 from plasmacloud.cluster.supervisor.supervisor import Role, Supervisor
@@ -155,6 +164,15 @@ def test_there_is_one_supervisor_for_a_directory(tmp_path: Path) -> None:
             await running
 
     asyncio.run(story())
+
+
+def test_a_command_that_looks_for_the_supervisor_does_not_prevent_its_start(tmp_path, monkeypatch):
+    with (tmp_path / OWN_LOCK).open("wb") as reader:
+        fcntl.flock(reader, fcntl.LOCK_SH)
+        monkeypatch.setattr(supervisor_locks, "time", Mock(monotonic=lambda: 0, sleep=lambda _: reader.close()))
+        with Supervisor("n1", list, tmp_path, log_bytes=0)._take_directory():
+            write_state(tmp_path, MachineState(name="n1", supervisor=7))
+            assert running_supervisor(tmp_path) == 7
 
 
 def test_a_release_on_trial_lasts_as_long_as_its_hold_unless_it_is_accepted(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ their guests keep running, and the next supervisor adopts them.
 """
 
 import asyncio
-import fcntl
 import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -40,7 +39,7 @@ from plasmacloud.cluster.supervisor.readiness import Probe
 from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
 from plasmacloud.cluster.supervisor.releases import Release, release_in_force
 from plasmacloud.cluster.supervisor.role_process import RoleProcess
-from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, read_hold
+from plasmacloud.cluster.supervisor.supervisor_locks import DOWN, lock_exclusively, read_hold
 from plasmacloud.common.http_api.http_client import reusing_connections
 
 _LOOK_S = 0.2
@@ -178,7 +177,7 @@ class Supervisor:
         except OSError as error:
             raise ConfigError(f"cannot use {error.filename or self._directory}: {error.strerror}") from error
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_exclusively(lock)
         except BlockingIOError:
             lock.close()
             hint = "run one `plasma server` per machine, each with its own --config"

@@ -7,14 +7,34 @@ never stays down after a drill, or on a release that was not accepted.
 import contextlib
 import fcntl
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 DOWN: Final = "down.hold"
 """The hold that prevents roles from starting."""
 TRIAL: Final = "trial.hold"
 """The hold that makes the roles run the release named in its text."""
+_READER_WAIT_S: Final = 10.0
+_READER_POLL_S: Final = 0.01
+
+
+def lock_exclusively(file: IO[bytes]) -> None:
+    """Lock a file, or raise `BlockingIOError` if it has another owner.
+
+    Commands take a shared lock for a moment to see whether there is an owner, so this waits for shared locks.
+    """
+    deadline_s = time.monotonic() + _READER_WAIT_S
+    while True:
+        try:
+            return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() > deadline_s:
+                raise
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Only an owner makes this fail.
+        fcntl.flock(file, fcntl.LOCK_UN)
+        time.sleep(_READER_POLL_S)
 
 
 @contextlib.contextmanager
