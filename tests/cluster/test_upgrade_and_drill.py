@@ -37,8 +37,8 @@ def cloud(tmp_path):
 
 
 @cloud_timeout
-@pytest.mark.real_starts
 def test_a_bad_release_is_rolled_back_and_a_good_one_survives_a_drill(cloud, tmp_path) -> None:
+    """The upgraded machine leaves the fork server behind when its supervisor executes the first release."""
     here = cloud.on("h1").json("vm", "show", "t1")["host"]
     (other,) = {"h1", "h2"} - {here}
 

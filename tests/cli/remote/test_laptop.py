@@ -199,15 +199,28 @@ def test_only_an_administrator_manages_buckets_and_tenants_from_a_laptop(rig: Ri
     assert "as root on a machine" in rig.admin("cluster", "token").stderr
 
 
+def _assert_same_view(rig: Rig, read) -> None:
+    """Compare the administrator's view with root's. A difference counts unless root's own view changed meanwhile."""
+
+    def agrees():
+        direct, remote = read(rig.root), read(rig.admin)
+        assert remote is not None
+        assert remote == direct or read(rig.root) != direct
+        return remote == direct
+
+    wait_until(agrees, "the hosts' periodic reports stop changing")
+
+
 def test_an_administrator_manages_hosts_and_sees_what_root_sees(rig: Rig) -> None:
     rig.sam.ok("vm", "launch", "ticker", "mobile", *SMALL)
-    for command in ("host list", "host show h1", "host what-if", "host what-if h2", "host drain h1 --dry-run"):
-        assert rig.admin.json(*command.split()) == rig.root.json(*command.split()) != None, command  # noqa: E711
-    for command in ("host balance --dry-run", "vm show mobile@shop", "vm list", "network status", "pool rebalance"):
-        assert rig.admin.json(*command.split()) == rig.root.json(*command.split()) != None, command  # noqa: E711
-    assert rig.admin.json("status")["hosts"] == rig.root.json("status")["hosts"]
-    assert rig.admin("status").stdout.splitlines()[0] == rig.root("status").stdout.splitlines()[0]
-    assert [it["command"] for it in rig.admin.json("doctor")] == [it["command"] for it in rig.root.json("doctor")]
+    for command in (
+        *("host list", "host show h1", "host what-if", "host what-if h2", "host drain h1 --dry-run"),
+        *("host balance --dry-run", "vm show mobile@shop", "vm list", "network status", "pool rebalance"),
+    ):
+        _assert_same_view(rig, lambda shell, command=command: shell.json(*command.split()))
+    _assert_same_view(rig, lambda shell: shell.json("status")["hosts"])
+    _assert_same_view(rig, lambda shell: shell("status").stdout.splitlines()[0])
+    _assert_same_view(rig, lambda shell: [it["command"] for it in shell.json("doctor")])
     assert "mobile@shop" in rig.admin.ok("top")
     assert "default" in rig.admin.ok("pool", "list")
 
@@ -269,7 +282,7 @@ def test_a_project_admin_backs_up_and_restores_a_vm(rig: Rig) -> None:
     assert rig.sam.ok("vm", "backup", "restore", "db", made["name"], "--as", "back", "--start").startswith(
         "restored back@shop"
     )
-    wait_until(lambda: "boot" in rig.sam.ok("vm", "console", "back", "--log"), "the restored VM boots")
+    wait_until(lambda: "boot" in rig.sam("vm", "console", "back", "--log").stdout, "the restored VM boots")
     rig.sam.ok("vm", "delete", "back", "--force")
 
 
@@ -326,5 +339,5 @@ def test_consoles_and_commands_survive_an_api_server_and_end_with_the_permission
         rig.admin.ok("iam", "unbind", "olga", "shop")
         assert (console.wait(DEADLINE_S), watch.wait(DEADLINE_S)) == (ExitCode.NOT_EXECUTED, ExitCode.NOT_EXECUTED)
         assert b"olga has no role" in serial.read_bytes()
-        assert greeting() == b""
+        wait_until(lambda: greeting() == b"", "the API server of the screen has read the change too")
     rig.sam.ok("vm", "delete", "desk", "--force")
