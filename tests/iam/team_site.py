@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+from iam_server import IamServer
 from scripted_cloud import ScriptedCloud
 
 from support.wait import DEADLINE_S
@@ -18,9 +19,12 @@ class TeamSite(ScriptedCloud):
         super().__init__(directory)
         self.http = httpx.Client(timeout=DEADLINE_S, trust_env=False)
 
-    def start_iam(self) -> None:
+    def start_iam(self, *, cheap_hashes: bool = False) -> None:
         self.plasma("iam", "init", "ann", "--new-password-file", "-", stdin=PASSWORD)
-        self.iam = self.serve("iam", "serve")
+        server = IamServer(self.store, self.directory, cheap_hashes=cheap_hashes)
+        self.processes.append(server.process)
+        server.start()
+        self.iam = server.url
         login = self.log_in("ann").json()["access_token"]
         self.admin = self.ok("POST", f"{self.iam}/v1/api-tokens", {}, login)["token"]
 

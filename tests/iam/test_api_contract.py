@@ -261,6 +261,7 @@ phases.stateful.enabled = false
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 
 
+@pytest.mark.release("third-party")
 @pytest.mark.parametrize("app", ["api", "iam"])
 def test_generated_requests_get_the_documented_answers(site: Site, app: str, tmp_path: Path) -> None:
     (tmp_path / "schemathesis.toml").write_text(FUZZING.format(examples=os.environ.get("PLASMA_FUZZ_EXAMPLES", 3)))

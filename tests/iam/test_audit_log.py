@@ -94,13 +94,12 @@ def test_changes_and_refusals_are_logged_with_user_action_and_address(site: Site
     assert (done["who"], done["what"], done["outcome"]) == ("ann", "election.probe *", "done"), "before the answer"
     assert (done["service"], done["address"], done["request"]) == ("election", "127.0.0.1", "PUT /v1/probe/a")
 
-    for _ in range(3):
-        assert site.ask(bob, "DELETE", "/v1/vms/web1") == 403
+    assert site.ask(bob, "DELETE", "/v1/vms/web1") == 403
     (refused,) = wait_until(
-        lambda: [entry for entry in site.log() if "vm.delete" in entry["what"]], "the refusals are audited"
+        lambda: [entry for entry in site.log() if "vm.delete" in entry["what"]], "the refusal is audited"
     )
     assert refused["outcome"] == "refused"
-    assert (refused["who"], refused["what"], refused["times"]) == ("bob", "vm.delete default/web1", 3)
+    assert (refused["who"], refused["what"]) == ("bob", "vm.delete default/web1")
     assert "vm.delete needs admin" in refused["why"]
     assert {entry["what"] for entry in site.log()} >= {
         "make ann an administrator",

@@ -4,15 +4,17 @@ import asyncio
 import contextlib
 import functools
 import json
+from unittest import mock
 
 import pytest
 
 from plasmacloud.common.http_api.circuit_breaker import OPEN_S, CircuitBreaker
-from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.common.http_api.http_client import fetch, parse_url
 from plasmacloud.common.http_api.problems import Problem
 from plasmacloud.console.server.sign_in import IdentityService
 from plasmacloud.iam.client.errors import Refused
 from plasmacloud.iam.client.session import ask
+from support.wait import DEADLINE_S
 
 FROZEN = None
 TOKENS = (200, {"user": "ann", "access_token": "a", "refresh_token": "r", "expires_in": 600})
@@ -26,10 +28,16 @@ async def scripted_servers(answers):
     """Start scripted servers. Yield their addresses, and the lists of those that were asked and probed."""
     asked, probed = [], []
 
+    async def probe(method, url, *, timeout_s, tls):
+        """Only a frozen server may miss the probe's timeout, however slow this machine is."""
+        probed.append(number := urls.index(f"http://{url.netloc}"))
+        return await fetch(method, url, timeout_s=timeout_s if answers[number] is FROZEN else DEADLINE_S, tls=tls)
+
     async def answer(number, reader, writer):
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
             head = await reader.readuntil(b"\r\n\r\n")
-            (probed if head.startswith(b"GET /livez ") else asked).append(number)
+            if not head.startswith(b"GET /livez "):
+                asked.append(number)
             if answers[number] is FROZEN:
                 await reader.read()
                 return
@@ -38,8 +46,10 @@ async def scripted_servers(answers):
             writer.write(f"HTTP/1.1 {status} -\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
 
     servers = [await asyncio.start_server(functools.partial(answer, at), "127.0.0.1", 0) for at in range(len(answers))]
+    urls = tuple(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers)
     try:
-        yield tuple(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers), asked, probed
+        with mock.patch("plasmacloud.common.http_api.circuit_breaker.fetch", probe):
+            yield urls, asked, probed
     finally:
         for server in servers:
             server.close()
@@ -51,7 +61,7 @@ def change(answers):
     async def main():
         async with scripted_servers(answers) as (urls, asked, _):
             try:
-                return str(await ask(urls, "", "PUT", "/v1/projects/shop", {}, timeout_s=10)), asked
+                return str(await ask(urls, "", "PUT", "/v1/projects/shop", {}, timeout_s=DEADLINE_S)), asked
             except Refused as refused:
                 return str(refused).partition(": ")[2], asked
 

@@ -51,7 +51,7 @@ class Browser(httpx.Client):
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     site = Site(tmp_path_factory.mktemp("site"))
     with site:
-        site.start_iam()
+        site.start_iam(cheap_hashes=True)
         site.console = site.serve("console", "serve", "--iam", "--iam-server", site.iam, "--public-url", PUBLIC)
         yield site
 
@@ -135,7 +135,10 @@ def test_everything_stays_below_the_sub_path(site: Site, browser: Browser) -> No
     assert browser.post("/session/renew").status_code == 204
     assert browser.post("/session/renew", headers={"Origin": "https://other.example"}).status_code == 403
     assert browser.delete("/v1/vms/none").status_code == 404
-    assert '"address":"192.0.2.7"' in "".join(site.ok("GET", f"{site.iam}/v1/audit/after")["lines"])
+    wait_until(  # Refusals are collected for a second before they are written.
+        lambda: '"address":"192.0.2.7"' in "".join(site.ok("GET", f"{site.iam}/v1/audit/after")["lines"]),
+        "the refusal is audited with the browser's address",
+    )
 
 
 def test_every_error_page_offers_to_sign_out(site: Site, browser: Browser) -> None:
