@@ -71,6 +71,11 @@ class BrowserCloud(Cloud):
                 page.wait_for_url(self.url + path)
             yield page
 
+    def sign_in_again(self, page: Page, user: str) -> None:
+        """Give a page a new session, so that its access token does not expire during a test."""
+        form, headers = {"name": user, "password": PASSWORD}, {"Origin": self.url, "Connection": "close"}
+        assert page.request.post(f"{self.url}/session", form=form, headers=headers, max_redirects=0).status == 303
+
     def _note(self, text: str) -> None:
         if "Content Security Policy" in text:
             self.script_errors.append(text)

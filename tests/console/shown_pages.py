@@ -14,7 +14,11 @@ from plasmacloud.operations.health.overview import build_overview
 def page_file(directory: Path, story: Story, path: str = "/", *events: TimedEvent) -> Path:
     """The page at ``path``, with its style and script beside it."""
     snapshot = story.snapshot()
-    scene = PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=events)
+    return scene_file(directory, PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=events), path)
+
+
+def scene_file(directory: Path, scene: PageContext, path: str) -> Path:
+    """Write the page at ``path`` as one user sees it."""
     page = draw(path, scene)
     assert page is not None, path
     text = document(page, scene)

@@ -13,7 +13,7 @@ from scripted_cloud import ScriptedCloud
 
 from plasmacloud.base.errors import ExitCode
 from plasmacloud.base.logging import kept_events
-from support.browser import chromium, needs_chromium, new_page, observe, wait_in_page
+from support.browser import chromium, click, needs_chromium, new_page, observe, wait_in_page
 from support.cli import invoke
 from support.wait import DEADLINE_S, wait_until
 
@@ -73,10 +73,10 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     assert run(page, "pool serve --data-dir x").endswith("is not available in the console. Run it in a terminal.")
 
     page.goto(url + "/vms")
-    page.check("#select-all")
-    page.uncheck("[data-select][value=c]")
-    page.click("[data-bulk='vm restart']")
-    page.click("dialog [type=submit]")
+    click(page.locator("#select-all"))
+    click(page.locator("[data-select][value=c]"))
+    click(page.locator("[data-bulk='vm restart']"))
+    click(page.locator("dialog [type=submit]"))
     assert "requested for 1 of 2 VMs" in wait_in_page(page, "document.querySelector('dialog .problem').textContent")
     assert "b is stopped" in page.inner_text(".targets .failed")
     assert page.locator("[data-select]:checked").get_attribute("value") == "b"
@@ -90,18 +90,6 @@ def test_a_page_that_stays_open_shows_a_failover_and_carries_out_commands(cloud:
     paths = {address.removeprefix(url).partition("?")[0] for address in urls}
     assert {path for path in paths if not path.startswith("/assets/")} <= {"/vms/b", "/live", "about:blank"}
     assert errors == []
-
-
-@needs_chromium
-def test_the_command_bar_is_disabled_until_its_script_has_loaded(cloud: ScriptedCloud, page) -> None:
-    url = cloud.serve("console", "serve")
-    disabled = "[...document.getElementById('bar').elements].map((control) => control.disabled)"
-    page.route("**/forms*.js*", lambda route: route.abort())
-    page.goto(url)
-    assert page.evaluate(disabled) == [True, True]
-    page.unroute_all()
-    page.goto(url)
-    assert page.evaluate(disabled) == [False, False]
 
 
 @needs_chromium
@@ -163,7 +151,6 @@ def test_users_must_sign_in_and_are_limited_by_their_roles(cloud: ScriptedCloud,
     curl(identities + "/v1/bindings/default/bot", *as_ann, "-X", "PUT", "--json", '{"role": "viewer"}')
     token = json.loads(curl(identities + "/v1/api-tokens", *as_ann, "--json", '{"user": "bot"}'))["token"]
     wait_in_page(page, "document.getElementById('tokens').innerText.includes('bot')")
-    page.screenshot(path=cloud.directory / "identity.png")
     as_bot = "-H", f"Authorization: Bearer {token}"
     assert [status(url + path, *as_bot) for path in ("/vms", "/identity", "/v1/vms/a/screen")] == [200, 403, 403]
     assert "ann" not in curl(url + "/live?page=/identity", *as_bot)

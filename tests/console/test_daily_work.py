@@ -1,4 +1,7 @@
-"""An operator's daily work in a real browser, on a real cluster."""
+"""An operator's daily work in a real browser, on a real cluster.
+
+The content of these pages varies from run to run, so `test_pages_in_browser.py` checks their layout on fixed data.
+"""
 
 import json
 import re
@@ -9,19 +12,18 @@ from typing import Any
 import pytest
 import viewer_steps
 from browser_cloud import ADMIN, PASSWORD, BrowserCloud, browser_cloud
-from form_steps import AXE, open_form, problems_of, refused, row, submit
+from form_steps import freeze, needs_axe, open_form, problems_of, refused, row, submit
 from playwright.sync_api import Page, expect
 from vi_step import edit_in_vi, expect_line, run, wait_for_shell
 
 from plasmacloud.console.web.navigation import SECTIONS
 from plasmacloud.guests.linux import ensure_image, recipes
+from support.browser import click
 from support.cloud import cloud_timeout
+from support.wait import wait_until
 
-pytestmark = [
-    pytest.mark.extended,
-    cloud_timeout,
-    pytest.mark.skipif(not AXE.exists(), reason="axe-core is missing (run tools/bring_axe)"),
-]
+pytestmark = [pytest.mark.extended, cloud_timeout, needs_axe]
+before_a_release = pytest.mark.release("scenarios")
 HOSTILE = "<img src=x onerror=alert(1)>"
 
 
@@ -39,16 +41,11 @@ def signed_in(cloud: BrowserCloud) -> Iterator[Page]:
 
 @pytest.fixture
 def page(cloud: BrowserCloud, signed_in: Page) -> Iterator[Page]:
-    visit(signed_in, cloud.url + "/")
+    cloud.sign_in_again(signed_in, ADMIN)
+    signed_in.goto(cloud.url)
     yield signed_in
     errors, cloud.script_errors[:] = list(cloud.script_errors), []
     assert errors == []
-
-
-def visit(page: Page, url: str) -> None:
-    """Open a page. If the access token has expired, the way there leads through the sign-in page, which renews it."""
-    page.goto(url)
-    page.wait_for_url(url)
 
 
 def go(page: Page, section: str) -> None:
@@ -58,7 +55,7 @@ def go(page: Page, section: str) -> None:
 
 
 def open_tab(page: Page, name: str) -> None:
-    page.locator(".tabs").get_by_role("link", name=name).click()
+    click(page.locator(".tabs").get_by_role("link", name=name))
     expect(page.locator(".tabs [aria-current]")).to_have_text(name)
     page.wait_for_load_state()
 
@@ -76,14 +73,14 @@ def shown(cloud: BrowserCloud, *argv: str) -> Any:
 def web(cloud: BrowserCloud, signed_in: Page) -> str:
     """Upload a Linux image and create a VM from it, in the browser. Return the VM's name once it has booted."""
     page, image = signed_in, Path(ensure_image(recipe=recipes.NETWORK_GUEST))
-    visit(page, cloud.url + "/images")
+    page.goto(cloud.url + "/images")
     submit(open_form(page, "Upload image", file=image, name="busybox"), "Uploaded busybox")
     settings = {"name": "web", "memory": "128MiB", "network": "lan"}
     dialog = open_form(row(page, "images", "busybox"), "Create VM", **settings, screen=True)
     command = "plasma vm create busybox web --cpus 1 --memory 128MiB --network lan --screen"
     expect(dialog.locator("#equivalent")).to_have_text(command)
-    assert problems_of(page, "create-vm") == []
-    dialog.get_by_text("More settings").click()
+    assert problems_of(dialog, "create-vm") == []
+    click(dialog.get_by_text("More settings"))
     expect(dialog.locator("[type=submit]")).to_be_in_viewport(ratio=1)
     submit(dialog, "Created web")
     open_tab(page, "Console")
@@ -102,10 +99,10 @@ def idle(cloud: BrowserCloud) -> str:
 @pytest.mark.parametrize(
     "step",
     [
-        viewer_steps.viewers_share_a_vm_and_follow_it,
+        pytest.param(viewer_steps.viewers_share_a_vm_and_follow_it, marks=before_a_release),
         viewer_steps.consoles_need_the_operator_role,
         viewer_steps.buckets_follow_the_users_rights,
-        viewer_steps.graphs_show_usage_to_the_project_only,
+        pytest.param(viewer_steps.graphs_show_usage_to_the_project_only, marks=before_a_release),
     ],
 )
 def test_terminals_buckets_and_graphs_work_for_each_role(
@@ -117,45 +114,6 @@ def test_terminals_buckets_and_graphs_work_for_each_role(
 
 def test_the_query_box_draws_and_lists_alerts(cloud: BrowserCloud, web: str) -> None:
     viewer_steps.query_box_draws_and_lists_alerts(cloud)
-
-
-def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
-    cloud: BrowserCloud, web: str, page: Page
-) -> None:
-    go(page, "VMs")
-    expect(row(page, "vms", web).locator(".gauge")).to_contain_text("%")
-    visit(page, f"{cloud.url}/vms/{web}/console")
-    edit_in_vi(page)
-    open_tab(page, "Snapshots")
-    submit(open_form(page, "Take snapshot", name="edited", description=HOSTILE), "Took the snapshot edited")
-    expect(row(page, "snapshots", "edited")).to_contain_text(HOSTILE)
-    assert [each["name"] for each in shown(cloud, "vm", "snapshot", "list", "web")] == ["edited"]
-    assert problems_of(page, "vm-snapshots") == []
-
-    open_tab(page, "Console")
-    wait_for_shell(page)
-    run(page, r"PS1='before> '; printf '\033[2J\033[H'")  # The terminal keeps its text, so remove the old prompts.
-    expect(page.locator(".serial .xterm-rows")).not_to_contain_text("#")
-    host = cloud.host_of("web")
-    page.evaluate("window.sameDocument = true")
-    cloud.power_off(host)
-    expect(page.locator("#state")).to_have_text(re.compile(rf"running on (?!{host}$)"))
-    wait_for_shell(page)
-    run(page, "echo back $((6 * 7))")
-    expect_line(page, "back 42")
-    assert page.evaluate("window.sameDocument")
-    open_tab(page, "History")
-    expect(page.locator("#moves")).to_contain_text(f"{host} → ")
-    assert problems_of(page, "vm-history") == []
-    go(page, "Overview")
-    expect(page.locator("#incidents")).to_contain_text(re.compile(rf"{host} died\s*(\d) of \1"))
-    assert problems_of(page, "overview-after-failover") == []
-    page.locator("#incidents a").first.click()
-    expect(page.locator("#race")).to_contain_text("web")
-    page.wait_for_load_state()
-    assert problems_of(page, "incident") == []
-    cloud.servers[host].start()
-    cloud.wait_until(lambda: not cloud.servers[host].problems(), "the host is back")
 
 
 def test_creating_a_vm_never_overwrites_one(cloud: BrowserCloud, idle: str, page: Page) -> None:
@@ -189,7 +147,6 @@ def test_a_vm_is_created_protected_backed_up_deleted_and_restored(cloud: Browser
     submit(open_form(page, "Add disk", size="2MiB", name="data"), "Added a disk")
     submit(open_form(row(page, "disks", "data"), "Grow", size="4MiB"), "Grew data")
     expect(row(page, "disks", "data")).to_contain_text("4.0 MiB")
-    assert problems_of(page, "vm-hardware") == []
     open_tab(page, "Backups")
     submit(open_form(page, "Back up"), "Backed up clock")
     expect(page.get_by_role("button", name="In place")).to_be_disabled()
@@ -197,40 +154,36 @@ def test_a_vm_is_created_protected_backed_up_deleted_and_restored(cloud: Browser
     dialog = open_form(page.locator(".vm-backups tbody tr"), "In place")
     expect(dialog.locator("#preview")).to_contain_text("replaces these disks of clock: root")
     expect(dialog.locator("#retype:invalid")).to_be_visible()
-    assert problems_of(page, "restore-in-place") == []
+    assert problems_of(dialog, "restore-in-place") == []
     dialog.locator("#retype").fill("clock")
     submit(dialog, "Restored the backup")
 
     type_command(page, "vm delete clock")
     dialog = page.get_by_role("dialog")
     dialog.locator("#retype").fill("web")
-    dialog.locator("[type=submit]").click()
+    click(dialog.locator("[type=submit]"))
     expect(dialog.locator("#retype:invalid")).to_be_visible()
-    assert problems_of(page, "delete-vm") == []
+    assert problems_of(dialog, "delete-vm") == []
     assert shown(cloud, "vm", "show", "clock")["cpus"] == 2
     dialog.locator("#retype").fill("clock")
     submit(dialog, "Deleted clock")
-    expect(row(page, "vms", "clock")).to_have_count(0)
+    expect(page.locator("#vms").get_by_role("link", name="clock", exact=True)).to_have_count(0)
 
     go(page, "Backups")
     dialog = open_form(page, "Restore a deleted VM", vm="clock")
     page.keyboard.press("Tab")
-    expect(dialog.locator("[name=backup] option")).to_have_count(1)
+    expect(dialog.locator("[name=backup] option")).to_have_text([re.compile(r"\d")])
     submit(dialog, "Restored the backup")
-    visit(page, cloud.url + "/vms/clock")
+    go(page, "VMs")
+    click(page.locator("#vms").get_by_role("link", name="clock", exact=True))
     expect(page.locator("#facts")).to_contain_text("2 vCPUs")
     expect(page.locator(".notes")).to_have_text(HOSTILE)
-    tasks = {(it["kind"], it["user"], it["via"]) for it in shown(cloud, "task", "history", "clock")}
-    kinds = ("create", "migrate", "stop", "backup", "delete", "restore")
-    assert tasks >= {(kind, ADMIN, "console") for kind in kinds}
 
+    def tasks() -> set[tuple[str, str, str]]:
+        return {(it["kind"], it["user"], it["via"]) for it in shown(cloud, "task", "history", "clock")}
 
-def test_a_host_is_drained(cloud: BrowserCloud, page: Page) -> None:
-    host = min(shown(cloud, "host", "list"), key=lambda each: (each["state"] != "ready", len(each["vms"])))["name"]
-    go(page, "Hosts")
-    submit(open_form(row(page, "table", host), "Drain", reason=HOSTILE, keep_disks=True), f"Draining {host}")
-    expect(row(page, "table", host)).to_contain_text(HOSTILE)
-    submit(open_form(row(page, "table", host), "Undrain"), f"{host} accepts VMs again")
+    expected = {(kind, ADMIN, "console") for kind in ("create", "migrate", "stop", "backup", "delete", "restore")}
+    wait_until(lambda: tasks() >= expected, "the controller has recorded all tasks", explain=tasks)
 
 
 def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle: str, page: Page) -> None:
@@ -256,11 +209,9 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
         for path, status in ((f"/vms/{idle}", 404), ("/hosts", 403), ("/identity", 403)):
             assert bobs.request.get(cloud.url + path).status == status
             assert bobs.request.get(f"{cloud.url}/live?page={path}").text().startswith("event: gone")
-        go(bobs, "Overview")
-        assert problems_of(bobs, "project-overview") == []
 
         go(bobs, "API tokens")
-        open_form(bobs, "Create token", description="deploy").locator("[type=submit]").click()
+        click(open_form(bobs, "Create token", description="deploy").locator("[type=submit]"))
         bearer = {"Authorization": f"Bearer {bobs.locator('#secret').input_value()}"}
         with bobs.expect_request_finished(lambda request: request.url.endswith("/forms/plan")):
             bobs.locator("#secret").dispatch_event("input")  # A command preview that arrives after the token.
@@ -288,22 +239,61 @@ def test_an_administrator_sets_up_a_project_for_a_team(cloud: BrowserCloud, idle
     expect(page.locator("#vms tbody th")).to_have_text([idle])
 
 
-def test_the_header_fits_a_desktop(page: Page) -> None:
-    tops = page.locator("header > :not(nav, output)").evaluate_all("all => all.map((each) => each.offsetTop)")
-    assert max(tops) - min(tops) < 15, "the header's controls are on one line"
-    assert len(set(page.locator("header nav a").evaluate_all("links => links.map((link) => link.offsetTop)"))) == 1
+def test_a_vm_is_edited_in_vi_snapshotted_and_returns_after_its_host_dies(
+    cloud: BrowserCloud, web: str, page: Page
+) -> None:
+    go(page, "VMs")
+    expect(row(page, "vms", web).locator(".gauge")).to_contain_text("%")
+    page.goto(f"{cloud.url}/vms/{web}")
+    expect(page.locator(".chart h3")).to_contain_text(["CPU", "Memory", "Disk", "Network"])
+    page.goto(f"{cloud.url}/vms/{web}/console")
+    viewer_steps.expect_picture(page, cloud.host_of(web))
+    edit_in_vi(page)
+    open_tab(page, "Snapshots")
+    submit(open_form(page, "Take snapshot", name="edited", description=HOSTILE), "Took the snapshot edited")
+    expect(row(page, "snapshots", "edited")).to_contain_text(HOSTILE)
+    assert [each["name"] for each in shown(cloud, "vm", "snapshot", "list", "web")] == ["edited"]
+
+    open_tab(page, "Console")
+    wait_for_shell(page)
+    run(page, r"PS1='before> '; printf '\033[2J\033[H'")  # The terminal keeps its text, so remove the old prompts.
+    expect_line(page, "before>")
+    expect(page.locator(".serial .xterm-rows")).not_to_contain_text("#")
+    host = cloud.host_of("web")
+    page.evaluate("window.sameDocument = true")
+    cloud.power_off(host)
+    expect(page.locator("#state")).to_have_text(re.compile(rf"running on (?!{host}$)"))
+    wait_for_shell(page)
+    run(page, "echo back $((6 * 7))")
+    expect_line(page, "back 42")
+    assert page.evaluate("window.sameDocument")
+    open_tab(page, "History")
+    expect(page.locator("#moves")).to_contain_text(f"{host} → ")
+    go(page, "Overview")
+    expect(page.locator("#incidents")).to_contain_text(re.compile(rf"{host} died\s*(\d) of \1"))
+    click(page.locator("#incidents a").first)
+    expect(page.locator("#race")).to_contain_text("web")
+    cloud.servers[host].start()
+    cloud.wait_until(lambda: not cloud.servers[host].problems(), "the host is back")
 
 
+def test_a_host_is_drained(cloud: BrowserCloud, page: Page) -> None:
+    host = min(shown(cloud, "host", "list"), key=lambda each: (each["state"] != "ready", len(each["vms"])))["name"]
+    go(page, "Hosts")
+    submit(open_form(row(page, "table", host), "Drain", reason=HOSTILE, keep_disks=True), f"Draining {host}")
+    expect(row(page, "table", host)).to_contain_text(HOSTILE)
+    submit(open_form(row(page, "table", host), "Undrain"), f"{host} accepts VMs again")
+
+
+@before_a_release
 @pytest.mark.parametrize(
     "path", ["/vms/web", "/vms/web/console", "/hosts/h1", "/account", *(each.path for each in SECTIONS)]
 )
-def test_every_page_is_accessible_and_fits_the_screen(
-    cloud: BrowserCloud, web: str, signed_in: Page, path: str
-) -> None:
-    visit(signed_in, cloud.url + path)
+def test_every_page_is_accessible_and_fits_the_screen(cloud: BrowserCloud, web: str, page: Page, path: str) -> None:
+    page.goto(cloud.url + path)
     if path == "/vms/web/console":
-        wait_for_shell(signed_in)
+        wait_for_shell(page)
     elif path == "/vms/web":
-        expect(signed_in.locator(".chart").last).to_be_in_viewport(ratio=0.99)
-    assert problems_of(signed_in, path.strip("/").replace("/", "-") or "overview") == []
-    assert cloud.script_errors == []
+        expect(page.locator(".chart").last).to_be_in_viewport(ratio=0.99)
+    freeze(page)
+    assert problems_of(page, path.strip("/").replace("/", "-") or "overview") == []

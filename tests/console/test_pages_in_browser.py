@@ -1,11 +1,14 @@
-"""The pages as eyes and hands find them: nothing wider than a telephone, enough contrast, all within reach of keys."""
+"""Layout, contrast, accessibility and keyboard use of the pages, in a browser and on fixed data."""
 
 from pathlib import Path
 
 import pytest
-from shown_pages import page_file
+from form_steps import freeze, needs_axe, problems_of
+from project_scenes import seen_by, two_projects
+from shown_pages import page_file, scene_file
 from stories import Story, store
 
+from plasmacloud.console.web.navigation import SECTIONS
 from support.browser import chromium, needs_chromium, new_page
 
 pytestmark = [
@@ -49,6 +52,11 @@ def tab(browser):
         yield opened
 
 
+def show(tab, file: Path) -> None:
+    tab.goto(file.as_uri())
+    freeze(tab)
+
+
 def calm() -> Story:
     story = Story()
     story.run(erp=8, db1=8, db2=8, build1=4, git=4, files=2, mail=2, web1=2)
@@ -68,35 +76,44 @@ def dying() -> Story:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-@pytest.mark.parametrize("width", [1440, 390])
 @pytest.mark.parametrize("make", [calm, dying])
 def test_every_page_fits_the_window_and_has_enough_contrast_and_one_heading(
-    tab, tmp_path: Path, make: type[Story], width: int, dark: bool
+    tab, tmp_path: Path, make: type[Story]
 ) -> None:
-    story = make()
-    incidents = [f"/incidents/{incident.id}" for incident in story.look().incidents]
-    for path in (
-        "/",
-        "/hosts",
-        "/hosts/h1",
-        "/vms",
-        "/vms/db1",
-        "/incidents",
-        "/networks",
-        "/objects",
-        "/series",
-        "/storage",
-        "/store",
-        "/activity",
-        *incidents,
-    ):
-        tab.set_viewport_size({"width": width, "height": 900})
-        tab.emulate_media(color_scheme="dark" if dark else "light")
-        tab.goto(page_file(tmp_path, story, path).as_uri())
-        assert tab.evaluate("document.documentElement.scrollWidth") <= width, path
-        assert tab.evaluate(LOW_CONTRAST) == [], path
+    scene = seen_by(make(), "root")
+    incidents = [f"/incidents/{incident.id}" for incident in scene.overview.incidents]
+    for path in (*(each.path for each in SECTIONS), "/hosts/h1", "/vms/db1", *incidents):
+        show(tab, scene_file(tmp_path, scene, path))
         assert tab.evaluate("document.querySelectorAll('h1:not(#silence h1)').length") == 1, path
+        for width in (390, 1440):
+            tab.set_viewport_size({"width": width, "height": 900})
+            assert tab.evaluate("document.documentElement.scrollWidth") <= width, path
+        for scheme in ("dark", "light"):
+            tab.emulate_media(color_scheme=scheme, reduced_motion="reduce")
+            assert tab.evaluate(LOW_CONTRAST) == [], (path, scheme)
+
+
+@pytest.mark.extended
+@needs_axe
+def test_the_pages_of_a_failover_and_of_a_project_are_accessible(tab, tmp_path: Path) -> None:
+    failover, project = seen_by(dying(), "root"), seen_by(two_projects(), "owner")
+    pages = {
+        "overview-in-failover": (failover, "/"),
+        "incident": (failover, f"/incidents/{failover.overview.incidents[0].id}"),
+        "project-overview": (project, "/"),
+        "project-vms": (project, "/vms"),
+        **{f"vm-{name}": (project, f"/vms/web@shop/{name}") for name in ("hardware", "snapshots", "history")},
+    }
+    for name, (scene, path) in pages.items():
+        show(tab, scene_file(tmp_path, scene, path))
+        assert problems_of(tab, name) == []
+
+
+def test_the_header_fits_a_desktop(tab, tmp_path: Path) -> None:
+    show(tab, scene_file(tmp_path, seen_by(two_projects(), "root"), "/"))
+    tops = tab.locator("header > :not(nav, output)").evaluate_all("all => all.map((each) => each.offsetTop)")
+    assert max(tops) - min(tops) < 15, "the header's controls are on one line"
+    assert len(set(tab.locator("header nav a").evaluate_all("links => links.map((link) => link.offsetTop)"))) == 1
 
 
 @pytest.mark.extended
@@ -105,7 +122,7 @@ def test_long_names_in_advice_and_reasons_do_not_widen_the_overview(tab, tmp_pat
     story.run(erp=8)
     story.cluster.lose("h3")
     tab.set_viewport_size({"width": 390, "height": 900})
-    tab.goto(page_file(tmp_path, story, "/").as_uri())
+    show(tab, page_file(tmp_path, story, "/"))
     assert tab.locator(".list b").count()
     tab.locator(".list b, .why span, .side .soft").evaluate_all("all => all.forEach(it => it.append('x'.repeat(80)))")
     assert tab.evaluate("document.documentElement.scrollWidth") <= 390
@@ -120,6 +137,16 @@ def test_a_button_fills_the_command_bar_and_the_slash_key_focuses_it(tab, tmp_pa
     typed = tab.evaluate("document.querySelector('.do').textContent")
     tab.evaluate("document.querySelector('.do').click()")
     assert "plasma " + tab.evaluate("document.activeElement.value") == typed
+
+
+def test_the_command_bar_is_disabled_until_its_script_has_loaded(tab, tmp_path: Path) -> None:
+    file = page_file(tmp_path, Story())
+    disabled = "[...document.getElementById('bar').elements].map((control) => control.disabled)"
+    script = (tmp_path / "forms.js").rename(tmp_path / "late.js")
+    show(tab, file)
+    assert tab.evaluate(disabled) == [True, True]
+    tab.add_script_tag(url=script.as_uri())
+    assert tab.evaluate(disabled) == [False, False]
 
 
 def test_times_are_in_the_time_zone_of_the_browser(browser, tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def _refusal(cloud: BrowserCloud, vm: str, what: str = "console", **headers: str
     return refused.value.response.status_code
 
 
-def _expect_picture(page: Page, host: str) -> None:
+def expect_picture(page: Page, host: str) -> None:
     """Wait until noVNC is connected to a host and has drawn text."""
     expect(page.locator(".viewer:has(.screen) [role=status]")).to_have_text(f"Connected to {host}")
     drawn = """() => {
@@ -72,14 +72,14 @@ def viewers_share_a_vm_and_follow_it(cloud: BrowserCloud, vm: str) -> None:
             run(page, "clear; echo shared $((6 * 7))")
             for each in (page, other):
                 expect_line(each, "shared 42")
-                _expect_picture(each, before)
+                expect_picture(each, before)
         run(page, "echo alone $((6 * 8))")
         expect_line(page, "alone 48")
 
         cloud.plasma("vm", "migrate", vm)
         after = wait_until(lambda: (host := cloud.host_of(vm)) != before and host, "the VM has moved")
         expect(page.locator(".viewer:has(.serial) [role=status]")).to_have_text(f"Connected to {after}")
-        _expect_picture(page, after)
+        expect_picture(page, after)
         run(page, "echo moved $((6 * 9))")
         expect_line(page, "moved 54")
         expect(page.locator(".xterm-rows > div").filter(has_text="alone 48")).to_have_count(1)

@@ -45,6 +45,15 @@ def new_page(browser, width=1440, **options):
         yield context.new_page()
 
 
+def click(locator):
+    """Click an element that a live update may replace or move, once it is visible, enabled and not covered.
+
+    A mouse click is lost if the update comes between press and release, so this one is a single event.
+    """
+    locator.click(trial=True)
+    locator.dispatch_event("click")
+
+
 def observe(page):
     """Return two lists that grow from now on: the requested URLs, and the page's errors and warnings."""
     urls, errors = [], []
