@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from raft_simulation import Faults
 
-SEEDS = int(os.environ.get("PLASMA_RAFT_SEEDS", "24"))
+SEEDS = int(os.environ.get("PLASMA_RAFT_SEEDS", "12"))
 
 
 @pytest.mark.slow

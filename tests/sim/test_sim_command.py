@@ -28,10 +28,12 @@ def write_case(path: Path, options: Options) -> Path:
     return path
 
 
-def write_failing_case(path: Path) -> Path:
+@pytest.fixture
+def failing_case(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Answers take longer than an election lasts: no leader can stay."""
+    monkeypatch.setattr("plasmacloud.sim.invariants.liveness._TIMEOUT_S", 1.0)
     return write_case(
-        path,
+        tmp_path / "case.json",
         Options(
             seed=5,
             fault_phase_s=5.0,
@@ -83,20 +85,18 @@ def kill_and_close(pidfd: int) -> None:
     os.close(pidfd)
 
 
-def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(tmp_path: Path) -> None:
-    path = write_failing_case(tmp_path / "case.json")
-    result = sim("--case", str(path))
+def test_a_failure_names_the_rule_the_seed_and_how_to_see_it_again(failing_case: Path) -> None:
+    result = sim("--case", str(failing_case))
     assert result.exit_code == 1
     assert "rule: a healed majority makes progress" in result.output
     assert "last events:" in result.output
-    assert f"plasma sim run --case {path}" in result.output
+    assert f"plasma sim run --case {failing_case}" in result.output
 
 
 @pytest.mark.extended
-def test_a_failing_case_is_shrunk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = write_failing_case(tmp_path / "case.json")
+def test_a_failing_case_is_shrunk(failing_case: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    result = sim("--case", str(path), "--shrink")
+    result = sim("--case", str(failing_case), "--shrink")
     assert result.exit_code == 1
     assert "0 of " in result.output
     assert sim("--case", "sim-5.json").exit_code == 1

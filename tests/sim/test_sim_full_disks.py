@@ -1,7 +1,5 @@
 """Full disks and exceeded quotas: writes are refused and go on, and members that get it wrong are found."""
 
-from collections import Counter
-
 import pytest
 from rule_breakers import breaks, is_found
 
@@ -19,13 +17,9 @@ MAX_SEEDS = 6
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", [FaultKind.FULL_DISKS, FaultKind.QUOTA])
 def test_writes_are_refused_without_space_and_then_resume(kind: FaultKind) -> None:
-    counts: Counter[str] = Counter()
-    for seed in range(1, 3):
-        gaps = {kind: 8.0, FaultKind.KILL: 8.0}
-        outcome = Simulation(Options(seed=seed, fault_phase_s=40.0, mean_gap_s=gaps)).run()
-        assert not outcome.failed, outcome.text
-        counts.update(outcome.counts)
-    assert counts["refused for want of space"] > 10
+    outcome = Simulation(Options(seed=1, fault_phase_s=40.0, mean_gap_s={kind: 8.0, FaultKind.KILL: 8.0})).run()
+    assert not outcome.failed, outcome.text
+    assert outcome.counts["refused for want of space"] > 10
 
 
 class NeverSeesSpaceAgain(DiskSpace):

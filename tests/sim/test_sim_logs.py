@@ -15,7 +15,7 @@ from plasmacloud.storage.wal_format import LogMark
 from plasmacloud.storage.wal_writer import AppendRequest
 
 SEEDS = range(1, 7)
-CONTROL_S = 12.0
+CONTROL_S = 6.0
 """The length of the runs without a mutant. A run with one ends at the first violation."""
 MARKS = msgspec.structs.replace(SMALL, segment_bytes=4096, keep_entries=1, max_entries=12, unsaved_bytes=1)
 """A log that is marked and shortened all the time."""

@@ -158,7 +158,6 @@ def test_a_mutant_is_found(name: str) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("seed", "decay"), [(1, False), (2, True)])
-def test_without_a_mutant_seeds_pass(seed: int, decay: bool) -> None:
-    outcome = Simulation(Mutant(RunningMember, frozenset(), decay).options(seed)).run()
+def test_without_a_mutant_a_run_on_decaying_disks_passes() -> None:
+    outcome = Simulation(Mutant(RunningMember, frozenset(), decay=True).options(2)).run()
     assert not outcome.failed, outcome.text

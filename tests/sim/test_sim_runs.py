@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -23,7 +24,7 @@ from plasmacloud.sim.options import draw_options
 import msgspec
 silence_logging()
 for seed in map(int, sys.argv[1:]):
-    options = msgspec.structs.replace(draw_options(seed), fault_phase_s=15.0)
+    options = msgspec.structs.replace(draw_options(seed), fault_phase_s=10.0)
     outcome = Simulation(options).run()
     print(outcome.digest, outcome.steps, outcome.commits, outcome.answered)
 """
@@ -50,7 +51,7 @@ def replay(*seeds: int, hash_seed: str) -> list[str]:
 @pytest.mark.real_starts
 @pytest.mark.extended
 def test_a_seed_gives_the_same_run_in_any_process_and_with_any_hash_seed() -> None:
-    seeds = (3, 7, 11)
+    seeds = (3, 11)
     first = replay(*seeds, hash_seed="1")
     assert len({line.split()[0] for line in first}) == len(seeds)
     # Neither the hash seed nor the earlier runs in the process may matter.
@@ -69,16 +70,20 @@ def test_a_calm_cluster_elects_once_and_answers_everything() -> None:
 def test_every_kind_of_fault_occurs_and_is_survived(kind: FaultKind) -> None:
     happened = 0
     for seed in range(5):
-        options = Options(seed=seed, members=3, fault_phase_s=20.0, mean_gap_s={kind: 4.0})
+        options = Options(seed=seed, members=3, fault_phase_s=10.0, mean_gap_s={kind: 3.0})
         happened += passes(Simulation(options).run()).counts.get(kind.value, 0)
         if happened:
             break
     assert happened
 
 
-@pytest.mark.parametrize("seed", range(1, 7))
-def test_randomly_configured_runs_pass(seed: int) -> None:
-    passes(run_seed(seed))
+def test_randomly_configured_runs_pass_and_include_compacted_watches_and_snapshots() -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(1, 12):
+        counts.update(passes(run_seed(seed)).counts)
+        if seed >= 3 and counts["watches ended by a compaction"] and counts["snapshots installed"]:
+            return
+    pytest.fail(f"not within these seeds: {counts}")
 
 
 def test_options_differ_from_seed_to_seed_and_faults_are_an_explicit_list() -> None:

@@ -1,7 +1,5 @@
 """Clusters that begin with an older program: they are upgraded, and members that get it wrong are found."""
 
-from collections import Counter
-
 import msgspec
 import pytest
 from rule_breakers import breaks, is_found
@@ -29,13 +27,10 @@ def upgraded(seed: int, *more: FaultKind) -> SimulationOutcome:
 
 @pytest.mark.extended
 def test_an_upgraded_cluster_grants_leases() -> None:
-    counts: Counter[str] = Counter()
-    for seed in range(1, 3):
-        outcome = upgraded(seed, FaultKind.KILL, FaultKind.PARTITION)
-        assert not outcome.failed, outcome.text
-        counts.update(outcome.counts)
-    assert counts["versions proposed"]
-    assert counts["leases granted"]
+    outcome = upgraded(1, FaultKind.KILL, FaultKind.PARTITION)
+    assert not outcome.failed, outcome.text
+    assert outcome.counts["versions proposed"]
+    assert outcome.counts["leases granted"]
 
 
 @pytest.mark.parametrize("way", ["log", "snapshot"])

@@ -18,7 +18,7 @@ from plasmacloud.chainfire.mvcc.watch_hub import WatchHub
 from plasmacloud.chainfire.replica.applier import Applier
 from plasmacloud.chainfire.tuning import Tuning
 from plasmacloud.sim.clients.workload import REQUESTS
-from plasmacloud.sim.options import FaultKind, Options, WorkloadOptions, draw_options
+from plasmacloud.sim.options import FaultKind, Options, WorkloadOptions
 from plasmacloud.sim.simulation import Simulation
 from plasmacloud.sim.violation import Violation
 
@@ -71,14 +71,3 @@ def test_watchers_keep_receiving_events_under_member_faults() -> None:
     assert not outcome.failed, outcome.text
     assert outcome.counts["answers to watchers"] > 50
     assert outcome.counts["watches begun"] > 10
-
-
-@pytest.mark.extended
-def test_random_runs_include_compacted_watches_and_snapshots() -> None:
-    counts: dict[str, int] = {}
-    for seed in range(1, 12):
-        for kind, times in Simulation(draw_options(seed)).run().counts.items():
-            counts[kind] = counts.get(kind, 0) + times
-        if counts.get("watches ended by a compaction") and counts.get("snapshots installed"):
-            return
-    pytest.fail(f"not within these seeds: {counts}")

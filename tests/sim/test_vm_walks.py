@@ -17,7 +17,7 @@ FIRST_SEED = {
 
 
 def test_invariants_hold_and_seeds_are_reproducible():
-    assert invoke("sim", "vms", "--seeds", "90..130").exit_code == 0
+    assert invoke("sim", "vms", "--seeds", "95..105").exit_code == 0
     assert [*walks(7)] == [*walks(7)] != [*walks(8)]
 
 

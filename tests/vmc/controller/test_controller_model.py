@@ -39,6 +39,8 @@ from plasmacloud.vmc.model.records import Owner
 
 HIGHEST_GENERATION = 3
 """The search ends there: a later generation meets nothing new."""
+DEEP = pytest.mark.release("scenarios")
+"""The largest searches run before a release. CI keeps those that find the planted bugs."""
 
 
 class Violation(Exception):
@@ -124,13 +126,13 @@ def test_at_most_one_instance_writes_and_the_vm_recovers(faults: Faults, check_a
 @pytest.mark.parametrize(
     "faults",
     [
-        Faults(lost_leases=2),
-        Faults(lost_leases=1, keepers=1),
-        Faults(lost_leases=1, pools=1),
-        Faults(lost_leases=1, orders=1),
-        Faults(lost_leases=1, drains=1),
+        pytest.param(Faults(lost_leases=2), marks=DEEP),
+        pytest.param(Faults(lost_leases=1, keepers=1), marks=DEEP),
+        pytest.param(Faults(lost_leases=1, pools=1), marks=DEEP),
+        pytest.param(Faults(lost_leases=1, orders=1), marks=DEEP),
+        pytest.param(Faults(lost_leases=1, drains=1), marks=DEEP),
         Faults(drains=2),
-        Faults(drains=1, keepers=1),
+        pytest.param(Faults(drains=1, keepers=1), marks=DEEP),
         Faults(drains=1, orders=1),
         Faults(migrations=2, copies=1),
         Faults(migrations=1, lost_leases=1),
@@ -138,7 +140,7 @@ def test_at_most_one_instance_writes_and_the_vm_recovers(faults: Faults, check_a
         Faults(migrations=1, guests=1),
         Faults(migrations=1, pools=1),
         Faults(migrations=1, orders=1),
-        Faults(lost_leases=1, pauses=2),
+        pytest.param(Faults(lost_leases=1, pauses=2), marks=DEEP),
         Faults(conditions=2),
         Faults(conditions=1, copies=1),
     ],

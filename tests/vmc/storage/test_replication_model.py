@@ -60,7 +60,7 @@ def way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> li
         pytest.param(2, 2, 1, 1, 0, marks=pytest.mark.extended),
         (3, 3, 1, 0, 0),
         pytest.param(2, 2, 2, 0, 0, marks=pytest.mark.extended),
-        pytest.param(2, 2, 1, 0, 1, marks=pytest.mark.extended),
+        pytest.param(2, 2, 1, 0, 1, marks=pytest.mark.release("scenarios")),
         pytest.param(3, 2, 1, 0, 0, marks=pytest.mark.extended),
         (3, 2, 0, 0, 1),
     ],
@@ -81,7 +81,7 @@ def test_the_model_search_fails_without_any_one_of_the_rules(mutant, problem):
     assert problem in search(first_world(faults=faults, moves=moves, forwards_flushes=forwards), mutant)[1]
 
 
-@pytest.mark.extended
+@pytest.mark.release("scenarios")
 def test_no_acknowledged_write_is_lost_behind_a_primary_that_forwards_no_flush():
     _, problem, way = search(first_world(faults=2, moves=0, forwards_flushes=False))
     assert not problem, f"{problem}: {' > '.join(way)}"
