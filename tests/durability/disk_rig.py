@@ -78,6 +78,11 @@ class DiskServer:
         mirror = self.disk.replica.mirrors[secondary.name]
         await wait_until_async(lambda: mirror.state is MirrorState.READY, explain=mirror.status)
 
+    async def wait_for_checkpoint_of(self, primary):
+        """Wait for the checkpoint that ends a resync. It is recorded in the background, and syncs the volume."""
+        newest = primary.files.group.volumes[""].checkpoints()[-1]
+        await wait_until_async(lambda: newest in self.files.group.volumes[""].checkpoints())
+
 
 @contextlib.contextmanager
 def intercepted(call, path, before):

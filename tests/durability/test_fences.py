@@ -42,6 +42,7 @@ def run(tmp_path):
         async with DiskServer(tmp_path / "primary") as primary, DiskServer(tmp_path / "secondary") as secondary:
             await primary.serve()
             await primary.replicate_to(secondary)
+            await secondary.wait_for_checkpoint_of(primary)
             async with primary.client() as guest:
                 await test(guest, primary=primary, secondary=secondary)
 

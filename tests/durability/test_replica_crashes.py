@@ -25,7 +25,10 @@ def test_a_durable_write_survives_on_the_primary_and_on_both_secondaries(crashes
         ):
             await primary.serve()
             await primary.replicate_to(second)
+            await second.wait_for_checkpoint_of(primary)
             await primary.replicate_to(third, epoch=2)
+            for secondary in (second, third):
+                await secondary.wait_for_checkpoint_of(primary)
             async with primary.client() as guest:
                 with crashes.recording("...."):
                     for letter in "ab":
@@ -48,6 +51,7 @@ def test_a_new_secondary_counts_as_complete_only_when_its_data_is_durable(crashe
             with crashes.recording():
                 await primary.replicate_to(secondary)
                 crashes.acknowledge("a...")
+            await secondary.wait_for_checkpoint_of(primary)
 
     def recover():
         files = open_files(crashes.root)
@@ -63,6 +67,7 @@ def test_the_metadata_says_that_nothing_is_unflushed_only_when_that_is_true(cras
         async with DiskServer(crashes.root / "primary") as primary, DiskServer(crashes.root / "secondary") as secondary:
             await primary.serve()
             await primary.replicate_to(secondary)
+            await secondary.wait_for_checkpoint_of(primary)
             server = primary if event == "primary stops" else secondary
             with crashes.recording("may have lost writes"):
                 async with primary.client() as guest:

@@ -162,6 +162,7 @@ async def test_a_write_that_only_the_secondary_has_is_reported_as_failed_and_und
     async with server_with(tmp_path / "a") as primary, DiskServer(tmp_path / "b") as secondary:
         await primary.serve()
         await primary.replicate_to(secondary)
+        await secondary.wait_for_checkpoint_of(primary)
         async with primary.client() as guest:
             with intercepted("pwrite", primary.path, io_error()), pytest.raises(Failed):
                 await guest.write(0, b"x", fua=True)

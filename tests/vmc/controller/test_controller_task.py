@@ -10,6 +10,7 @@ from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, Phase
 from plasmacloud.vmc.service import vms
 from support.store import Store
+from support.wait import DEADLINE_S
 
 
 def run_on(inventory: Inventory, hosts: set[str], count: int) -> bool:
@@ -20,7 +21,7 @@ def run_on(inventory: Inventory, hosts: set[str], count: int) -> bool:
 
 def test_a_new_controller_fails_over_the_vms_of_the_dead_leaders_host(any_store: Store) -> None:
     async def main() -> None:
-        async with Client(any_store.endpoints) as client, ScriptedPlane(client) as plane:
+        async with Client(any_store.endpoints, timeout=DEADLINE_S) as client, ScriptedPlane(client) as plane:
             controllers = {name: asyncio.create_task(run_controller(client, name)) for name in plane.names}
             for number in range(12):
                 await vms.launch(client, "ticker", f"vm{number}")

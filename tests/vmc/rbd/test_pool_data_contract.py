@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from pool_rig import Pool
 from rbd_servers import administrator, rbd_servers
 
+from plasmacloud.base import failure_timeouts
 from plasmacloud.client import Client
 from plasmacloud.guests import ticker
 from plasmacloud.vmc.host.firmware.rbd_state_volume import RbdStateVolume
@@ -45,7 +46,7 @@ DATA = (Volume(name="data", size_bytes=MIB),)
 
 
 @pytest.fixture
-def run(vm_store, tmp_path, request):
+def run(vm_store, tmp_path, request, monkeypatch):
     """Return a function that runs a scenario on a new pool, and passes it a factory of VMs."""
 
     async def serve(scenario, kind):
@@ -56,6 +57,7 @@ def run(vm_store, tmp_path, request):
                 admin = stack.enter_context(administrator(request.getfixturevalue("ceph")))
                 await stack.enter_async_context(rbd_servers(client, admin.config, tmp_path))
             else:
+                monkeypatch.setenv(failure_timeouts.VARIABLE, "30s")
                 (server := Pool(client, tmp_path).process).start()
                 stack.callback(server.stop)
 

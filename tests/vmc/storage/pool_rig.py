@@ -30,6 +30,8 @@ from plasmacloud.vmc.model.records import (
     disk_name,
     encode_record,
 )
+from plasmacloud.vmc.storage.builtin.engine import change_log
+from plasmacloud.vmc.storage.builtin.files.checksum_file import read_record
 from support.cli import PLASMA, Cli
 from support.wait import DEADLINE_S, wait_until, wait_until_async
 
@@ -138,6 +140,16 @@ class Pool:
     def disk(self, name: str) -> Path:
         return self.directory / "pool" / "disks" / f"{name}-{UUID[:8]}.raw"
 
+    async def wait_for_checkpoint(self, name: str) -> None:
+        """Wait for a new secondary's first checkpoint, which it may still be recording when it counts as in sync."""
+
+        def has_checkpoint() -> bool:
+            with self.disk(name).with_suffix(".changes").open("rb") as log:
+                header = read_record(log.fileno(), 0, change_log._HEADER_BYTES, change_log._Header)
+            return bool(header and header.checkpoints)
+
+        await wait_until_async(has_checkpoint, explain=self.log)
+
 
 @asynccontextmanager
 async def serving(store: str, directory: Path) -> AsyncIterator[Pool]:
@@ -223,6 +235,7 @@ async def two_servers(
         second.process.start()
         try:
             await first.copies("web", lambda copies: copies.in_sync)
+            await second.wait_for_checkpoint("web")
             yield first, second
         finally:
             second.process.stop()

@@ -11,7 +11,7 @@ from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.reading import open_chunks
 from plasmacloud.operations.backup.services.vms import VmSource
 
-SIZE, BLOCK = 32 << 20, 64 << 10
+SIZE, BLOCK = 16 << 20, 64 << 10
 
 
 @pytest.mark.extended

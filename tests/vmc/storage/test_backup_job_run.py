@@ -4,6 +4,7 @@ import asyncio
 import json
 import time
 
+import pytest
 from pool_rig import guest, replicated
 
 from plasmacloud.base.process import free_ports
@@ -15,6 +16,8 @@ from plasmacloud.operations.backup.sources import StoreSource
 from plasmacloud.vmc.service.tasks import read_tasks
 from support.cli import Cli, start_process
 from support.wait import wait_until, wait_until_async
+
+pytestmark = pytest.mark.usefixtures("long_leases")
 
 
 def test_a_job_runs_once_without_its_excluded_disk(store, tmp_path, monkeypatch):

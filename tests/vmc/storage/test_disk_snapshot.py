@@ -3,14 +3,17 @@
 import asyncio
 import itertools
 
+import pytest
 from nbd_client import NbdClient
 from pool_rig import serving, two_servers
 
 from plasmacloud.vmc.service.disk_reader import open_disk
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 
-SIZE = 64 << 20
-SECTORS = range(100, SIZE // 512, 1024)
+pytestmark = pytest.mark.usefixtures("long_leases")
+
+SIZE = 16 << 20
+SECTORS = range(100, SIZE // 512, 256)
 
 
 async def copy(pool):

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
+from click.testing import Result
 from ova_files import ova
 from pool_rig import Pool, serving
 
@@ -28,13 +29,14 @@ from plasmacloud.vmc.storage.shared.images.qemu_img import write_image
 from support.cli import PLASMA, run_process
 from support.wait import DEADLINE_S, wait_until_async
 
+pytestmark = pytest.mark.usefixtures("long_leases")
+
 DISK = ticker.IMAGE.ljust(5 << 20, b"\7")
 
 
-async def plasma(pool: Pool, *arguments: str | Path, data: bytes | None = None) -> subprocess.CompletedProcess[str]:
-    """Run `plasma image` with ``data`` on a real pipe, without blocking the event loop."""
-    done = await asyncio.to_thread(run_process, *pool.cli.args, "image", *arguments, input=data or b"", text=False)
-    return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
+async def plasma(pool: Pool, *arguments: str | Path, data: bytes = b"") -> Result:
+    """Run `plasma image` with ``data`` as its input, without blocking the event loop."""
+    return await asyncio.to_thread(pool.cli, "image", *arguments, input=data)
 
 
 def with_pool(store: str, directory: Path, work: Callable[[Pool], Awaitable[None]]) -> None:
@@ -76,7 +78,7 @@ def test_an_image_is_imported_used_and_deleted(store, tmp_path):
     async def work(pool: Pool) -> None:
         checksum = hashlib.sha256(DISK).hexdigest()
         done = await plasma(pool, "import", source, "--as", "debian", "--sha256", checksum)
-        assert (done.returncode, done.stdout.partition(" after ")[0]) == (0, "debian: raw, 5.0 MiB, in pool default")
+        assert (done.exit_code, done.stdout.partition(" after ")[0]) == (0, "debian: raw, 5.0 MiB, in pool default")
         assert images(tmp_path) == {"debian.raw": len(DISK)}
         known = (await pool.client.get(POOLS + "default")).first
         assert known is not None
@@ -97,8 +99,9 @@ def test_an_image_is_imported_used_and_deleted(store, tmp_path):
         assert pool.disk("web").read_bytes() == DISK
 
         taken = await plasma(pool, "import", source, "--as", "debian")
-        assert (taken.returncode, "the image 'debian' already exists" in taken.stderr) == (ExitCode.NOT_EXECUTED, True)
-        assert (await plasma(pool, "import", "-", "--as", "debian", "--replace", data=DISK[:1024])).returncode == 0
+        assert (taken.exit_code, "the image 'debian' already exists" in taken.stderr) == (ExitCode.NOT_EXECUTED, True)
+        from_pipe = (*pool.cli.args, "image", "import", "-", "--as", "debian", "--replace")
+        assert (await asyncio.to_thread(run_process, *from_pipe, input=DISK[:1024], text=False)).returncode == 0
         assert images(tmp_path) == {"debian.raw": 1024}
         assert (await plasma(pool, "delete", "debian")).stdout == "debian: deleted\n"
         assert images(tmp_path) == {}
@@ -121,11 +124,11 @@ def test_invalid_images_are_refused_and_leave_no_files(store, tmp_path):
             (lzma.compress(DISK), ("--max-size", "4MiB"), "the image is at least 5.0 MiB; the limit is 4.0 MiB"),
         ]:
             refused = await plasma(pool, "import", "-", "--as", "x", *options, data=data)
-            assert (refused.returncode, said in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr
+            assert (refused.exit_code, said in refused.stderr) == (ExitCode.NOT_EXECUTED, True), refused.stderr
             await until_images(pool, {})
         for name in ("ticker", "../x", ".x", "x.qcow2"):
             refused = await plasma(pool, "import", "-", "--as", name, data=DISK)
-            assert (refused.returncode, refused.stdout) == (ExitCode.NOT_EXECUTED, "")
+            assert (refused.exit_code, refused.stdout) == (ExitCode.NOT_EXECUTED, "")
         missing = await plasma(pool, "import", tmp_path / "nothing", "--as", "x")
         assert "nothing cannot be read: No such file or directory" in missing.stderr
         assert "no server of the pool 'fast' is online" in (await plasma(pool, "list", "--pool", "fast")).stderr
@@ -165,24 +168,24 @@ def test_images_follow_new_and_returning_servers(store, tmp_path):
             await wait_until_async(look, explain=lambda: pool.log() + second.log())
 
         (tmp_path / "pool" / "images" / "by-hand.img").write_bytes(DISK[:2048])
-        assert (await plasma(pool, "import", "-", "--as", "early", data=DISK)).returncode == 0
+        assert (await plasma(pool, "import", "-", "--as", "early", data=DISK)).exit_code == 0
         second = pool.second()
         second.process.start()
         try:
             await servers(pool, 2)
-            assert (await plasma(pool, "import", "-", "--as", "debian", data=DISK)).returncode == 0
+            assert (await plasma(pool, "import", "-", "--as", "debian", data=DISK)).exit_code == 0
             assert (second.directory / "pool" / "images" / "debian.raw").stat().st_size == len(DISK)
             await both_have({"by-hand.img": 2048, "debian.raw": len(DISK), "early.raw": len(DISK)})
             assert (second.directory / "pool" / "images" / "early.raw").read_bytes() == DISK
 
             second.process.stop()
             await servers(pool, 1)
-            assert (await plasma(pool, "delete", "debian")).returncode == 0
-            assert (await plasma(pool, "import", "-", "--as", "early", "--replace", data=DISK[:1024])).returncode == 0
+            assert (await plasma(pool, "delete", "debian")).exit_code == 0
+            assert (await plasma(pool, "import", "-", "--as", "early", "--replace", data=DISK[:1024])).exit_code == 0
             (tmp_path / "pool" / "images" / "by-hand.img").unlink()
             second.process.start()
             await both_have({"by-hand.img": 2048, "early.raw": 1024})
-            assert (await plasma(pool, "delete", "early")).returncode == 0
+            assert (await plasma(pool, "delete", "early")).exit_code == 0
             await both_have({"by-hand.img": 2048})
         finally:
             second.process.stop()
@@ -194,7 +197,7 @@ def test_compressed_images_iso_files_and_appliances_are_imported(store, tmp_path
     async def work(pool: Pool) -> None:
         packed = lzma.compress(DISK + bytes(32 << 20), preset=0)
         checksum = hashlib.sha256(packed).hexdigest()
-        assert (await plasma(pool, "import", "-", "--as", "xz", "--sha256", checksum, data=packed)).returncode == 0
+        assert (await plasma(pool, "import", "-", "--as", "xz", "--sha256", checksum, data=packed)).exit_code == 0
         stored = tmp_path / "pool" / "images" / "xz.raw"
         assert stored.read_bytes() == DISK + bytes(32 << 20)
         assert stored.stat().st_blocks * 512 < 2 * len(DISK), "zeros take no space"
@@ -262,7 +265,7 @@ def web() -> Iterator[str]:
 
 def test_an_image_is_imported_from_a_url_and_download_errors_are_reported(store, tmp_path, web):
     async def work(pool: Pool) -> None:
-        assert (await plasma(pool, "import", f"{web}/latest", "--as", "debian")).returncode == 0
+        assert (await plasma(pool, "import", f"{web}/latest", "--as", "debian")).exit_code == 0
         assert images(tmp_path) == {"debian.raw": len(DISK)}
         missing = await plasma(pool, "import", f"{web}/nothing", "--as", "x")
         assert "answers 404 for /nothing" in missing.stderr

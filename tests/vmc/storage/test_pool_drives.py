@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from pool_rig import Pool, guest
 
 from plasmacloud.client import Client
@@ -9,6 +10,8 @@ from plasmacloud.vmc.model.records import Phase, Volume
 from plasmacloud.vmc.model.replica_status import read_replica_status
 from plasmacloud.vmc.service.requests.pool_requests import DriveDrain, drain_drive
 from support.wait import DEADLINE_S, wait_until_async
+
+pytestmark = pytest.mark.usefixtures("long_leases")
 
 MIB = 1 << 20
 

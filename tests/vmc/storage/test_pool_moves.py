@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 from nbd_client import NbdClient
 
+from plasmacloud.base import failure_timeouts
 from plasmacloud.base.process import free_ports
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, OutcomeUnknown, Txn, put
@@ -82,12 +83,14 @@ class Restored:
 def pools(store, tmp_path_factory):
     """Run one server of the pool ``default`` and two of ``other``, and return their parent directory."""
     directory = tmp_path_factory.mktemp("pools")
+    long_leases = {failure_timeouts.VARIABLE: "30s"}
     with contextlib.ExitStack() as stack:
         for name, port in zip(("default", "other", "other"), free_ports(3), strict=True):
             data = directory / f"{name}-{port}"
             serve = ("pool", "serve", "--name", name, "--data-dir", data, "--listen", f"127.0.0.1:{port}")
             serve += ("--replicas", 1) if name == "default" else ()
-            stack.callback(start_process("--endpoints", store, *serve, log_path=data.with_suffix(".log")).kill)
+            server = start_process("--endpoints", store, *serve, log_path=data.with_suffix(".log"), env=long_leases)
+            stack.callback(server.kill)
         yield directory
 
 

@@ -17,6 +17,8 @@ from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused
 from support.wait import DEADLINE_S, wait_until_async
 
+pytestmark = pytest.mark.usefixtures("long_leases")
+
 
 async def scrub(pool, *flags):
     """Run a scrub, and return the exit code, the number of repaired chunks, and the kinds of damaged files."""

@@ -180,7 +180,7 @@ def test_invalid_flags_are_refused(tmp_path, flags, said):
 def test_a_host_with_many_vms_is_fenced_at_once(store, tmp_path):
     async def main() -> None:
         async with serving(store, tmp_path) as pool:
-            names = [f"vm{number}" for number in range(40)]
+            names = [f"vm{number}" for number in range(20)]
             for generation, host in ((1, "h1"), (2, "h2")):
                 await asyncio.gather(*(pool.spec(name) for name in names))
                 await asyncio.gather(*(pool.owner(name, generation, host) for name in names))

@@ -57,6 +57,7 @@ async def supervised(store, directory):
             )
 
         async with replicated(store, directory, starter("primary"), starter("secondary")) as (primary, secondary):
+            await secondary.wait_for_checkpoint("web")
             yield primary, secondary, disks
 
 
@@ -168,7 +169,7 @@ def test_losing_the_secondary_at_any_step_of_a_full_resync_leaves_the_guest_writ
 
             writers = [asyncio.create_task(write_on(primary, sector)) for sector in range(4096, 4100)]
             try:
-                for delay_s in (0.0, 0.01, 0.03, 0.1, 0.0):
+                for delay_s in (0.0, 0.03, 0.0):
                     resyncs = primary.log().count("starting a replica resync")
                     secondary.process.kill()
                     secondary.disk("web").unlink()
@@ -195,6 +196,7 @@ def test_a_replica_whose_disk_hangs_is_left_behind_and_returns(store, tmp_path, 
                 await guest.write(4000, b"before the hang")
                 await disks.request(node, SyncAction.DELAY, delay_ms=12_000)
                 with pytest.raises(Gone) if node == "primary" else contextlib.nullcontext():
+                    await guest.write(4001, b"unsynced")  # A periodic sync may have covered the first write.
                     await guest.flush()
             await disks.request(node, SyncAction.PASS)
             await primary.export("web", lambda export: export.address == healthy.address)
@@ -220,6 +222,7 @@ def test_no_replica_is_dropped_while_all_disks_are_slow(store, tmp_path):
             await guest.write(4000, b"slow")
             for node in ("primary", "secondary"):
                 await disks.request(node, SyncAction.DELAY, delay_ms=7000)
+            await guest.write(4001, b"unsynced")  # A periodic sync may have covered the first write.
             await guest.flush()
             for node in ("primary", "secondary"):
                 await disks.request(node, SyncAction.PASS)

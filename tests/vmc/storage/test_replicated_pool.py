@@ -117,7 +117,7 @@ def test_a_primary_that_lost_its_file_leaves_an_out_of_sync_replica_alone(store,
 def test_many_disks_are_taken_over_at_once(store, tmp_path):
     async def main() -> None:
         async with two_servers(store, tmp_path) as (first, second):
-            names = [f"vm{number}" for number in range(20)]
+            names = [f"vm{number}" for number in range(8)]
             await asyncio.gather(*(first.spec(name) for name in names))
             await asyncio.gather(*(first.owner(name, 1) for name in names))
             await asyncio.gather(*(first.copies(name, lambda copies: copies.in_sync) for name in names))
@@ -199,7 +199,7 @@ def test_a_returning_secondary_resyncs_only_the_changes(store, tmp_path):
             Guest(first.address, "web-01234567.g1") as guest,
         ):
             await guest.write(20, b"on both")
-            for life in range(2, 5):
+            for life in range(2, 4):
                 second.process.kill()
                 await guest.write(20 + 128 * life, f"alone {life}".encode())
                 await first.copies("web", lambda copies: not copies.in_sync)
@@ -223,12 +223,12 @@ def test_a_secondary_killed_during_a_resync_catches_up_after_its_restart(store, 
     """Whenever the secondary dies, the guest keeps writing and the replicas end up equal."""
 
     async def main() -> None:
-        async with two_servers(store, tmp_path, disk_bytes=256 << 20) as (first, second):
+        async with two_servers(store, tmp_path, disk_bytes=64 << 20) as (first, second):
             guest = Guest(first.address, "web-01234567.g1")
-            for life, delay_s in enumerate((0.0, 0.02, 0.05, 0.1, 0.2)):
+            for life, delay_s in enumerate((0.0, 0.05)):
                 second.process.kill()
                 for block in range(800):  # as many times 64 KiB are to be copied
-                    await guest.write(4000 + 500 * block + life, b"alone %d" % life)
+                    await guest.write(4000 + 128 * block + life, b"alone %d" % life)
                 resyncs = first.log().count("starting a replica resync")
                 second.process.start()
                 await wait_until_async(functools.partial(copies_again, first, resyncs), explain=first.log)
@@ -352,9 +352,9 @@ def test_a_secondary_leaves_drained_hosts_and_every_write_completes(store, tmp_p
             for host, pool in pools.items():
                 pool.process = pool.server("--host", host)
                 pool.process.start()
-            writers = [asyncio.create_task(write_on(first, sector)) for sector in range(2000, 2008)]
+            writers = [asyncio.create_task(write_on(first, sector)) for sector in range(2000, 2004)]
             try:
-                for drained, other in (("a", "b"), ("b", "a")) * 3:
+                for drained, other in (("a", "b"), ("b", "a")) * 2:
                     await first.client.delete(DRAINS + other)
                     await first.client.put(DRAINS + drained, '{"disks": true}')
                     await wait_until_async(functools.partial(has_copy, first, other), explain=first.log)

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from msgspec.structs import replace
 from pool_rig import guest, replicated
 
@@ -12,6 +13,8 @@ from plasmacloud.vmc.model.records import OWNERS, VMS, Owner, Phase, encode_reco
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.operations import read_spec
 from support.wait import wait_until, wait_until_async
+
+pytestmark = pytest.mark.usefixtures("long_leases")
 
 SIZE, SECTOR = 1 << 30, 1 << 20
 

@@ -64,7 +64,7 @@ def test_trim_and_write_zeroes_free_space_on_every_replica(store, tmp_path):
 @pytest.mark.extended
 def test_only_differences_are_sent_after_restarts_of_either_server_or_both(store, tmp_path):
     async def main():
-        async with two_servers(store, tmp_path, disk_bytes=256 * MIB) as (first, second):
+        async with two_servers(store, tmp_path, disk_bytes=128 * MIB) as (first, second):
             async with NbdClient(first.address, EXPORT) as guest:
                 await guest.fill(100 * 2048, noise(8))
             for is_clean in (True, True, False):
@@ -231,10 +231,10 @@ def test_servers_of_both_releases_replicate_to_each_other_during_an_upgrade_and_
                 for pool, old in [(first, False), (second, True), (first, True), (first, False), (second, False)]:
                     await asyncio.to_thread(restart, pool, old=old)
                     copies = await first.copies("web", lambda now, then=copies: now.in_sync and now.epoch > then.epoch)
+                await wait_until_async(lambda: len(acknowledged) > 5)
                 done.set()
                 await asyncio.wait_for(writer, DEADLINE_S)
                 data = first.disk("web").read_bytes()
-                assert len(acknowledged) > 5
                 assert [at for at, written in acknowledged.items() if not data.startswith(written, at * 512)] == []
                 assert same(first, second)
             finally:

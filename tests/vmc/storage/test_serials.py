@@ -42,7 +42,8 @@ class Server:
 
 
 @pytest.fixture
-def server(tmp_path):
+def server(tmp_path, monkeypatch):
+    monkeypatch.setattr(serials, "_STAMP_S", DEADLINE_S)
     with contextlib.closing(PoolDirectory(tmp_path)) as directory:
         yield Server(directory)
 

@@ -120,6 +120,7 @@ def test_a_snapshot_is_one_moment_of_all_volumes_and_survives_its_primary(store,
     asyncio.run(main())
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_clones_images_and_exports_have_the_data_of_their_source(store, tmp_path):
     async def main():
         async with replicated(store, tmp_path) as (first, second):
@@ -189,6 +190,7 @@ def test_changes_are_known_after_a_failover(store, tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_snapshots_are_created_read_rolled_back_and_deleted_through_the_api(store, tmp_path):
     async def main():
         port = free_ports(1)[0]
@@ -264,6 +266,7 @@ def xfs(tmp_path):
         subprocess.run(["umount", "--lazy", mounted], check=True)
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_with_reflinks_a_snapshot_takes_no_space_and_a_rollback_without_space_changes_nothing(store, xfs):
     async def main():
         async with replicated(store, xfs) as (first, _):
@@ -312,6 +315,7 @@ def test_a_fetched_snapshot_transfers_and_allocates_only_what_differs_from_the_r
         assert [at for at in range(0, len(data), 4096) if not write_allocates(live.fileno(), at, 4096)] == [0, 8192]
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_a_snapshot_waits_a_limited_time_for_requested_disk_changes(store, tmp_path, monkeypatch):
     limit = "plasmacloud.vmc.service.disk_reader._FAILOVER_S"
 
@@ -343,6 +347,7 @@ def test_a_snapshot_waits_a_limited_time_for_requested_disk_changes(store, tmp_p
     asyncio.run(main())
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_the_pool_deletes_a_temporary_snapshot_once_its_command_has_died(store, tmp_path):
     async def main():
         async with replicated(store, tmp_path) as (first, _):
