@@ -163,7 +163,7 @@ def worker_count(config: pytest.Config) -> int:
         return min(_CORES + 1, _MOST_WORKERS)  # One of them mostly waits for the failovers.
     if not config.getoption("all") or config.args_source is pytest.Config.ArgsSource.ARGS:
         return min(_CORES, _MOST_WORKERS)
-    return min(_CORES * 2, _MOST_WORKERS)
+    return min(_CORES * 5 // 2, _MOST_WORKERS)  # Two per core run servers, which wait more than half of the time.
 
 
 def port_range(ports: str, worker: int, workers: int) -> str:
