@@ -29,7 +29,7 @@ PARTS = {
     "versions": "the lowest allowed versions of the dependencies, and the newest Python",
     "compiled": "the complete mypyc build, and clusters that run it",
     "mutation": "a test fails without each sync call and each permission check (python -m tools.mutation --help)",
-    "scenarios": "the tests with whole clouds beyond the one for each component that CI runs",
+    "scenarios": "the end-to-end tests and model searches that do not fit into CI",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
     "nested-kvm": "KVM, vhost-net, VLANs and OVN's kernel datapath, on Debian's kernel in an emulated machine",
     "package": "the manual on three systemd-nspawn machines with the Debian package (needs root)",
