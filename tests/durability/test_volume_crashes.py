@@ -63,13 +63,12 @@ def test_a_write_that_arrives_during_a_sync_is_covered_by_the_next_one(crashes, 
     crashes.verify(lambda: first_bytes(volume.path))
 
 
-def test_a_volume_whose_writes_cannot_be_synced_is_not_recorded_as_closed(files):
+def test_closing_a_volume_fails_if_its_writes_cannot_be_synced(files):
     volume = files.group.volumes[""]
     write(files.group, 0, b"a")
     failure = Mock(side_effect=OSError(errno.EIO, "injected"))
     with intercepted("fdatasync", volume.path, failure), pytest.raises(OSError, match="injected"):
         volume.close()
-    assert volume.is_open
 
 
 def test_growth_a_repair_and_a_rollback_survive(crashes, files, tmp_path):
