@@ -4,7 +4,7 @@ import pytest
 
 from runner.costs import Cost, module_of, read_costs
 
-CHEAP = Cost(wall_s=4.0, cpu_s=1.0)
+CHEAP = Cost(wall_s=6.0, cpu_s=2.0)
 """The most that a module of the default tier may cost. A new module counts as cheap until its cost is recorded."""
 
 FAILOVERS = {
