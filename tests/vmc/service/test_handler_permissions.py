@@ -180,6 +180,15 @@ async def test_running_tasks_and_evacuated_vms_leave_out_a_vm_that_the_user_may_
 
 
 @with_cloud
+async def test_the_reply_to_a_change_of_a_host_leaves_out_a_vm_that_the_user_may_not_read(cloud):
+    await cloud.ok("root", "PUT", f"{WEB}?wait=50s", VM)
+    path = f"/v1/hosts/{(await read_inventory(cloud.client)).vms['web@shop'].owner.host}"
+    assert "web@shop" in str(await cloud.ok("root", "PATCH", path, {"tags": ["fast"]}))
+    with denied("vm.read web@shop"):
+        assert "web@shop" not in str(await cloud.ok("root", "PATCH", path, {"tags": []}))
+
+
+@with_cloud
 async def test_a_packet_trace_reveals_neither_another_project_nor_the_flows_of_the_cluster(cloud):
     await cloud.ok("bob", "PUT", "/v1/networks/lan@zebra", LAN | {"backend": "ovn"})
     await cloud.ok("bob", "PUT", "/v1/vms/web@zebra", STOPPED | {"network": "lan"})

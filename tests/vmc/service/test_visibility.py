@@ -171,6 +171,15 @@ def test_the_status_does_not_name_a_vm_that_a_policy_hides_from_a_global_reader(
     assert ["rival" in repr(asyncio.run(status_routes.get_status.fn(None, each))) for each in actors] == [True, False]
 
 
+def test_a_member_gets_the_status_of_their_projects_even_if_no_vm_is_hidden(monkeypatch):
+    snapshot = SnapshotReader().read(Cluster(1).store.view, None, 0, None)
+    monkeypatch.setattr(status_routes, "read_snapshot", AsyncMock(return_value=snapshot))
+    monkeypatch.setattr(status_routes, "actor_of", lambda actor: actor)
+    monkeypatch.setattr(status_routes, "cluster_report", lambda *_: "cluster")
+    monkeypatch.setattr(status_routes, "project_report", lambda *_: "projects")
+    assert [asyncio.run(status_routes.get_status.fn(None, each)) for each in (ADMIN, MEMBER)] == ["cluster", "projects"]
+
+
 def test_the_doctor_reports_the_problem_of_a_hidden_vm_without_its_name(monkeypatch):
     cluster = Cluster(1)
     cluster.launch("web@rival")
