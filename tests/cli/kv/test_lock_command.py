@@ -178,13 +178,26 @@ def test_invalid_arguments_are_explained(plasma: Cli, tmp_path: Path) -> None:
     assert os.environ.get("PLASMA_LOCK_TOKEN") is None
 
 
+# The signal is blocked, because a handler would not run if it arrived just before a blocking read.
+REPORT_INTERRUPTS = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+print("ready")
+signal.sigwait([signal.SIGINT])
+print("interrupted")
+line = input()
+if signal.SIGINT in signal.sigpending():
+    print("interrupted")
+print("said", line)
+"""
+
+
 def test_ctrl_c_reaches_the_command_once(store: Store) -> None:
     """A terminal sends SIGINT to both `plasma lock` and its command."""
-    script = 'trap "echo interrupted" INT; echo ready; read line; echo "said $line"'
     argv = [*PLASMA, "--endpoints", store.address, "lock", "terminal"]
     pid, terminal = pty.fork()
     if pid == 0:
-        os.execv(sys.executable, [*argv, "--", "bash", "-c", script])
+        os.execv(sys.executable, [*argv, "--", sys.executable, "-c", REPORT_INTERRUPTS])
     heard = b""
     try:
         for sent, answer in ((b"", b"ready\r\n"), (b"\x03", b"interrupted\r\n"), (b"yes\n", b"said yes\r\n")):
