@@ -14,7 +14,7 @@ from plasmacloud.lab.targets.cluster.filling.suite import ClusterFull
 from plasmacloud.lab.targets.cluster.partial_failures.suite import PartialFailures
 from plasmacloud.lab.targets.cluster.scenarios import CLUSTER_SUITES
 from plasmacloud.lab.targets.cluster.storm.suite import ClusterStorm, RbdClusterStorm
-from plasmacloud.lab.targets.cluster.year.suite import ClusterYear
+from plasmacloud.lab.targets.cluster.year.suite import ClusterYear, WitnessYear
 from plasmacloud.lab.targets.election.val13.scenarios import Val13
 from plasmacloud.lab.targets.election.val13x.scenarios import Val13x
 from plasmacloud.lab.targets.iam.scenarios import IamAskingService, IamFailover
@@ -93,6 +93,7 @@ _ALL: tuple[Suite, ...] = (
     ClusterAcceptance(),
     PartialFailures(),
     ClusterYear(),
+    WitnessYear(),
     ClusterFull(),
     ClusterStorm(),
     RbdClusterStorm(),

@@ -15,6 +15,8 @@ from plasmacloud.lab.targets.cluster.year.layout import layout_problem
 from plasmacloud.lab.targets.cluster.year.observations import Event, YearObservations
 from plasmacloud.lab.targets.cluster.year.reference_vm import replica_problems
 from plasmacloud.lab.targets.cluster.year.store_usage import count_keys, overfull_histories
+from plasmacloud.lab.targets.cluster.year.suite import WitnessYear
+from plasmacloud.lab.targets.cluster.year.witness import verdict_problem
 
 RULES = {
     "restraint/restart": "restarts",
@@ -46,8 +48,8 @@ def year():
     )
 
 
-def objections(journal, year):
-    checks = judge_year(journal.observations, year, 12, PARTS, 10_000)
+def objections(journal, year, parts=PARTS):
+    checks = judge_year(journal.observations, year, 12, parts, 10_000)
     return {check.name: check.verdict.value for check in checks if check.verdict.value != "PASS"}
 
 
@@ -101,6 +103,26 @@ def test_usage_that_levels_off_passes(journal, year, values):
 def test_a_run_of_any_length_has_each_yearly_event_once(months):
     events = [event for month in range(1, months + 1) for event in events_of(month, months, PARTS)]
     assert sorted(events) == sorted([*YEARLY, *MONTHLY * months])
+
+
+def test_a_year_with_a_witness_is_inconclusive_until_the_witness_is_replaced(journal, year):
+    assert objections(journal, year, WitnessYear.parts) == {"calendar": "INCONCLUSIVE"}
+    year.events.append(Event(3, "replace-witness", 1))
+    assert objections(journal, year, WitnessYear.parts) == {}
+
+
+@pytest.mark.parametrize("dispensable", [("h1", "h2", "w"), ()], ids=["whole", "witness-lost"])
+@pytest.mark.parametrize("kind", ["zones", "hosts"])
+def test_one_wrong_verdict_on_a_room_or_its_server_is_a_problem(dispensable, kind):
+    is_whole = bool(dispensable)
+    rooms = [{"name": name, "alive": True, "may_die": is_whole} for name in ("room-a", "room-b")]
+    status = {
+        "zones": [*rooms, {"name": "witness", "alive": is_whole, "may_die": True}],
+        "hosts": [{"name": name, "may_die": is_whole} for name in ("h1", "h2")],
+    }
+    assert not verdict_problem(status, dispensable)
+    status[kind][0]["may_die"] = not is_whole
+    assert verdict_problem(status, dispensable)
 
 
 def test_a_history_counts_as_one_key_but_must_keep_its_limit():

@@ -74,6 +74,9 @@ class Deployment:
 
     storage_workers = 2
     """Two workers also exercise the relay between them."""
+    machine_roles: Mapping[str, Sequence[str]] = _ROLES
+    witness = ""
+    """The name of the machine that is a witness, if there is one."""
 
     def __init__(
         self,
@@ -85,8 +88,10 @@ class Deployment:
         timers: Mapping[str, str] = LONG_TIMERS,
     ) -> None:
         self.directory = directory.absolute()
-        self.names = tuple(_ROLES)[:count]
-        self._roles = {name: [role for role in _ROLES[name] if role not in unused_roles] for name in self.names}
+        self.names = tuple(self.machine_roles)[:count]
+        self.hosts = tuple(name for name in self.names if name != self.witness)
+        """The machines that run guests and store disks."""
+        self._roles = {name: [it for it in self.machine_roles[name] if it not in unused_roles] for name in self.names}
         self.equipment = equipment
         for missing in unavailable_equipment():
             self.equipment &= ~missing
@@ -123,19 +128,21 @@ class Deployment:
         plans = []
         for name in self.names:
             tables = roles(*self._roles[name])
-            tables["pool"] = {"workers": self.storage_workers}
+            if "pool" in tables:
+                tables["pool"] = {"workers": self.storage_workers}
             if "backup" in tables:
                 tables["backup"] = {"to": self.backups}
             drives = {"PLASMA_POOL_SERVE_DRIVE": f"ssd:{self.pool(name)},hdd:{self.hdd(name)}"}
             own = environment | drives if Equipment.DRIVES in equipment else environment
-            plans.append(MachinePlan(name, self.machines.address(name), self.directory / name, tables, {}, own, python))
+            address, is_witness = self.machines.address(name), name == self.witness
+            plans.append(MachinePlan(name, address, self.directory / name, tables, {}, own, python, is_witness))
         self.cloud = LocalCloud(CloudPlan(tuple(plans)), self.directory, self.machines, timeout_s=_TIMEOUT_S)
         self.servers = self.cloud.servers
 
     async def start(self) -> None:
         """Form the cluster. Raises `CloudError`."""
         self.machines.open()
-        for name in self.names:
+        for name in self.hosts:
             self._insert_hdd(name)
             has_system_disk = name == SYSTEM_DISK_MACHINE and Equipment.SYSTEM_DISK in self.equipment
             for role in (None,) if has_system_disk else self.tracked_roles:

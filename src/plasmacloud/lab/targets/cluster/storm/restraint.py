@@ -66,5 +66,5 @@ class Restraint:
             self._storm.journal.check("restraint/full-copy", problem if is_needless else "")
 
     def _read_resyncs(self) -> set[str]:
-        logs = (server.role_log("pool") for server in self._storm.deployment.servers.values())
+        logs = (self._storm.deployment.servers[name].role_log("pool") for name in self._storm.deployment.hosts)
         return {line for log in logs for line in _RESYNC.findall(log.read_text(errors="replace"))}

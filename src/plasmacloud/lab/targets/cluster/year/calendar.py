@@ -14,11 +14,14 @@ POWER_CUT: Final = "power-cut"
 REFERENCE_VM: Final = "reference-vm"
 PARTS: Final = (*MONTHLY, *YEARLY, POWER_CUT, REFERENCE_VM)
 """What ``--only`` can select."""
+REPLACE_WITNESS: Final = "replace-witness"
+"""A further part of the year of two servers with a witness."""
+_DUE: Final = YEARLY | {REPLACE_WITNESS: 3}
 
 
 def stages_of(month: int, months: int, parts: Collection[str]) -> list[list[str]]:
     """Return a month's events in groups that happen at the same time. A run of any length has each yearly one once."""
-    yearly = ((event,) for event, due in YEARLY.items() if math.ceil(due * months / MONTHS) == month)
+    yearly = ((event,) for event, due in _DUE.items() if math.ceil(due * months / MONTHS) == month)
     return [events for stage in (*yearly, *_STAGES) if (events := [event for event in stage if event in parts])]
 
 

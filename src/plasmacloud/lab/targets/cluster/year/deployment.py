@@ -35,15 +35,17 @@ def next_bug_fix_release(program: bytes) -> tuple[bytes, str]:
 
 
 class YearDeployment(Deployment):
-    """Three machines, each of which has its pool on an in-memory drive of ``drive_bytes``."""
+    """Three machines. Each host has its pool on an in-memory drive of ``drive_bytes``."""
 
     storage_workers = 1
+    host_memory = "2GiB"
 
     def __init__(self, directory: Path, drive_bytes: int, lease_s: int, *, has_backups: bool) -> None:
         unused_roles = ("objects", "metrics", *(() if has_backups else ("backup",)))
-        settings = LONG_TIMERS | _SETTINGS | {"PLASMA_MIN_FAILURE_TIMEOUT": f"{lease_s}s"}
+        settings = LONG_TIMERS | _SETTINGS
+        settings |= {"PLASMA_MIN_FAILURE_TIMEOUT": f"{lease_s}s", "PLASMA_HOST_RUN_MEMORY": self.host_memory}
         super().__init__(directory, 3, sys.executable, unused_roles, timers=settings)
-        self.machines.drives = {self.pool(name): drive_bytes for name in self.names}
+        self.machines.drives = {self.pool(name): drive_bytes for name in self.hosts}
         self._updated_qemu: tuple[Path, Path] | None = None
 
     def fill_drive(self, name: str) -> None:

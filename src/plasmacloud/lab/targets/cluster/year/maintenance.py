@@ -28,9 +28,9 @@ _CERTIFICATE_LEFT: Final = timedelta(days=100)
 
 async def patch_day(year: Year) -> None:
     """Update QEMU, and reboot each machine in turn without a drain. One certificate is also due for renewal."""
-    storm, names = year.storm, year.deployment.names
+    storm, names, hosts = year.storm, year.deployment.names, year.deployment.hosts
     certificate = certificate_file(storm, names[year.month % len(names)])
-    expire_certificate(certificate, certificate.parent, _CERTIFICATE_LEFT)
+    expire_certificate(certificate, certificate_file(storm, hosts[0]).parent, _CERTIFICATE_LEFT)
     version = await year.deployment.update_qemu(qemu_program(storm))
     storm.journal.write(f"    updated QEMU to {version}")
 
@@ -43,7 +43,7 @@ async def patch_day(year: Year) -> None:
         return f"{certificate.name} is not renewed" if is_due else ""
 
     for machine in names:
-        if machine == names[-1]:  # This host has had time to notice the update, and has not been restarted.
+        if machine == hosts[-1]:  # This host has had time to notice the update, and has not been restarted.
             storm.journal.check("truth/qemu-version", await storm.persisting(outdated))
         guests, began_s = [vm for vm in storm.disks if year.host_of(vm) == machine], time.monotonic()
         await reboot(storm, machine)
@@ -82,17 +82,17 @@ async def _replace(year: Year, machine: str, boot: Callable[[Storm, str], Awaita
     await follow_manual(storm, "pool", "rebalance", "--wait", f"{2 * storm.deadline_s:g}s")
     await require_layout(year)
     await heal(storm)
-    for name in year.deployment.names:
+    for name in year.deployment.hosts:
         await asyncio.to_thread(year.deployment.fill_drive, name)
 
 
 async def shut_down_on_ups_signal(year: Year) -> None:
-    """Stop all machines at once, and boot them again. The guests boot once, but no disk may be copied."""
+    """Stop all hosts at once, and boot them again. The guests boot once, but no disk may be copied."""
     storm = year.storm
     storm.causes.started |= storm.uuids
     boots = {vm: len(storm.consoles.guest(disk.uuid).boots) for vm, disk in storm.disks.items()}
-    await switch_off(storm, *year.deployment.names)
-    for machine in year.deployment.names:
+    await switch_off(storm, *year.deployment.hosts)
+    for machine in year.deployment.hosts:
         await year.deployment.power_on(machine)
     await heal(storm)
     for vm, disk in storm.disks.items():

@@ -18,7 +18,7 @@ from plasmacloud.lab.targets.cluster.storm.healing import heal
 from plasmacloud.lab.targets.cluster.storm.model.causes import LEASE_S
 from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed
-from plasmacloud.lab.targets.cluster.year import calendar, maintenance, routine
+from plasmacloud.lab.targets.cluster.year import calendar, maintenance, routine, witness
 from plasmacloud.lab.targets.cluster.year.deployment import YearDeployment
 from plasmacloud.lab.targets.cluster.year.layout import require_layout
 from plasmacloud.lab.targets.cluster.year.observations import Event, YearObservations
@@ -36,6 +36,7 @@ _EVENTS: Final = {
     calendar.BACKUPS: routine.back_up,
     "replace-machine": maintenance.replace_machine,
     "replace-drive": maintenance.replace_drive,
+    calendar.REPLACE_WITNESS: witness.replace_witness,
     "restore-vm": routine.restore_vm,
     "ups-shutdown": maintenance.shut_down_on_ups_signal,
     calendar.POWER_CUT: maintenance.cut_power,
@@ -51,13 +52,12 @@ class YearRig(DeploymentRig):
 
     boot_sector = SLOW_BOOT_SECTOR
 
-    async def drive(self, parts: Collection[str]) -> None:
+    async def drive(self, parts: Collection[str], *, has_witness: bool = False) -> None:
         """Run these parts of the year until the end, or until one fails. Raises `WaitTimeout` if no cluster forms."""
         has_reference = calendar.REFERENCE_VM in parts
         drive_bytes = _DRIVE_BYTES_WITH_REFERENCE if has_reference else _DRIVE_BYTES
-        deployment = YearDeployment(
-            self._data / "year", drive_bytes, self._lease_s, has_backups=calendar.BACKUPS in parts
-        )
+        layout = witness.WitnessDeployment if has_witness else YearDeployment
+        deployment = layout(self._data / "year", drive_bytes, self._lease_s, has_backups=calendar.BACKUPS in parts)
         await self._form_cluster(deployment)
         self.record(Note, text=f"the hosts' lease and the failure timeouts are {self._lease_s} s")
         storm = self._new_state(())
@@ -113,6 +113,8 @@ class YearRig(DeploymentRig):
         began_s = time.monotonic()
         await run_all(*(_EVENTS[event](year) for event in events))
         await heal(year.storm)
+        if year.deployment.witness:
+            await witness.require_protection(year)
         await restraint.judge()
         if year.reference is not None:
             await year.reference.slow_down()

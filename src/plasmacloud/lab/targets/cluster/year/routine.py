@@ -37,14 +37,15 @@ async def populate(year: Year) -> None:
         vm = reference_vm.NAME
         await change(storm, f"POST /v1/vms/{vm}/snapshots", {"name": "new"}, {f"vm/{vm}/snapshot/new": True})
         await heal(storm)
-    for machine in year.deployment.names:
+    for machine in year.deployment.hosts:
         await asyncio.to_thread(year.deployment.fill_drive, machine)
 
 
 async def _launch_residents(year: Year) -> None:
+    most_replicas = _THREE_REPLICAS if len(year.deployment.hosts) > 2 else _ONE_VOLUME
     for number, vm in enumerate(year.residents):
         is_important = vm in year.important
-        variant = _TWO_VOLUMES if is_important else _THREE_REPLICAS if number % 5 == 2 else _ONE_VOLUME
+        variant = _TWO_VOLUMES if is_important else most_replicas if number % 5 == 2 else _ONE_VOLUME
         labels = {"spread": year.group_of(vm), "tags": [_TAG] if is_important else []}
         await launch_vm(year.storm, Step(1, "launch", vm, variant=variant), labels=labels)
 

@@ -41,7 +41,7 @@ class Year:
 
     def group_of(self, vm: str) -> str:
         """Return a resident's anti-affinity group, which has one VM for each host. Any other VM is on its own."""
-        return f"tier{self.residents.index(vm) // len(self.deployment.names)}" if vm in self.residents else vm
+        return f"tier{self.residents.index(vm) // len(self.deployment.hosts)}" if vm in self.residents else vm
 
     def host_of(self, vm: str) -> str:
         """Return the host on whose console a guest has last reported a write."""

@@ -14,7 +14,7 @@ from plasmacloud.lab.engine.suite import AnyRig
 from plasmacloud.lab.targets.chainfire.target import ChainFire
 from plasmacloud.lab.targets.cluster.storm.journal import load_observations
 from plasmacloud.lab.targets.cluster.storm.suite import DeploymentSuite
-from plasmacloud.lab.targets.cluster.year.calendar import MONTHS, PARTS, REFERENCE_VM, TRIM
+from plasmacloud.lab.targets.cluster.year.calendar import MONTHS, PARTS, REFERENCE_VM, REPLACE_WITNESS, TRIM
 from plasmacloud.lab.targets.cluster.year.checks import GAUGES, judge_year, trend_of
 from plasmacloud.lab.targets.cluster.year.observations import load_year
 from plasmacloud.verify.checks import Check
@@ -34,13 +34,14 @@ class ClusterYear(DeploymentSuite):
         "needs no command twice; resource usage levels off, and the aged cluster survives a power cut"
     )
     default_trials = MONTHS
+    parts: tuple[str, ...] = PARTS
     thresholds: ClassVar[dict[str, float]] = {"heal_max_s": 120, "failover_max_ms": 45_000}
 
     def plan(self, request: RunRequest) -> ScenarioPlan:
         months, guests = request.trials or MONTHS, request.clients or _GUESTS
-        parts = {name for names in request.only for name in names.split(",")} or set(PARTS)
-        if unknown := sorted(parts - set(PARTS)):
-            raise ConfigError(f"{self.name} has no part {unknown[0]!r}", hint=f"--only accepts {', '.join(PARTS)}")
+        parts = {name for names in request.only for name in names.split(",")} or set(self.parts)
+        if unknown := sorted(parts - set(self.parts)):
+            raise ConfigError(f"{self.name} has no part {unknown[0]!r}", hint=f"--only accepts {', '.join(self.parts)}")
         if TRIM in parts:
             parts.add(REFERENCE_VM)
         if request.nodes != 3 or months > _MOST_MONTHS or not _FEWEST_GUESTS <= guests <= _MOST_GUESTS:
@@ -52,7 +53,7 @@ class ClusterYear(DeploymentSuite):
             raise ConfigError(f"{self.name} cannot run here: {problem}")
         omissions = [f"{months} of {MONTHS} months, so growth is not judged"] if months < MONTHS else []
         omissions += [f"{guests} of {_GUESTS} guests"] if guests < _GUESTS else []
-        omissions += [f"no {part}" for part in PARTS if part not in parts]
+        omissions += [f"no {part}" for part in self.parts if part not in parts]
         return ScenarioPlan(
             target=self.target,
             target_version=__version__,
@@ -77,7 +78,7 @@ class ClusterYear(DeploymentSuite):
         from plasmacloud.lab.targets.cluster.year.rig import YearRig
 
         assert isinstance(rig, YearRig)
-        await rig.drive(_parts(rig.plan))
+        await rig.drive(_parts(rig.plan), has_witness=REPLACE_WITNESS in self.parts)
 
     def judge(self, case: Case, directory: Path) -> list[Check]:
         plan, journal, year = case.plan, load_observations(directory), load_year(directory)
@@ -92,6 +93,14 @@ class ClusterYear(DeploymentSuite):
     def trends(self, case: Case, directory: Path) -> list[Trend]:
         usage = load_year(directory).usage
         return [trend_of(name, usage[name]) for name in GAUGES if name in usage]
+
+
+class WitnessYear(ClusterYear):
+    """The same year on two servers with a witness."""
+
+    name = "cluster-year-witness"
+    must_hold = "the properties of cluster-year hold on two servers with a witness, which is also rebooted and replaced"
+    parts = (*PARTS, REPLACE_WITNESS)
 
 
 def _parts(plan: ScenarioPlan) -> list[str]:
