@@ -13,6 +13,7 @@ import itertools
 import os
 import random
 import select
+import signal
 import socket
 import sys
 import time
@@ -116,4 +117,5 @@ def _open(port: str) -> socket.socket:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the lab, which then ends the relay.
     Relay().run()
