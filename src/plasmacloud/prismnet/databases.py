@@ -12,7 +12,7 @@ from typing import Final
 
 from plasmacloud.base.address import parse_address
 from plasmacloud.common.network_model.records import CLIENT_PORTS, DATABASES, ProcessStatus, Voter
-from plasmacloud.prismnet.config import HostConfig, tls_flags
+from plasmacloud.prismnet.config import HostConfig, run_tool, tls_flags
 from plasmacloud.prismnet.daemon import Daemon
 from plasmacloud.prismnet.jsonrpc import JsonRpc, OvnError, select
 from plasmacloud.prismnet.northbound import uplink_port
@@ -20,6 +20,8 @@ from plasmacloud.prismnet.raft_status import RaftStatus, parse_status
 
 _APART_S: Final = 2.0
 """How long the southbound leader may go without a northbound leader. An election takes at most 1.2 s."""
+_COMPATIBLE_LOG: Final = "--disable-file-no-data-conversion"
+"""Makes Open vSwitch 3.2 and newer log a schema conversion in the form that an older voter can read."""
 
 
 class Databases:
@@ -32,8 +34,17 @@ class Databases:
         self.status = dict.fromkeys(DATABASES, RaftStatus())
         self.northd = Daemon("northd", config.directory)
         self.gateways: dict[str, str] = {}
+        self.outdated: list[str] = []
+        """The databases whose schema is too old for this host's northd."""
+        self._flags = tls_flags(config.tls)
         self._terms: tuple[str, str] | None = None
         self._together_s = time.monotonic()
+
+    async def detect_flags(self) -> None:
+        """Find out which optional flags the installed server has. Call this once, before `serve`."""
+        with contextlib.suppress(OvnError):
+            await run_tool(self._config.directory, "ovsdb-server", _COMPATIBLE_LOG, "--version")
+            self._flags.append(_COMPATIBLE_LOG)
 
     def serve(self) -> None:
         """Start the servers. Their database files must exist."""
@@ -41,7 +52,7 @@ class Databases:
         for name, server in self.servers.items():
             listen = f"p{'tcp' if config.tls is None else 'ssl'}:{CLIENT_PORTS[name]}:{config.address}"
             remotes = (f"--remote={listen}", f"--remote=punix:{name}.sock", f"--unixctl={name}.ctl")
-            server.want(("ovsdb-server", f"{name}.db", *remotes, *tls_flags(config.tls)))
+            server.want(("ovsdb-server", f"{name}.db", *remotes, *self._flags))
 
     async def discard(self) -> None:
         """Stop the servers and delete their database files."""
@@ -53,6 +64,8 @@ class Databases:
     def pieces(self) -> dict[str, ProcessStatus]:
         """Return the entries of these processes for the host's status."""
         found = {"northd": self.northd.piece} if self.northd.wanted else {}
+        if self.outdated and self.status["sb"].leads:
+            found["northd"] = ProcessStatus("waiting for a schema conversion")
         for name, server in self.servers.items():
             if server.wanted:
                 found[name] = (
@@ -66,7 +79,7 @@ class Databases:
         north, south = self.status["nb"], self.status["sb"]
         if north.leader or not south.leads:
             self._together_s = time.monotonic()
-        if not south.leads:
+        if not south.leads or (self.outdated and north.leader):
             self.northd.want(())
             self._terms = None
         elif north.leader:

@@ -29,6 +29,7 @@ from plasmacloud.prismnet.controller import Controller
 from plasmacloud.prismnet.credentials import HostCredentials
 from plasmacloud.prismnet.databases import Databases
 from plasmacloud.prismnet.membership import Membership
+from plasmacloud.prismnet.schema_upgrade import SchemaUpgrade
 from plasmacloud.prismnet.southbound_selection import SouthboundSelector
 
 _TURN_S: Final = 0.1
@@ -87,6 +88,7 @@ class _Supervisor:
         self._chassis = Chassis(config)
         self._databases = Databases(config)
         self._membership = Membership(config, client, self._databases)
+        self._schemas = SchemaUpgrade(config, client, self._databases)
         self._steering = SouthboundSelector(config, self._chassis, self._membership.central)
         self._local = self._chassis.conf, self._chassis.vswitchd, self._chassis.controller
         self._central = self._databases.northd, *self._databases.servers.values()
@@ -101,6 +103,7 @@ class _Supervisor:
         """
         if not self._membership.central.voters:
             await self._enter()
+        await self._databases.detect_flags()
         await self._membership.resume()
         await self._chassis.start()
         log.info("serving", host=self._config.name, datapath="userspace" if self._config.userspace else "kernel")
@@ -109,6 +112,7 @@ class _Supervisor:
                 *(repeat(f"running {each.name}", each.run, 1.0) for each in (*self._local, *self._central)),
                 repeat("setting up the switch", self._chassis.step, _TURN_S),
                 repeat("following the leaders", self._databases.follow_leaders, _TURN_S / 2),
+                repeat("checking schemas", lambda: self._schemas.step(self._membership.central.cluster), _SLOW_TURN_S),
                 repeat("finding the gateways", self._databases.find_gateways, _SLOW_TURN_S),
                 repeat("selecting a southbound server", lambda: self._steering.step(self._membership.central), _TURN_S),
                 self._with_store(),
@@ -172,5 +176,6 @@ class _Supervisor:
             self._databases.gateways,
             self._incarnation,
             chassis.guard_problem,
+            self._schemas.installed,
         )
         return encode_registration(status)

@@ -85,7 +85,8 @@ class HostStatus(msgspec.Struct, frozen=True):
     ``revision``: the store revision up to which its switch has applied all changes. ``unreachable``: tunnel addresses
     that do not answer BFD. ``gateways``: the active gateway host of each router, reported by the southbound leader.
     ``incarnation`` identifies one run of the reporting process; `plasma server` needs it to consider the role ready.
-    ``guard_problem``: why it cannot filter forged router advertisements.
+    ``guard_problem``: why it cannot filter forged router advertisements. ``schemas``: the schema version of each
+    database in the OVN that the host has installed.
     """
 
     pieces: dict[str, ProcessStatus]
@@ -94,6 +95,7 @@ class HostStatus(msgspec.Struct, frozen=True):
     gateways: dict[str, str] = {}
     incarnation: str = ""
     guard_problem: str = ""
+    schemas: dict[str, str] = {}
 
 
 class VmSummary(msgspec.Struct, frozen=True):
