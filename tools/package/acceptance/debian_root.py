@@ -9,13 +9,16 @@ from pathlib import Path
 from tools.package.programs import run, say
 
 _SYSTEM = ("systemd", "systemd-sysv", "dbus")
+_NO_FSYNC = "eatmydata"
+"""Runs apt without fsync. Even with force-unsafe-io, dpkg syncs its database several times for each package."""
 _PRIVATE = ("unshare", "--mount", "--pid", "--fork", "--kill-child")  # No mount or process can stay behind.
 
 
 def debian_root(cache: Path, packages: Sequence[str], mirror: str | None) -> Path:
     """Return a root that has ``packages`` and their dependencies, and nothing else. It is built once in ``cache``."""
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    root = cache / f"{suite}-{hashlib.sha256(' '.join(sorted(packages)).encode()).hexdigest()[:8]}"
+    names = " ".join(sorted([*_SYSTEM, _NO_FSYNC, *packages]))
+    root = cache / f"{suite}-{hashlib.sha256(names.encode()).hexdigest()[:8]}"
     if root.exists():
         return root
     say(f"installing Debian {suite} into {root}; this is needed once and takes a few minutes")
@@ -23,13 +26,14 @@ def debian_root(cache: Path, packages: Sequence[str], mirror: str | None) -> Pat
     shutil.rmtree(unfinished, ignore_errors=True)
     (unfinished / "etc/dpkg/dpkg.cfg.d").mkdir(parents=True)
     (unfinished / "etc/dpkg/dpkg.cfg.d/unsafe-io").write_text("force-unsafe-io\n")
-    run(*_PRIVATE, "debootstrap", "--variant=minbase", suite, unfinished, *([mirror] if mirror else []))
+    bootstrap = ("debootstrap", "--variant=minbase", f"--include={_NO_FSYNC}")
+    run(*_PRIVATE, *bootstrap, suite, unfinished, *([mirror] if mirror else []))
     no_services = unfinished / "usr/sbin/policy-rc.d"
     no_services.write_text("#!/bin/sh\nexit 101\n")
     no_services.chmod(0o755)
     script = (
         "mount -t proc proc /proc && apt-get update && DEBIAN_FRONTEND=noninteractive "
-        f"apt-get install -y --no-install-recommends {' '.join([*_SYSTEM, *packages])} && apt-get clean"
+        f"{_NO_FSYNC} apt-get install -y --no-install-recommends {names} && apt-get clean"
     )
     run(*_PRIVATE, "chroot", unfinished, "sh", "-c", script)
     no_services.unlink()

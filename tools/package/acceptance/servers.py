@@ -13,7 +13,7 @@ from tools.package.acceptance.cluster import (
 from tools.package.acceptance.machines import POOL, Machine, wait_for
 from tools.package.acceptance.networks import expect_floating_address
 
-APT = "apt-get -y -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
+APT = "eatmydata apt-get -y -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
 _BACKUPS = "/mnt/nas/plasma"
 _KEY = "--key-file /etc/plasma/backup.key"
 _SERVICE = "systemctl show plasma -p MainPID -p ActiveState"
