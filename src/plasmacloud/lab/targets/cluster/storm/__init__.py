@@ -25,9 +25,13 @@ The operations that switch machines off, and those for recovery, first wait for 
 and images that are newer than the backup, and the next round gets a new cluster. The machines run no OVN and the guests
 send no packets, so the network operations test only the records. The EC2 API and the console are not used.
 
+A round with one of the `operations.sites` has a second site of one machine. All its VMs are replicated, and each audit
+requires that the `standbys` catch up. A round with `restore-store` has no second site, because the model does not
+predict the roles in a restored store.
+
 The hosts' lease is 8 s. If `--only` names operations, no others are drawn, and likewise for faults. With Ceph, the
-steps for replicas, drives, pool files and the system disk are left out. Audits then read the volumes through the API,
-and RBD images and Ceph users count as leftovers.
+steps for replicas, zones, sites, drives, pool files and the system disk are left out. Audits then read the volumes
+through the API, and RBD images and Ceph users count as leftovers.
 
 With `--released`, the cluster runs an earlier release, which refuses newer operations. If its system calls cannot be
 intercepted, the `disk-` faults are not injected, and power cuts only kill processes.

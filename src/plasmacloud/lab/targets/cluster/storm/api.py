@@ -41,7 +41,7 @@ class Response(NamedTuple):
         return 400 <= self.status < 500 and b'"outcome":"unknown"' not in self.body
 
     def __str__(self) -> str:
-        if self.is_complete:
+        if self.is_complete or self.body.startswith(b"["):
             return str(self.status)
         try:
             return f"{self.status} {self.json.get('detail') or self.json['status']['reason']}"
@@ -74,7 +74,7 @@ class Api:
     def tls(self, machine: str) -> ssl.SSLContext:
         """Return the context for a forwarded port, whose address is not in the machine's certificate."""
         if machine not in self._tls:
-            files = self._deployment.servers[machine].plan.tls
+            files = self._deployment.server(machine).plan.tls
             self._tls[machine] = ClientTls(files, protocols=("http/1.1",), check_server_name=False)
         return self._tls[machine].context
 
@@ -108,9 +108,9 @@ class Api:
                     return Response(0, f"{machine} did not answer: {type(error).__name__}".encode())
         return Response(0, f"no {role} server accepts connections".encode())
 
-    async def get(self, path: str, *, role: str = "api") -> Any:
+    async def get(self, path: str, *, role: str = "api", to: str = "") -> Any:
         """Return a JSON document. Raises `Unavailable`."""
-        response = await self.send("GET", path, role=role)
+        response = await self.send("GET", path, role=role, to=to)
         if not response.is_complete:
             raise Unavailable(f"GET {path}: {response}")
         return response.json

@@ -51,13 +51,13 @@ async def _audit_volume(storm: Storm, vm: str, name: str) -> str:
     volume = disk.volumes[name]
     if replicas is None or not replicas.sizes.get(name):
         return f"the {name} volume of {vm} has no replicas" if volume.boots else ""
-    content = await _download(storm, vm, name)
+    content = await download(storm, vm, name)
     machines = () if storm.deployment.ceph else replicas.machines
     files = {machine: _read_replica(storm, machine, replicas, name) for machine in machines}
     if (await read_replicas(storm.api)).get(disk.uuid) != replicas:
         return f"the replicas of {vm} keep changing"
     spans, title = between(before, storm.capture(vm))[name], f"the {name} volume of {vm}"
-    log = _judge(storm, "data/volume", title, name, content, spans)
+    log = judge_content(storm, "data/volume", title, name, content, spans)
     if log is not None and volume.promised:
         problem = mismatch(log, volume.promised)
         storm.journal.check("truth/rollback", problem and f"after a successful rollback, {title} {problem}")
@@ -67,7 +67,7 @@ async def _audit_volume(storm: Storm, vm: str, name: str) -> str:
         volume.sizes = {size}
     for machine, file in files.items():
         replica = f"the in-sync replica of {title} on {machine}"
-        if _judge(storm, "data/replica", replica, name, file, spans) is not None and len(file) != len(content):
+        if judge_content(storm, "data/replica", replica, name, file, spans) is not None and len(file) != len(content):
             storm.journal.check("data/replica-size", f"{replica} has {len(file)} bytes instead of {len(content)}")
     if log is not None:
         volume.current = {span for span in volume.allowed if span.includes(log)} or volume.current
@@ -79,17 +79,17 @@ async def _audit_snapshot(storm: Storm, vm: str, snapshot: str) -> str:
     capture, logs = storm.disks[vm].snapshots[snapshot], {}
     for name, spans in capture.items():
         title = f"the {name} volume in the snapshot {snapshot} of {vm}"
-        content = await _download(storm, vm, name, snapshot)
+        content = await download(storm, vm, name, snapshot)
         problem = wrong_sizes({name: storm.disks[vm].snapshot_sizes[snapshot][name]}, {name: len(content)})
         storm.journal.check("data/snapshot-size", problem and f"in the snapshot {snapshot} of {vm}, {problem}")
-        if (log := _judge(storm, "data/snapshot", title, name, content, spans)) is not None:
+        if (log := judge_content(storm, "data/snapshot", title, name, content, spans)) is not None:
             logs[name], capture[name] = log, {Span(log, log)}  # From now on it must never change.
     mixed = f"the volumes in the snapshot {snapshot} of {vm} are from different moments"
     storm.journal.check("data/mixed-moments", "" if is_one_moment(logs) else mixed)
     return ""
 
 
-def _judge(storm: Storm, rule: str, title: str, volume: str, content: bytes, spans: set[Span]) -> Log | None:
+def judge_content(storm: Storm, rule: str, title: str, volume: str, content: bytes, spans: set[Span]) -> Log | None:
     """Return the log in a volume's content if the model allows it. Otherwise record a finding."""
     try:
         log = read_log(VOLUMES.index(volume), content, storm.boot_sector)
@@ -103,9 +103,10 @@ def _judge(storm: Storm, rule: str, title: str, volume: str, content: bytes, spa
     return None if problem else log
 
 
-async def _download(storm: Storm, vm: str, volume: str, snapshot: str = "") -> bytes:
+async def download(storm: Storm, vm: str, volume: str, snapshot: str = "", *, at: str = "") -> bytes:
+    """Return the content of a volume. Raises `Unavailable`."""
     path = f"/v1/vms/{vm}/disks/{volume}/content?snapshot={snapshot}"
-    response = await storm.api.send("GET", path)
+    response = await storm.api.send("GET", path, to=at)
     if not response.is_complete:
         raise Unavailable(f"GET {path}: {response}")
     return response.body

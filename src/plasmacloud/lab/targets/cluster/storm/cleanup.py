@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 
 from plasmacloud.lab.targets.cluster.storm.api import Unavailable
-from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL
+from plasmacloud.lab.targets.cluster.storm.deployment import DEFAULT_POOL, MACHINE_DIRECTORIES
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     IMAGE_PREFIX,
     read_facts,
@@ -13,6 +13,7 @@ from plasmacloud.lab.targets.cluster.storm.inventory import (
 from plasmacloud.lab.targets.cluster.storm.operations.identities import delete_project
 from plasmacloud.lab.targets.cluster.storm.operations.networks import delete_resources
 from plasmacloud.lab.targets.cluster.storm.operations.requests import change, send
+from plasmacloud.lab.targets.cluster.storm.standbys import end_replication
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
 from plasmacloud.sandbox.ceph import LocalCeph
 
@@ -41,6 +42,8 @@ async def delete_everything(storm: Storm) -> None:
             return str(error)
         return ", ".join(await read_facts(storm.api))
 
+    if storm.is_replicated:
+        await end_replication(storm)
     await storm.require("leftovers/undeletable-vm", undeleted)
     storm.disks.clear()
     for rule, problem in storm.facts.reconcile(await storm.read(lambda: read_facts(storm.api))):
@@ -91,7 +94,8 @@ async def _remains(storm: Storm) -> dict[str, list[str]]:
     records = {key: value for key, value in records.items() if not _awaits_lost_server(key, value, servers)}
 
     def files(*patterns: str) -> list[str]:
-        paths = (path for pattern in patterns for path in deployment.directory.glob(f"h?/{pattern}"))
+        globs = (f"{machine}/{pattern}" for machine in MACHINE_DIRECTORIES for pattern in patterns)
+        paths = (path for glob in globs for path in deployment.directory.glob(glob))
         return [str(path.relative_to(deployment.directory)) for path in paths if not path.name.startswith(".")]
 
     remains = {

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.guests.scribe import LOG_BYTES, Report, implied_reports, read_reports
+from plasmacloud.lab.targets.cluster.storm.deployment import MACHINE_DIRECTORIES
 from plasmacloud.lab.targets.cluster.storm.model.disks import History
 
 _UUID_DIGITS = 8
@@ -56,7 +57,7 @@ class Consoles:
         if self._hosts_without_logs:
             self._read_replicas()
         changed = []
-        for file in self._directory.glob("h?/host/vms/*.console"):
+        for file in (log for each in MACHINE_DIRECTORIES for log in self._directory.glob(f"{each}/host/vms/*.console")):
             with contextlib.suppress(FileNotFoundError):
                 status = file.stat()
                 if (stamp := (status.st_mtime_ns, status.st_size)) != self._stamps.get(file):

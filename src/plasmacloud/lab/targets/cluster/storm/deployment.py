@@ -23,6 +23,7 @@ from plasmacloud.sandbox.cloud.plan import (
     MachinePlan,
     roles,
 )
+from plasmacloud.sandbox.cloud.server import Server
 from plasmacloud.sandbox.disks.protocol import Dropped
 from plasmacloud.sandbox.disks.syncs import syncs_problem
 from plasmacloud.sandbox.network.machines import Machines
@@ -41,6 +42,9 @@ BRIDGE, UPLINK, UPLINK_PEER = "vmbr0", "uplink", "uplink-peer"
 DEFAULT_POOL, BUILT_IN_POOL = "default", "local"
 """With `Equipment.CEPH`, the first pool is in Ceph and the storage servers serve the second."""
 CEPH: Final = "ceph"
+SECOND_SITE: Final = "b1"
+"""The only machine of a second cluster. The faults spare it and its links, unless the other end is down."""
+MACHINE_DIRECTORIES: Final = ("h?", f"b/{SECOND_SITE}")
 JUMBO_MTU: Final = 9000
 SYSTEM_DISK_MACHINE: Final = "h3"
 """Intercepting the writes of all roles is costly, so only this machine's system disk can fail."""
@@ -57,6 +61,7 @@ class Equipment(Flag):
     TPM = auto()
     API_EVERYWHERE = auto()
     CEPH = auto()
+    SECOND_SITE = auto()
 
 
 def unavailable_equipment() -> dict[Equipment, str]:
@@ -99,7 +104,8 @@ class Deployment:
             self._roles = {name: list(dict.fromkeys([*own, "api"])) for name, own in self._roles.items()}
         self.backups = self.directory / "backups"
         self.backups.mkdir(parents=True)
-        self.ports = {name: dict(zip(_PORTS, free_ports(len(_PORTS)), strict=True)) for name in self.names}
+        hosts = [*self.names, *[SECOND_SITE] * (Equipment.SECOND_SITE in equipment)]
+        self.ports = {name: dict(zip(_PORTS, free_ports(len(_PORTS)), strict=True)) for name in hosts}
         """The loopback port that leads to each role of each machine."""
         self.in_use = {name: asyncio.Lock() for name in self.names}
         """A fault or a repair holds the lock of its machine."""
@@ -109,7 +115,7 @@ class Deployment:
         """Serializes changes of power and links."""
         forwarded = {name: {port: _PORTS[role] for role, port in own.items()} for name, own in self.ports.items()}
         self.ceph: LocalCeph | None = None
-        self.machines = Machines([*self.names, *[CEPH] * (Equipment.CEPH in equipment)], self.directory, forwarded)
+        self.machines = Machines([*hosts, *[CEPH] * (Equipment.CEPH in equipment)], self.directory, forwarded)
         self.tracked_roles: Sequence[str] = ("pool",)
         """The roles whose unsynced writes to the pool's directory a power cut drops."""
         self.dropped: list[tuple[str, Dropped]] = []
@@ -138,6 +144,30 @@ class Deployment:
             plans.append(MachinePlan(name, address, self.directory / name, tables, {}, own, python, is_witness))
         self.cloud = LocalCloud(CloudPlan(tuple(plans)), self.directory, self.machines, timeout_s=_TIMEOUT_S)
         self.servers = self.cloud.servers
+        self._second_site = self._plan_second_site(environment) if SECOND_SITE in hosts else None
+
+    def _plan_second_site(self, environment: Mapping[str, str]) -> LocalCloud:
+        directory = self.directory / MACHINE_DIRECTORIES[-1]
+        directory.parent.mkdir()
+        tables = roles("store", "host", "api", "identity", pool={"workers": 1})
+        own = {name: value for name, value in environment.items() if "BACKUP" not in name}
+        plan = MachinePlan(SECOND_SITE, self.machines.address(SECOND_SITE), directory, tables, environment=own)
+        return LocalCloud(CloudPlan((plan,)), directory.parent, self.machines, timeout_s=_TIMEOUT_S)
+
+    async def start_second_site(self) -> None:
+        """Form the second cluster, unless an earlier round has done so. Raises `CloudError`."""
+        assert self._second_site is not None
+        if not self.server(SECOND_SITE).plan.config.exists():
+            self._second_site.track_writes(SECOND_SITE, "pool")
+            await self._prepare_boot(SECOND_SITE)
+            await self._second_site.start()
+
+    def _cloud_of(self, name: str) -> LocalCloud:
+        return self._second_site if self._second_site and name == SECOND_SITE else self.cloud
+
+    def server(self, name: str) -> Server:
+        """Return a machine of either site."""
+        return self._cloud_of(name).servers[name]
 
     async def start(self) -> None:
         """Form the cluster. Raises `CloudError`."""
@@ -188,6 +218,9 @@ class Deployment:
             self.ceph.close()
         logs.mkdir(parents=True, exist_ok=True)
         self.cloud.copy_role_logs(logs)
+        if self._second_site is not None:
+            self._second_site.close()
+            self._second_site.copy_role_logs(logs)
         for log in self.directory.glob("*-server.log"):
             shutil.copy(log, logs)
         shutil.rmtree(self.directory, ignore_errors=True)
@@ -256,7 +289,7 @@ class Deployment:
     async def power_off(self, names: Sequence[str]) -> str:
         """Cut the power of machines at the same instant, drop their unsynced writes, and return the proof."""
         async with self.wiring:
-            proofs = await self.cloud.power_off(*names)
+            proofs = await self._cloud_of(names[0]).power_off(*names)
         self.dropped += [(proof.host, proof.dropped) for proof in proofs]
         return "; ".join(proof.text for proof in proofs)
 
@@ -265,6 +298,9 @@ class Deployment:
         async with self.wiring:
             await self.machines.power_on(name)
             await self._prepare_boot(name)
+        if name == SECOND_SITE:
+            self.server(name).start()
+            return
         self._insert_hdd(name)
         own = ("--name", name, "--data-dir", self.directory / name, "--roles", ",".join(self._roles[name]))
         self.servers[name].start(*command, *(own if command else ()))

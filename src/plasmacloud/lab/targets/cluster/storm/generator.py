@@ -8,7 +8,7 @@ import random
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from plasmacloud.lab.targets.cluster.storm.faults import FAULTS
+from plasmacloud.lab.targets.cluster.storm.faults import FAULTS, SITE_OPERATIONS
 from plasmacloud.lab.targets.cluster.storm.operations import OPERATIONS
 from plasmacloud.lab.targets.cluster.storm.operations.pools import MOVE_DISKS
 from plasmacloud.lab.targets.cluster.storm.operations.recovery import BACK_UP_STORE, RESTORE_STORE
@@ -21,6 +21,7 @@ _ONLY_ON_CEPH: Final = frozenset({MOVE_DISKS, "kill-rbd-server", "freeze-rbd-ser
 _NOT_ON_CEPH: Final = frozenset(
     {"set-replicas", "change-drive-class", "drain-drive", "rebalance", "scrub", "repair-bit-rot", "replace-drive"}
     | {"old-directory", "damaged-file", "system-disk-stall", "system-disk-read-only", "system-disk-full"}
+    | {"assign-zones", *SITE_OPERATIONS}
 )
 """These need the files of replicas. Without a system disk, only those show which writes were acknowledged."""
 
@@ -65,7 +66,8 @@ def _draw_round(chance: random.Random, number: int, operations: list[str], fault
         if chance.random() < 0.3 and not (FAULTS[first].destroys or FAULTS[second].destroys):
             names.insert(chance.randint(1, 3), second)
         if len(slow) >= chance.randint(1, _BURSTS - burst):
-            names.append(slow.pop())
+            name = slow.pop()
+            names.insert(names.index(first) + 1 if OPERATIONS[name].staged else len(names), name)
         yield from (step(name, vm if chance.random() < 0.8 else chance.choice(vms)) for name in names)
         if burst < _BURSTS - 1 or store_backup is not None:
             yield Step(number, AUDIT)

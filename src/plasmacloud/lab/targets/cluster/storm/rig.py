@@ -5,6 +5,7 @@ from pathlib import Path
 
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
+from plasmacloud.lab.engine.status_poller import WaitTimeout
 from plasmacloud.lab.scenarios.storm.schedule import FILE, encode
 from plasmacloud.lab.targets.cluster.releases import released_python
 from plasmacloud.lab.targets.cluster.storm.api import Api
@@ -12,10 +13,12 @@ from plasmacloud.lab.targets.cluster.storm.deployment import Deployment, Equipme
 from plasmacloud.lab.targets.cluster.storm.deployment_rig import DeploymentRig
 from plasmacloud.lab.targets.cluster.storm.faults import equipment_for
 from plasmacloud.lab.targets.cluster.storm.model.causes import LEASE_S
+from plasmacloud.lab.targets.cluster.storm.operations.recovery import RESTORE_STORE
 from plasmacloud.lab.targets.cluster.storm.planned_schedule import RELEASED, cluster_schedule_of
 from plasmacloud.lab.targets.cluster.storm.report import write_reports
 from plasmacloud.lab.targets.cluster.storm.rounds import Round
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
+from plasmacloud.sandbox.cloud.local_cloud import CloudError
 
 
 class StormRig(DeploymentRig):
@@ -38,6 +41,13 @@ class StormRig(DeploymentRig):
                 await self._form_cluster(self._new_deployment(python))
             self.progress.doing = f"{len(steps)} steps; {len(self.workload.findings)} findings in earlier rounds"
             storm = self._new_state(step.do for step in steps)
+            if released or self._schedule.header.ceph or any(step.do == RESTORE_STORE for step in steps):
+                storm.equipment &= ~Equipment.SECOND_SITE
+            if storm.is_replicated:
+                try:
+                    await storm.deployment.start_second_site()
+                except CloudError as error:
+                    raise WaitTimeout(str(error)) from error
             if not await Round(storm, self._load, self.record).run(steps):
                 await self._discard_cluster()
             self._record_power_cuts()
@@ -52,7 +62,7 @@ class StormRig(DeploymentRig):
     def _new_deployment(self, python: str) -> Deployment:
         steps = {step.do for step in self._schedule.faults}
         unused_roles = [] if self._schedule.header.data_services else ["objects", "metrics"]
-        if steps.isdisjoint(("run-backup-job", "rebuild-backup-catalog")):
+        if steps.isdisjoint(("run-backup-job", "rebuild-backup-catalog", "prune-backups")):
             unused_roles.append("backup")
         directory = self._data / f"round-{self._journal.round}"
         equipment = equipment_for(steps) | (Equipment.CEPH if self._schedule.header.ceph else Equipment.NONE)

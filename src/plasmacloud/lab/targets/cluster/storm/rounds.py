@@ -29,6 +29,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
 from plasmacloud.lab.targets.cluster.storm.restraint import Restraint
 from plasmacloud.lab.targets.cluster.storm.schedule import AUDIT, Step
 from plasmacloud.lab.targets.cluster.storm.service_load import ServiceLoad
+from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, RoundFailed, Storm
 from plasmacloud.verify.events import AnyEvent, FaultProof
 
@@ -39,6 +40,7 @@ class Round:
     def __init__(self, storm: Storm, load: ServiceLoad | None, record: Callable[..., AnyEvent]) -> None:
         self._storm, self._load, self._record = storm, load, record
         self._restraint = Restraint(storm)
+        storm.release_faults = self._release_faults
         self._armed: list[Step] = []
         """The faults that begin with the next operation."""
         self._active: list[str] = []
@@ -62,7 +64,8 @@ class Round:
                 return False
             storm.journal.write("deleting everything")
             is_empty = await self._survives(delete_everything(storm)) and await self._survives(heal(storm))
-            return is_empty and not storm.store_was_restored
+            # A failed operation may have left the link to the second site cut.
+            return is_empty and not storm.store_was_restored and (is_complete or not storm.is_replicated)
         finally:
             await cancel_all(*background, *storm.faults)
 
@@ -112,7 +115,8 @@ class Round:
         storm, completed = self._storm, False
         storm.journal.write(f"step {storm.journal.steps}: {step.do} {step.vm}")
         await self._provide_vm(step)
-        await self._release_faults()
+        if not OPERATIONS[step.do].staged:
+            await self._release_faults()
         if step.vm not in storm.disks:
             return
         self._overlapping = set(self._active)
@@ -164,6 +168,8 @@ class Round:
         self._storm.journal.write("audit")
         await self._restraint.judge()
         await audit_contents(self._storm, vms)
+        if self._storm.is_replicated:
+            await audit_standbys(self._storm)
 
     async def _open_unread_copies(self) -> None:
         """Start the stopped VMs and restore the backups, because only that shows what they contain."""

@@ -51,6 +51,7 @@ class Backup:
     facts: dict[str, Value]
     sizes: Sizes
     was_restored: bool = False
+    is_from_job: bool = False
 
 
 @dataclass
@@ -78,6 +79,12 @@ class Storm:
     """The `facts_by_uuid` at the time of the store's latest backup."""
     store_was_restored: bool = False
     boot_sector: bytes = BOOT_SECTOR
+    release_faults: Callable[[], Awaitable[None]] = field(init=False, repr=False)
+    """Starts the faults that the schedule has for the current operation. The `Round` sets it."""
+
+    @property
+    def is_replicated(self) -> bool:
+        return Equipment.SECOND_SITE in self.equipment
 
     @property
     def deadline_s(self) -> float:
@@ -85,8 +92,11 @@ class Storm:
 
     def capture(self, vm: str) -> Capture:
         """Judge what a VM's guest has reported, and return the states that its volumes may have now."""
+        return self.follow(vm, self.disks[vm])
+
+    def follow(self, vm: str, disk: Disk) -> Capture:
+        """Like `capture`, but the VM need not be one of the first site."""
         self.consoles.read()
-        disk = self.disks[vm]
         self.consoles.read_ceph(disk.uuid)
         guest = self.consoles.guest(disk.uuid)
         reports, guest.unjudged = guest.unjudged, []
@@ -161,9 +171,9 @@ class Storm:
                 raise Unavailable(problem)
         return results[0]
 
-    async def get(self, path: str, *, role: str = "api") -> Any:
+    async def get(self, path: str, *, role: str = "api", to: str = "") -> Any:
         """`read` a JSON document."""
-        return await self.read(lambda: self.api.get(path, role=role))
+        return await self.read(lambda: self.api.get(path, role=role, to=to))
 
     async def plasma(self, *words: str | Path, on: str | None = None) -> CommandResult:
         """Run a command as root, by default on a machine that no fault affects yet."""
@@ -182,7 +192,7 @@ class Storm:
         if step.machine in names:
             return step.machine
         if disk := self.disks.get(step.vm):
-            if step.machine == "host" and (host := self.consoles.guest(disk.uuid).host):
+            if step.machine == "host" and (host := self.consoles.guest(disk.uuid).host) in names:
                 return host
             if replicas := (await self.read(lambda: read_replicas(self.api))).get(disk.uuid):
                 return replicas.machines[-1 if step.machine == "secondary" else 0]

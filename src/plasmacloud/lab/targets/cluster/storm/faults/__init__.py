@@ -132,10 +132,12 @@ FAULTS: Final[dict[str, FaultKind]] = {
         for name, action in _SYSTEM_DISK_FAULTS.items()
     },
 }
+SITE_OPERATIONS: Final = ("switch-sites", "promote-standby", "rehearse", "restart-replication")
 
 
 def equipment_for(names: Iterable[str]) -> Equipment:
     """Return what a deployment needs for these steps."""
     needs = {name: fault.needs for name, fault in FAULTS.items()}
     needs |= dict.fromkeys(("change-drive-class", "drain-drive"), Equipment.DRIVES)
+    needs |= dict.fromkeys(SITE_OPERATIONS, Equipment.SECOND_SITE)
     return reduce(or_, (needs[name] for name in names if name in needs), Equipment.NONE)

@@ -22,7 +22,7 @@ _FIRST_PORTS_S, _LAST_PORT_S = 2.0, 10.0
 
 
 @asynccontextmanager
-async def _cut(storm: Storm, links: Sequence[DirectedLink]) -> AsyncIterator[str]:
+async def cut(storm: Storm, links: Sequence[DirectedLink]) -> AsyncIterator[str]:
     async with storm.deployment.wiring:
         await storm.deployment.machines.cut(links)
     yield f"these links are cut: {', '.join(map(str, links))}"
@@ -31,22 +31,22 @@ async def _cut(storm: Storm, links: Sequence[DirectedLink]) -> AsyncIterator[str
 
 
 def disconnect(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
-    return _cut(storm, isolate(machine, storm.deployment.names))
+    return cut(storm, isolate(machine, storm.deployment.names))
 
 
 def disconnect_from_ceph(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
     """The other faults spare the links to Ceph, so that a guest on an isolated host could still write."""
     if storm.deployment.ceph is None:
         raise NotApplicable("only cluster-storm-rbd has a Ceph cluster")
-    return _cut(storm, both(machine, CEPH))
+    return cut(storm, both(machine, CEPH))
 
 
 def one_way(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
-    return _cut(storm, [it for it in isolate(machine, storm.deployment.names) if step.pick(it.src, it.dst) == machine])
+    return cut(storm, [it for it in isolate(machine, storm.deployment.names) if step.pick(it.src, it.dst) == machine])
 
 
 def break_pair(storm: Storm, step: Step, machine: str) -> AbstractAsyncContextManager[str]:
-    return _cut(storm, both(machine, step.pick(*(name for name in storm.deployment.names if name != machine))))
+    return cut(storm, both(machine, step.pick(*(name for name in storm.deployment.names if name != machine))))
 
 
 @asynccontextmanager
@@ -91,7 +91,7 @@ async def drop_jumbo_frames(storm: Storm, step: Step, machine: str) -> AsyncIter
 async def reboot_switch(storm: Storm, step: Step, machine: str) -> AsyncIterator[str]:
     """Cut all links. The ports return over 12 s, and that of ``machine`` is the last."""
     others = [name for name in storm.deployment.names if name != machine]
-    async with _cut(storm, [link for name in others for link in isolate(name, storm.deployment.names)]):
+    async with cut(storm, [link for name in others for link in isolate(name, storm.deployment.names)]):
         yield "the links between all machines are cut"
         await asyncio.sleep(_FIRST_PORTS_S)
         async with storm.deployment.wiring:

@@ -11,6 +11,7 @@ from plasmacloud.lab.targets.cluster.storm.operations import (
     networks,
     pools,
     recovery,
+    sites,
     vms,
 )
 from plasmacloud.lab.targets.cluster.storm.operations.registry import EXEMPT_ROUTES, OPERATIONS
@@ -28,5 +29,6 @@ __all__ = [
     "networks",
     "pools",
     "recovery",
+    "sites",
     "vms",
 ]

@@ -8,13 +8,13 @@ from typing import Any, Final
 import msgspec
 import zstandard
 
-from plasmacloud.lab.targets.cluster.storm.healing import machines_return
+from plasmacloud.lab.targets.cluster.storm.healing import heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     RUNNING,
 )
 from plasmacloud.lab.targets.cluster.storm.model.disks import Capture, between
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import change, insist
+from plasmacloud.lab.targets.cluster.storm.operations.requests import change, demand, eventually, insist, send
 from plasmacloud.lab.targets.cluster.storm.operations.vms import (
     adopt_vm,
     copy_effects,
@@ -24,6 +24,7 @@ from plasmacloud.lab.targets.cluster.storm.operations.vms import (
     leave_ovn,
 )
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
+from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys, prepare_second_site, site_item
 from plasmacloud.lab.targets.cluster.storm.state import Backup, NotApplicable, Storm
 
 _DESTINATION: Final = "/v1/backup-destinations/default"
@@ -54,11 +55,19 @@ async def _choose(storm: Storm, step: Step) -> Backup:
 async def restore_backup(storm: Storm, backup: Backup, vm: str) -> None:
     """Replace ``vm`` by a new VM from a backup."""
     await delete_vm(storm, vm)
+    if may_be_fenced := storm.is_replicated and vm == backup.vm:
+        await heal(storm)  # After an unknown outcome, the cluster would not heal without the promotion.
     request = f"POST /v1/vms/{backup.vm}/backups/{backup.name}/restore"
     await change(storm, request, {"name": vm, "start": True}, copy_effects(backup.facts, vm, RUNNING))
     backup.was_restored = True
+    if may_be_fenced and (await site_item(storm, vm))["role"] == "fenced":
+        await demand(storm, "POST /v1/site/promote", {"vms": [vm]})
     await adopt_vm(storm, vm, backup.capture)
     storm.disks[vm].allow_sizes(backup.sizes)
+    if may_be_fenced:
+        await prepare_second_site(storm)
+        await heal(storm)
+        await audit_standbys(storm)
 
 
 @operation("POST /v1/vms/{name}/backups/{backup}/restore")
@@ -131,6 +140,43 @@ async def rebuild_backup_catalog(storm: Storm, step: Step) -> None:
     storm.journal.check("healing/backup-catalog", await storm.persisting(missing, 3 * storm.deadline_s))
 
 
+@operation(
+    "PATCH /v1/backup-coverage",
+    "POST /v1/backup-destinations/{destination}/prune",
+    "POST /v1/backup-destinations/{destination}/verify",
+    slow=True,
+    staged=True,
+)
+async def prune_backups(storm: Storm, step: Step) -> None:
+    """Run the job three times, once without the VM, and prune to the newest backup, which must stay restorable."""
+
+    async def unpruned() -> str:
+        response = await send(storm, f"POST {_DESTINATION}/prune")
+        return "; ".join(response.json["problems"]) if response.is_complete else f"the pruning fails with {response}"
+
+    source, known = f"vms/{step.vm}", len(storm.backups)
+    if (await insist(storm, "GET /v1/backup-coverage")).status == 404:
+        raise NotApplicable("an earlier release lacks these routes")
+    await ensure_running(storm, step.vm)
+    await heal(storm)
+    await define_job(storm, keep=100)
+    for excluded in (False, True, False):
+        await demand(storm, "PATCH /v1/backup-coverage", {"sources": [source], "excluded": excluded})
+        count, problem = len(storm.backups), await run_job(storm, [step.vm])
+        wrong = f"the job {'backed up the excluded' if excluded else 'left out'} {step.vm}: {problem or 'no error'}"
+        storm.journal.check("truth/backup-exclusion", wrong if (len(storm.backups) > count) == excluded else "")
+    made = [backup.name for backup in storm.backups[known:]]
+    await define_job(storm, keep=1)
+    await storm.release_faults()
+    await eventually(storm, "healing/prune", unpruned)
+    await demand(storm, f"POST {_DESTINATION}/verify", {"of": source, "name": max(made, default=None)})
+    await insist(storm, f"DELETE {_JOB}")
+    listed = {each["name"] for each in await storm.get(f"{_DESTINATION}/backups?of={source}")}
+    kept = [name for name in made if name in listed]
+    storm.journal.check("truth/prune", "" if kept == made[-1:] else f"of the backups {made}, {kept} remain")
+    storm.backups = [it for it in storm.backups if not it.is_from_job or (it.vm == step.vm and it.name in kept)]
+
+
 async def define_job(storm: Storm, **settings: object) -> None:
     """Create the backup job, at a time of day that the run does not reach."""
     in_twelve_hours = time.strftime("%H:%M", time.gmtime(time.time() + 12 * 3600))
@@ -158,4 +204,5 @@ async def run_job(storm: Storm, vms: Sequence[str]) -> str:
     storm.journal.check("healing/backup-job", await storm.persisting(unfinished, 3 * storm.deadline_s))
     for vm, name in sorted(await verified() - earlier):
         _remember(storm, vm, name, before[vm])
+        storm.backups[-1].is_from_job = True
     return str((await read_job())["problem"])

@@ -12,10 +12,17 @@ from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal, machines
 from plasmacloud.lab.targets.cluster.storm.inventory import (
     PAUSED,
     RUNNING,
+    read_replicas,
 )
-from plasmacloud.lab.targets.cluster.storm.model.causes import Harm
+from plasmacloud.lab.targets.cluster.storm.model.causes import LEASE_S, Harm
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import change, follow_manual, insist, send
+from plasmacloud.lab.targets.cluster.storm.operations.requests import (
+    change,
+    eventually,
+    follow_manual,
+    insist,
+    send,
+)
 from plasmacloud.lab.targets.cluster.storm.operations.vms import (
     ensure_running,
 )
@@ -120,6 +127,29 @@ async def repair_placement(storm: Storm, step: Step) -> None:
     await heal(storm)
 
 
+@operation("PATCH /v1/cluster/zones", slow=True, staged=True)
+async def assign_zones(storm: Storm, step: Step) -> None:
+    """Put two machines with replicas of the VM into one zone. A replica must then be in another zone."""
+
+    async def holders() -> tuple[str, ...]:
+        return (await read_replicas(storm.api))[storm.disks[step.vm].uuid].machines
+
+    async def unspread() -> str:
+        return f"all replicas of {step.vm} stay in one zone" if set(await holders()) <= set(together) else ""
+
+    await ensure_running(storm, step.vm)
+    await heal(storm)
+    request, together = "PATCH /v1/cluster/zones", (await storm.read(holders))[:2]
+    storm.following |= storm.uuids
+    await storm.release_faults()
+    if (response := await insist(storm, request, {"zone": "rack", "machines": together})).is_refusal:
+        raise NotApplicable(f"refused with {response}")
+    try:
+        await eventually(storm, "healing/zones", unspread)
+    finally:
+        await insist(storm, request, {"zone": "", "machines": together})
+
+
 async def _resume_guests(storm: Storm) -> None:
     for vm in storm.disks:
         if storm.facts[f"vm/{vm}"] == PAUSED:
@@ -185,3 +215,28 @@ async def test_failover(storm: Storm, step: Step) -> None:
     async with dead(storm, machine):
         await send(storm, f"POST /v1/hosts/{machine}/confirm-dead", {"reason": "a test", "operator": "storm"})
         await storm.deployment.power_on(machine)
+
+
+@operation("PATCH /v1/cluster/failover", slow=True)
+async def suspend_failover(storm: Storm, step: Step) -> None:
+    """Cut the power of the VM's host. The VM must restart elsewhere, but only after failover has been resumed."""
+
+    async def down() -> str:
+        return f"{step.vm} does not fail over after the suspension" if guest.host == machine else ""
+
+    await ensure_running(storm, step.vm)
+    await heal(storm)
+    request, guest = "PATCH /v1/cluster/failover", storm.consoles.guest(storm.disks[step.vm].uuid)
+    if (response := await insist(storm, request, {"suspend_for_s": 600.0})).is_refusal:
+        raise NotApplicable(f"refused with {response}")
+    async with storm.deployment.in_use[machine := guest.host]:
+        boots = len(guest.boots)
+        storm.causes.faults.append((Harm.POWER_CUT, [machine], storm.deadline_s))
+        storm.journal.write(f"    {await storm.deployment.power_off([machine])}")
+        await asyncio.sleep(2 * LEASE_S)
+        has_moved = len(guest.boots) > boots
+        storm.journal.check("truth/suspension", f"{step.vm} failed over during a suspension" if has_moved else "")
+        await insist(storm, request, {"suspend_for_s": None})
+        await storm.require("healing/failover", down, local=True)
+        await storm.deployment.power_on(machine)
+    await machines_return(storm)

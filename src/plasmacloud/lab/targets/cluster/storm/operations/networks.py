@@ -2,8 +2,9 @@
 
 from typing import Any, Final
 
+from plasmacloud.lab.targets.cluster.storm.deployment import SECOND_SITE
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import change
+from plasmacloud.lab.targets.cluster.storm.operations.requests import change, demand
 from plasmacloud.lab.targets.cluster.storm.operations.vms import OVN_NETWORK, ensure_stopped, leave_ovn
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.state import Storm
@@ -23,6 +24,13 @@ def _in_project(name: str, vm: str) -> str:
     return name + "".join(vm.partition("@")[1:])
 
 
+async def _create_vm_network(storm: Storm, network: str, settings: dict[str, str]) -> None:
+    """Create a network for VMs, which their standbys also need at the second site."""
+    if storm.is_replicated:
+        await demand(storm, f"PUT /v1/networks/{network}", settings, to=SECOND_SITE)
+    await change(storm, f"PUT /v1/networks/{network}", settings, {f"network/{network}": True})
+
+
 async def delete_resources(storm: Storm, suffix: str = "") -> None:
     """Delete all resources whose names end with ``suffix``."""
     for kind, (path, _, _) in reversed(_EDGE.items()):
@@ -40,7 +48,7 @@ async def join_or_leave_network(storm: Storm, step: Step) -> None:
     network, key = _in_project("lan", step.vm), f"vm/{step.vm}/network"
     if f"network/{network}" not in storm.facts:
         settings = {"subnet": "10.10.0.0/24", "backend": "socket"}
-        await change(storm, f"PUT /v1/networks/{network}", settings, {f"network/{network}": True})
+        await _create_vm_network(storm, network, settings)
     wanted = "lan" if storm.facts[key] == "none" else "none"
     await change(storm, f"PATCH /v1/vms/{step.vm}", {"network": wanted}, {key: wanted})
 
@@ -50,7 +58,7 @@ async def join_security_group(storm: Storm, step: Step) -> None:
     group, network = _in_project("ssh", step.vm), _in_project(OVN_NETWORK, step.vm)
     await ensure_stopped(storm, step)
     settings = {"subnet": "10.30.0.0/24", "backend": "ovn"}
-    await change(storm, f"PUT /v1/networks/{network}", settings, {f"network/{network}": True})
+    await _create_vm_network(storm, network, settings)
     await change(storm, f"PATCH /v1/vms/{step.vm}", {"network": OVN_NETWORK}, {f"vm/{step.vm}/network": OVN_NETWORK})
     members = {step.vm, *(key.split("/")[1] for key in storm.facts if key.endswith(f"/group/{group}"))}
     effects = {f"vm/{step.vm}/group/{group}": True, f"group/{group}": True}

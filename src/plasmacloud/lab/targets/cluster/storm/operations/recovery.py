@@ -120,7 +120,7 @@ async def back_up_store(storm: Storm, step: Step) -> None:
     storm.store_backup = storm.facts_by_uuid(storm.facts)
 
 
-@operation("POST /v1/orphaned-disks/adopt", slow=True)
+@operation("POST /v1/orphaned-disks/adopt", "DELETE /v1/backup-silence", slow=True)
 async def restore_store(storm: Storm, step: Step) -> None:
     """Put the store back to its backup. The settings may go back in time with it, but the data of no VM may."""
     if storm.store_backup is None:
@@ -154,7 +154,9 @@ async def restore_store(storm: Storm, step: Step) -> None:
         await follow_manual(storm, *deployment.ceph.pool_add_command(DEFAULT_POOL), "--take-over")
     if deployment.with_role("objects"):
         await follow_manual(storm, "s3", "rebuild")
-    await storm.plasma("backup", "resume", "--yes")
+    if not (await storm.plasma("backup", "resume", "--yes")).status:
+        is_silent = (await storm.api.send("GET", "/v1/backup-silence")).body == b'{"silent":true}'
+        storm.journal.check("truth/backup-resume", "the cluster is still silent after its resumption" * is_silent)
     await _accept_restored_settings(storm, replicas, networks)
 
 

@@ -15,34 +15,20 @@ class Operation(NamedTuple):
     perform: Perform
     routes: tuple[str, ...]
     slow: bool
+    staged: bool = False
+    """Whether it prepares in a healed cluster, and then starts its faults itself with `Storm.release_faults`."""
 
 
 OPERATIONS: Final[dict[str, Operation]] = {}
 _NEEDS_OVN: Final = "It acts on OVN's own processes, which the storm's machines do not run."
-_SITE_REQUESTS: Final = (
-    "token",
-    "pair",
-    "peer",
-    "add",
-    "remove",
-    "switchover",
-    "promote",
-    "demote",
-    "compare",
-    "rehearsal",
-)
 EXEMPT_ROUTES: Final = {
     **dict.fromkeys(
         [
-            "PATCH /v1/site",
-            "DELETE /v1/site/pair",
-            "DELETE /v1/site/rehearsal",
-            *(f"POST /v1/site/{name}" for name in _SITE_REQUESTS),
             *(f"POST /v1/s3/buckets/{{name}}/{verb}" for verb in ("compare", "promote", "demote", "failback")),
             *(f"POST /v1/flaredb/tenants/{{name}}/{verb}" for verb in ("compare", "promote", "failback")),
             "DELETE /v1/flaredb/tenants/{name}/refusals",
         ],
-        "It needs a second cluster; see the scenarios vm-site-loss and site-loss.",
+        "The storm's second site has no buckets or metrics; see the scenario site-loss.",
     ),
     **dict.fromkeys(
         [
@@ -66,12 +52,6 @@ EXEMPT_ROUTES: Final = {
     "POST /v1/vm-checks": "It only validates specifications, and changes nothing.",
     "PATCH /v1/cluster/prompts": "It affects only commands that are typed at a terminal.",
     "PATCH /v1/cluster/level": "The level rises only once, which the upgrade scenarios cover.",
-    "PATCH /v1/cluster/failover": "The storm's deadlines assume a fixed lease, and that failover is enabled.",
-    "PATCH /v1/cluster/zones": "The storm's model has no zones.",
-    "PATCH /v1/backup-coverage": "The storm's recoveries need a backup of every VM.",
-    "POST /v1/backup-destinations/{destination}/verify": "Every backup of the storm is verified by the same code.",
-    "POST /v1/backup-destinations/{destination}/prune": "Every run of a backup job prunes by the same code.",
-    "DELETE /v1/backup-silence": "It only follows a restore of the store.",
     "POST /v1/topology/rebuild": _NEEDS_OVN,
     "DELETE /v1/topology/hosts/{name}": _NEEDS_OVN,
     "POST /v1/topology/confirm": "Only a change that blocks SSH to a VM on OVN awaits confirmation.",
@@ -79,11 +59,11 @@ EXEMPT_ROUTES: Final = {
 }
 
 
-def operation(*routes: str, slow: bool = False) -> Callable[[Perform], Perform]:
+def operation(*routes: str, slow: bool = False, staged: bool = False) -> Callable[[Perform], Perform]:
     """Register a function as the operation of its name. The step's VM exists when the function is called."""
 
     def register(perform: Perform) -> Perform:
-        OPERATIONS[perform.__name__.replace("_", "-")] = Operation(perform, routes, slow)
+        OPERATIONS[perform.__name__.replace("_", "-")] = Operation(perform, routes, slow, staged)
         return perform
 
     return register

@@ -1,12 +1,13 @@
 """Sends an operator's requests, and keeps the model in step with their outcomes."""
 
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from plasmacloud.lab.targets.cluster.storm.api import Response, Unavailable
-from plasmacloud.lab.targets.cluster.storm.healing import heal
+from plasmacloud.lab.targets.cluster.storm.healing import heal, machines_return
 from plasmacloud.lab.targets.cluster.storm.inventory import read_facts
 from plasmacloud.lab.targets.cluster.storm.model.facts import Effects
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
@@ -16,17 +17,16 @@ _TIMEOUT_S: Final = 300.0
 """This is longer than the servers' own limits, so that no request is still being executed after it."""
 
 
-async def send(storm: Storm, request: str, body: object = None, *, role: str = "api") -> Response:
+async def send(storm: Storm, request: str, body: object = None, *, role: str = "api", to: str = "") -> Response:
     """Send a request such as ``POST /v1/vms``, and add it to the transcript."""
     method, path = request.split()
-    response = await storm.api.send(method, path, body, role=role, timeout_s=_TIMEOUT_S)
+    response = await storm.api.send(method, path, body, role=role, to=to, timeout_s=_TIMEOUT_S)
     storm.journal.observations.commands += 1
     if not (200 <= response.status < 300 or response.is_refusal):
         storm.journal.intervene(f"{request} was answered with {response}")
-    shown = (
-        "" if body is None or isinstance(body, bytes) or "password" in str(body) else msgspec.json.encode(body).decode()
-    )
-    storm.journal.write(f"    {f'{request} {shown}'.strip()} -> {response}")
+    is_hidden = body is None or isinstance(body, bytes) or "password" in str(body) or "token" in str(body)
+    shown = "" if is_hidden else msgspec.json.encode(body).decode()
+    storm.journal.write(f"    {f'{to} {request} {shown}'.strip()} -> {response}")
     if response.status == 500:
         storm.journal.check("truth/internal-error", f"{request} was answered with {response}")
     return response
@@ -54,16 +54,37 @@ async def change(storm: Storm, request: str, body: object = None, effects: Effec
     return response
 
 
-async def insist(storm: Storm, request: str, body: object = None, *, role: str = "api") -> Response:
+async def insist(storm: Storm, request: str, body: object = None, *, role: str = "api", to: str = "") -> Response:
     """Repeat an idempotent request until it is accepted or refused."""
 
     async def attempt() -> Response:
-        response = await send(storm, request, body, role=role)
+        response = await send(storm, request, body, role=role, to=to)
         if not (200 <= response.status < 300 or response.is_refusal):
             raise Unavailable(f"{request}: {response}")
         return response
 
     return await storm.read(attempt)
+
+
+async def eventually(storm: Storm, rule: str, problem: Callable[[], Awaitable[str]]) -> None:
+    """Like `Storm.require`, but with a new deadline after any current faults have ended."""
+    if storm.faults and not await storm.persisting(problem):
+        storm.journal.check(rule, "")
+    else:
+        await machines_return(storm)
+        await storm.require(rule, problem)
+
+
+async def demand(storm: Storm, request: str, body: object = None, *, to: str = "") -> Response:
+    """Repeat an idempotent request that a healed cluster must accept. Raises `RoundFailed`."""
+    responses = []
+
+    async def problem() -> str:
+        responses.append(response := await send(storm, request, body, to=to))
+        return "" if 200 <= response.status < 300 else f"{request} is answered with {response}"
+
+    await eventually(storm, "healing/request", problem)
+    return responses[-1]
 
 
 async def follow_manual(storm: Storm, *words: str | Path, on: str | None = None) -> str:
