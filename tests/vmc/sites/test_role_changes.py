@@ -30,7 +30,9 @@ from virtual_cloud import (
 from vm_cluster import Cluster
 
 from plasmacloud.client import missing
+from plasmacloud.common.network_model.nics import Nic
 from plasmacloud.common.network_model.records import TOPOLOGY
+from plasmacloud.common.network_model.state import read_state
 from plasmacloud.control.silence import SILENT
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, VMS, Volume
@@ -212,6 +214,17 @@ async def test_a_promotion_seals_the_journal_and_uses_the_definition_of_the_last
 
 
 @in_virtual_time
+async def test_a_standby_without_a_network_is_promoted_into_the_security_groups_of_its_source():
+    source = replace(SPEC, site=PRIMARY, segment=str(Nic("ovn", "lan", "10.0.0.5", 24)))
+    last_round = rounds.Contents(SIZES, msgspec.json.encode(VmDefinition(source, groups={"ssh": {}})))
+    network = write(TOPOLOGY, {"network": {"lan": {"subnet": "10.0.0.0/24", "backend": "ovn"}}})
+    cloud = VirtualCloud(*REQUESTS["finish a promotion"].setup, network, servers(standby=last_round))
+    await promote(cloud)
+    assert (cloud.spec.site.role, cloud.spec.segment) == (Role.PRIMARY, source.segment)
+    assert list((await read_state(cloud)).confirmed.groups_of("web")) == ["ssh"]
+
+
+@in_virtual_time
 async def test_a_standby_takes_over_no_start_deletion_or_rollback_of_its_source():
     cloud, requests = (
         VirtualCloud(link(STANDBY)),
@@ -350,6 +363,24 @@ async def test_a_round_is_committed_and_reported_only_if_it_continues_the_standb
         await asyncio.sleep(0.5)
     assert cloud.has_received(rounds.Commit) == bool(progress.data_ns) == is_committed
     assert progress.drained == ("last" if is_committed else "")
+
+
+@in_virtual_time
+async def test_the_deleted_standby_of_an_idle_source_is_created_again():
+    def open_disk(_uuid):
+        replies = rounds.Contents(SIZES, definition()), *[rounds.Round()] * 100
+        return contextlib.nullcontext(
+            mock.AsyncMock(receive=mock.AsyncMock(side_effect=map(msgspec.msgpack.encode, replies)))
+        )
+
+    cloud = VirtualCloud(pair, link(STANDBY))
+    site = Site(cloud, None, FENCE, peer=SimpleNamespace(open_disk=open_disk), specs={UUID: cloud.spec})
+    async with running(follow(site, UUID, StandbyProgress())):
+        await asyncio.sleep(0.5)
+        erase(SPEC_KEY, OWNER_KEY, EXPORT_KEY, COPIES_KEY)(cloud)
+        site.specs = {}
+        await asyncio.sleep(5)
+    assert cloud.spec.site.role is Role.STANDBY
 
 
 def test_a_replicated_vm_starts_only_on_a_host_incarnation_that_was_cleared():

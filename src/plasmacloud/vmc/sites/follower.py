@@ -98,6 +98,8 @@ class _Follower:
                     async with contextlib.nullcontext() if transfer.committed.sizes else site.first_copies:
                         await self._round(transfer, site.specs.get(self._uuid, spec))
                     await asyncio.sleep(max(_GAP_S, began_s + _ROUND_S - time.monotonic()))
+                    if self._uuid not in site.specs:  # The rounds of an idle source never reach the standby's disk.
+                        raise SiteError("the standby has been deleted")
 
     async def _round(self, transfer: Transfer, spec: VmSpec) -> None:
         progress = self._progress

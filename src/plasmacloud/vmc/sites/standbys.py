@@ -163,8 +163,6 @@ async def apply_definition(
     topology = (await read_state(client)).confirmed
     if nic is not None and nic.network not in settings.networks and nic.network not in topology.network:
         raise SiteError(f"the network {nic.network} is missing; create it, or map it with `plasma site set --network`")
-    if _with_groups(topology, definition, spec.name) != topology:
-        await change_topology(client, lambda old: _with_groups(old, definition, spec.name), trial_s=0)
     address = nic.address if nic else source.static_address
     segment, txn = await allocate_address(client, spec.name, network.segment, address)
     if definition.groups and not is_on_ovn(segment):
@@ -173,7 +171,11 @@ async def apply_definition(
         txn = txn.then(put(SEEDS + spec.name, encode_record(definition.seed)))
     nics = tuple(replace(it, network=settings.networks.get(it.network, it.network)) for it in source.devices.nics)
     source = replace(source, network=network.network, segment=segment, devices=replace(source.devices, nics=nics))
-    return await update(client, spec, lambda own: merged(own, source, contents.sizes), txn.when(fence))
+    updated = await update(client, spec, lambda own: merged(own, source, contents.sizes), txn.when(fence))
+    # A group accepts only a VM that is already on an OVN network. A promotion starts the VM only after both steps.
+    if _with_groups(topology, definition, spec.name) != topology:
+        await change_topology(client, lambda old: _with_groups(old, definition, spec.name), trial_s=0)
+    return updated
 
 
 def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
