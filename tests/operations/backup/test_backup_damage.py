@@ -31,6 +31,7 @@ from plasmacloud.operations.backup.services import images
 from plasmacloud.operations.backup.services.vms import check_complete, save_volume
 from plasmacloud.vmc.model import inventory
 from plasmacloud.vmc.model.records import Copies, VmSpec, Volume
+from plasmacloud.vmc.model.site_roles import JOURNAL
 from plasmacloud.vmc.storage.shared.images.connection import ImageEndpoint
 from plasmacloud.vmc.storage.shared.images.protocol import ImageInfo, ImageRefused
 
@@ -207,6 +208,14 @@ def test_a_lost_or_truncated_volume_fails_the_backup():
     for sizes, problem in (({"": 8}, "data of a is missing"), ({"": 2, "data": 4}, "only 2 of 8")):
         with pytest.raises(ImageRefused, match=problem):
             check_complete(spec, copies, sizes)
+
+
+def test_the_backup_of_a_standby_needs_its_disks_but_not_its_journal():
+    spec = VmSpec(name="a", uuid="u", image="", volumes=(Volume(name="data"),))
+    copies = Copies(vm="a", uuid="u", pool="p", epoch=1, server="s", size_bytes=8, volumes={JOURNAL: 4, "data": 4})
+    check_complete(spec, copies, {"": 8, "data": 4})
+    with pytest.raises(ImageRefused, match="data of a is missing"):
+        check_complete(spec, copies, {"": 8})
 
 
 def test_a_restore_prefers_a_recent_backup_that_has_all_disks(tmp_path):
