@@ -39,7 +39,7 @@ def calls_received(up, vm):
 @pytest.mark.skipif(not os.access("/dev/net/tun", os.R_OK | os.W_OK), reason="this user may not open /dev/net/tun")
 def test_a_vm_is_placed_only_on_a_host_that_has_its_bridge(up):
     up.plasma.fails("vm", "launch", "caller", "c", "--network", "bridge:br0", "--within", "1s", exit_code=1)
-    reason = "no host with the bridge br0 has capacity for 1 CPU and 64 MiB"
+    reason = "no available host has the bridge br0"
     wait_until(lambda: show(up, "c")["reason"] == reason, reason)
     assert "h2 has no bridge br0" in show(up, "c")["why"]
 

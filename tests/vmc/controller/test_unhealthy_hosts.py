@@ -147,6 +147,11 @@ def test_a_condition_of_all_hosts_is_reported_and_moves_nothing(condition):
     assert tuple(each.machine for each in cluster.overview.conditions) == HOSTS
 
 
+def test_a_vm_whose_bridge_no_host_has_names_the_bridge_instead_of_capacity():
+    assert Hosts(segment="bridge:vmbr0").reason("web") == "no available host has the bridge vmbr0"
+    assert "with the bridge br0 has capacity" in Hosts(segment="bridge:br0", memory_mib=1 << 20).reason("web")
+
+
 def test_a_dead_uplink_concerns_only_the_vms_on_its_bridge():
     cluster = Hosts()
     cluster.report("h1", UPLINK)

@@ -340,7 +340,7 @@ def _verification(backup: "Backup") -> str:
     if backup.trial is None:
         return "not verified"
     skipped = f"; lacks {backup.skipped} objects that need a client's key" if backup.skipped else ""
-    return f"restored in {backup.trial.took_s} s{skipped}{backup.warning and f'; {backup.warning}'}"
+    return f"test-restored in {backup.trial.took_s} s{skipped}{backup.warning and f'; {backup.warning}'}"
 
 
 def _plain(backup: "Backup") -> dict[str, Any]:

@@ -15,6 +15,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.cli.common.cloud.api_connection import ApiConnection, open_api
 from plasmacloud.cli.common.cloud.api_target import ApiTarget
 from plasmacloud.cli.common.cloud.transport import COPY_S
+from plasmacloud.cli.common.output import safe
 from plasmacloud.lab.engine.plan import ScenarioPlan
 from plasmacloud.lab.engine.recorder import Recorder
 from plasmacloud.lab.targets.cluster.operator_rig import OperatorRig
@@ -30,6 +31,7 @@ class RehearsalRig(OperatorRig):
     def __init__(self, plan: ScenarioPlan, data: Path, recorder: Recorder, servers: ApiTarget) -> None:
         super().__init__(plan, data, recorder)
         self._servers = servers
+        self._boot_problems: dict[str, str] = {}
 
     async def run(self, selection: object, expect: re.Pattern[bytes] | None, hold_s: float) -> None:
         async with open_api(self._servers) as api:
@@ -46,9 +48,8 @@ class RehearsalRig(OperatorRig):
         self.doing("copying the standbys")
         began_s, query = time.monotonic(), {"keep_s": COPY_S + self.plan.recovery_deadline_s + hold_s}
         copies = await api.call("POST", _PATH, list[RehearsalCopy], selection, query=query, within_s=COPY_S)
-        self.doing("booting the copies")
-        await run_all(*(self._check_boot(api, copy, expect, began_s) for copy in copies))
         self.progress.results.append(f"the copies are {', '.join(copy.name for copy in copies)}")
+        await run_all(*(self._check_boot(api, copy, expect, began_s) for copy in copies))
         self.doing("holding the copies")
         await asyncio.sleep(hold_s)
         status = await api.get("/v1/site", SiteStatus)
@@ -67,9 +68,14 @@ class RehearsalRig(OperatorRig):
             vm = {"name": copy.name, **answer["spec"], **answer["status"]}
             if not (problem := await self._boot_problem(api, vm, expect)) or vm["state"] == "failed":
                 break
+            self._boot_problems[copy.standby.name] = problem
+            self.doing(safe(": ".join(min(self._boot_problems.items()))))
+        self._boot_problems.pop(copy.standby.name, None)
+        outcome = f"{copy.standby.name}: {problem or 'its copy runs'}"
+        self.progress.results.append(safe(outcome))
         if not problem:
             self.measure("copy_and_boot_ms", began_s)
-        self.observe("booted", f"{copy.standby.name}: {problem or 'its copy runs'}", ok=not problem)
+        self.observe("booted", outcome, ok=not problem)
         networks = [vm["network"], *(nic["network"] for nic in vm["nics"].values())]
         is_isolated = all(name == "none" or name.startswith(NETWORK_PREFIX) for name in networks)
         self.observe("isolated", f"{copy.standby.name}: its copy's networks are {', '.join(networks)}", ok=is_isolated)

@@ -133,8 +133,11 @@ def _names(items: "list[Replicated]") -> list[str]:
 
 
 def _obstacle(item: "Replicated") -> str:
-    """Return the VM's problem, unless it is the missing acknowledgement that follows every promotion."""
-    return "" if item.is_urgent and item.role == "primary" else item.problem
+    """Return the VM's problem, unless it follows every change of roles: no acknowledgement, or no first round yet."""
+    from plasmacloud.vmc.sites.status import NO_STANDBY
+
+    is_expected = (item.is_urgent and item.role == "primary") or item.problem == NO_STANDBY
+    return "" if is_expected else item.problem
 
 
 def _roles(item: "Replicated") -> str:

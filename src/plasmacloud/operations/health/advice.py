@@ -199,8 +199,8 @@ def _to_begin(inventory: Inventory) -> Iterator[Advice]:
         )
     elif not inventory.vms:
         yield Advice(
-            subject="VMs",
-            says="are missing: launch a demo VM",
+            subject="the cluster",
+            says="has no VMs: launch a demo VM",
             command="plasma vm create ticker clock",
             runbook="empty-cluster",
         )

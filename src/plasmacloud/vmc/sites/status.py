@@ -26,6 +26,7 @@ from plasmacloud.vmc.sites.records import (
     refusal_of_pool,
 )
 
+NO_STANDBY: Final = "it has no complete standby yet"
 _OVERDUE_S: Final = 10.0
 _SENDING_ROLES: Final = (*SOURCES, "promoted")
 
@@ -165,7 +166,7 @@ def _copy_problem(
     if other is not None and not knows(own, other) and not knows(other, own):
         return "its standby is from an earlier source; to overwrite the standby, run `plasma site demote` at its site"
     if item.lag_s is None:
-        return "it has no complete standby yet" + (progress.problem and f": {progress.problem}")
+        return NO_STANDBY + (progress.problem and f": {progress.problem}")
     if item.lag_s > settings.lag_target_s:
         cause = progress.problem and f": {progress.problem}"
         return f"its standby is more than {settings.lag_target_s:g}s behind{cause}"

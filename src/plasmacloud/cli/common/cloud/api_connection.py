@@ -234,7 +234,7 @@ class ApiConnection(Transport):
             if not left and not asked:
                 left, asked = await self._target.rediscover(self._renewing), True
             if not left:
-                hint = hint or "check the network, and that `plasma vm serve` is running"
+                hint = hint or "check the network, and that the api role or `plasma vm serve` is running"
                 raise Unavailable(f"no API server answers: {'; '.join(problems)}", hint=hint)
             try:
                 server = await self._target.breaker.first_alive(left, self._check)

@@ -122,5 +122,5 @@ def check_writable(spec: "VmSpec") -> None:
     if spec.site is not None and not spec.site.is_writable:
         raise NotPrimary(
             f"{spec.name} cannot be started or changed, because its role at this site is {spec.site.role}",
-            hint="see `plasma site status`; `plasma site switchover` and `plasma site promote` change the role",
+            hint="it may be running at the other site; see `plasma site status`",
         )
