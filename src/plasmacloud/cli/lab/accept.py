@@ -140,7 +140,8 @@ def _build_guest() -> None:
         ensure_image(errors.say)
     except ConfigError as error:
         hint = (
-            "without an apt mirror, copy ~/.cache/plasmacloud from a machine that has run `plasma lab run vm-power-cut`"
+            "without an apt mirror, copy ~/.cache/plasmacloud from a machine with the same Debian release "
+            "that has run `plasma lab run vm-power-cut`"
         )
         raise ConfigError(str(error), hint=hint) from error
 
