@@ -1,6 +1,7 @@
 """The parts of the Linux guest that need no download: console parser, cache, initrd and boot sector."""
 
 import lzma
+import re
 import shutil
 import subprocess
 import threading
@@ -124,3 +125,15 @@ def test_the_boot_sector_is_what_its_source_assembles_to(tmp_path):
     link = ["ld", "-m", "elf_i386", "-Ttext", "0x7c00", "--oformat", "binary", "-o", "loader.bin", "loader.o"]
     subprocess.run(link, cwd=tmp_path, check=True)
     assert (tmp_path / "loader.bin").read_bytes() == DATABASE_GUEST.loader
+
+
+def test_a_measurement_starts_without_the_database_that_a_crash_left_behind(tmp_path: Path) -> None:
+    for name in ("sample.db", "sample.db-wal", "other.db"):
+        (tmp_path / name).touch()
+    (function,) = re.findall(r"(?ms)^measure\(\).*?^}", DATABASE_GUEST.init)
+    relative = re.sub(r"(?<=[ >=])/(\w+/)?", "./", function)
+    stubs = "head() { :; }; blkdiscard() { :; }; timed() { echo *.db*; exit; }"
+
+    listing = subprocess.check_output(["sh", "-c", f"{relative}\n{stubs}\nmeasure"], cwd=tmp_path, timeout=60)
+
+    assert listing == b"other.db\n"

@@ -57,6 +57,7 @@ commit_sample() {
 
 measure() { # Time sequential writes, sequential reads and small commits.
   times=
+  rm -f /data/sample.db* # A crash soon after the last measurement may have undone the removal below.
   head -c 1048576 /bin/busybox >/sample && timed write_sample \
     && timed dd if=/dev/vdb of=/dev/null bs=1M skip=16 count=@SAMPLE_MIB@ iflag=direct status=none \
     && timed commit_sample && rm /sample /data/sample.db || return
