@@ -66,7 +66,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         description="Follow the manual with the Debian package on three systemd-nspawn machines, and print every "
         "command\nwith its output. The machines have no connection to any other network. This needs root and 8 GB of "
-        "disk.",
+        "disk, or 14 GB with --debian-13.",
         epilog="steps:\n" + "\n".join(f"  {name:<9} {step.__doc__}" for name, step in STEPS.items()),
     )
     parser.add_argument("--package", type=Path, metavar="DEB", help="the package to install (default: build one)")
