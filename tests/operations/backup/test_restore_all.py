@@ -15,8 +15,12 @@ from plasmacloud.operations.backup.folder import Folder
 from plasmacloud.operations.backup.lost_disks import LostSource, declare_disks_lost, read_lost
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, Backup, Trial, name_at
 from plasmacloud.operations.backup.restore import PointInTime
-from plasmacloud.vmc.model.records import VMS, VmSpec, encode_record
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY
+from plasmacloud.vmc.model.host_selectors import HOST_TAGS
+from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, SETTINGS_KEY
+from plasmacloud.vmc.model.records import ASK_KEY, DRAINS, VMS, VmSpec, encode_record
 from support.cli import Cli
+from support.memory_store import MemoryClient, asynchronous
 from support.store import ChainFire
 
 PASSED = Trial(at_ns=0, took_s=0)
@@ -145,3 +149,15 @@ def test_a_newer_vm_whose_name_is_taken_is_reported_with_its_command(disaster):
     assert output.exit_code == 9
     assert f"plasma backup restore-vm {disaster.path} db {name_at('vm', 110)} --as NAME" in output.stdout
     assert disaster.restored_vms == {"db": ("db", 90)}
+
+
+@asynchronous
+async def test_cluster_wide_vm_settings_survive_the_loss_of_all_disks():
+    client = MemoryClient()
+    settings = {LEASE_KEY, SETTINGS_KEY, HOST_STOP_KEY, AUTO_REPAIR_KEY, ASK_KEY, HOST_TAGS + "n1"}
+    for key in (*settings, DRAINS + "n1"):
+        await client.put(key, "{}")
+
+    await declare_disks_lost(client)
+
+    assert {stored.key.decode() for stored in await client.get("/plasmacloud/vmc/", prefix=True)} == settings

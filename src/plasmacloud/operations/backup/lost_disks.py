@@ -23,6 +23,9 @@ from plasmacloud.operations.backup.records import ACCESS, EXCLUDED, FOLDERS, LOS
 from plasmacloud.operations.backup.restore import PointInTime
 from plasmacloud.operations.backup.services.object_settings import OBJECT_SETTINGS, without_seeding
 from plasmacloud.vmc.model import records as vm_records
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY
+from plasmacloud.vmc.model.host_selectors import HOST_TAGS
+from plasmacloud.vmc.model.migration_settings import AUTO_REPAIR_KEY, HOST_STOP_KEY, SETTINGS_KEY
 from plasmacloud.vmc.model.site_roles import SiteLink
 from plasmacloud.vmc.service.vms import read_inventory
 
@@ -30,6 +33,7 @@ KINDS: Final = ("images", "vms", "objects", "buckets", "metrics")
 """The kinds of sources, in the order in which they are restored."""
 _VMC: Final = "/plasmacloud/vmc/"
 _S3: Final = "/plasmacloud/s3/"
+_VM_SETTINGS: Final = (LEASE_KEY, SETTINGS_KEY, HOST_STOP_KEY, AUTO_REPAIR_KEY, vm_records.ASK_KEY)
 _KEPT_OF_OBJECTS: Final = (objects.ACCESS_KEYS, objects.BUCKETS, objects.WEBHOOKS)
 _KEPT_OF_METRICS: Final = tuple(map(str.encode, (metrics.TENANTS, metrics.SITES, metrics.DELETED, metrics.ABANDONED)))
 """A tenant's site record has the term with which it refuses the samples of an earlier primary."""
@@ -105,6 +109,8 @@ async def declare_disks_lost(client: Client, point: PointInTime | None = None) -
     if point is None:
         await client.txn(Txn().then(*(put(UNSEARCHED + kind) for kind in KINDS if kind != "objects")))
     kept = [(prefix + name).encode() for name in unused for prefix in (vm_records.VMS, vm_records.SEEDS)]
+    kept += [key.encode() for key in _VM_SETTINGS]
+    kept += [(HOST_TAGS + host).encode() for host in await read_names(client, HOST_TAGS)]
     await _delete_except(client, _VMC.encode(), [(key, key + b"\0") for key in kept])
     await _delete_except(client, objects.PREFIX, [(each, prefix_end(each)) for each in _KEPT_OF_OBJECTS])
     await client.delete(_S3, prefix=True)
