@@ -5,7 +5,14 @@ import subprocess
 import msgspec
 import pytest
 from msgspec.structs import replace
-from tools.manual.figures import RESULTS, benchmark_commands, results_page, write_benchmark, write_results
+from tools.manual.figures import (
+    RESULTS,
+    benchmark_commands,
+    published_part,
+    results_page,
+    write_benchmark,
+    write_results,
+)
 
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
@@ -68,3 +75,15 @@ def test_a_benchmark_replaces_only_its_own_table_and_only_if_it_succeeds(tmp_pat
     assert page.read_text().startswith(f"<!-- figures/good -->\n`echo 42`, release {__version__}, on ")
     assert page.read_text().endswith(f":\n\n```text\n42\n```\n\n<!-- end -->\n{failing}")
     assert benchmark_commands(page) == {"good": "echo 42", "bad": "false"}
+
+
+def test_a_published_table_keeps_results_and_warnings_but_no_progress_or_paths():
+    output = (
+        "load average 3.1\n"
+        "[1/3] etcd leader-kill ...\n      60 s  trial 2/20\n"
+        "write  pool  1,482  rounds: 1,482 1,427\n"
+        "etcd: 3 nodes in /tmp/plasma-bench-_x1; idle\n"
+        "  leader-kill  FAIL  20  \n"
+        "page      plasma-lab/1/report.html\n"
+    )
+    assert published_part(output) == "load average 3.1\netcd: 3 nodes; idle\n  leader-kill  FAIL  20"

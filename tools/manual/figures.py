@@ -27,6 +27,16 @@ RESULTS = DOCS / "reference" / "results.md"
 BENCHMARKS = DOCS / "contributors" / "benchmarks.md"
 OUTPUTS = (RESULTS, RESULTS.with_suffix(".json"), BENCHMARKS)
 _TABLE = re.compile(r"<!-- figures/(?P<name>\S+) -->\n`(?P<command>[^`]+)`.*?(?=<!-- end -->)", re.DOTALL)
+_TRANSIENT = re.compile(
+    r"""
+    ^.*\ rounds:\ [\d, ]+\n              # a single load of the disk benchmark, which its table repeats
+    | ^\[\d+/\d+\]\ .*\n(\ {6}.*\n)*     # the lab's progress
+    | ^(page|evidence|manifest)\ \ .*\n  # the location of the lab's report
+    | \ in\ \S*/plasma-bench-\w+         # a temporary directory
+    | \ +$
+    """,
+    re.MULTILINE | re.VERBOSE,
+)
 _BENCHMARK_S = 2 * 3600
 _NETWORK_FAULTS = """
 ## Network faults
@@ -65,13 +75,18 @@ def benchmark_commands(page: Path = BENCHMARKS) -> dict[str, str]:
     return {table["name"]: table["command"] for table in _TABLE.finditer(page.read_text())}
 
 
+def published_part(output: str) -> str:
+    """Return a benchmark's output without its progress lines and this machine's paths."""
+    return _TRANSIENT.sub("", output).replace(f"{ROOT}/", "").rstrip()
+
+
 def write_benchmark(name: str, page: Path = BENCHMARKS) -> None:
     """Measure one table again. If its command fails, the page stays as it is."""
     command = benchmark_commands(page)[name]
     output = subprocess.check_output(shlex.split(command), cwd=ROOT, text=True, timeout=_BENCHMARK_S)
     measured = (
         f"<!-- figures/{name} -->\n`{command}`, release {__version__}, on {os.cpu_count()} CPUs ({cpu_model()}):\n\n"
-        f"```text\n{output.replace(f'{ROOT}/', '').rstrip()}\n```\n\n"
+        f"```text\n{published_part(output)}\n```\n\n"
     )
     page.write_text(_TABLE.sub(lambda table: measured if table["name"] == name else table[0], page.read_text()))
 
