@@ -35,7 +35,7 @@ from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.http_client import HttpFailed, fetch, parse_url
 
 ROOT = Path(__file__).parents[1]
-SEEN, NEW, PAIR = "plasma", "plasma, new tokens", "PyJWT + casbin"
+SEEN, NEW, PAIR = "IAM", "IAM, new tokens", "PyJWT + casbin"
 USERS, GROUP_OF, PROJECTS = 10_000, 20, 100
 ISSUER = "urn:plasma:iam:bench"
 PASSWORD = "correct horse"
@@ -166,7 +166,7 @@ def compare_callers(count: int, rounds: int) -> None:
         samples[SEEN].append(cpu_us(ask, count))
         samples[PAIR].append(cpu_us(pair, count))
     medians = {name: statistics.median(each) for name, each in samples.items()}
-    print(f"{'who calls, and may he':<34}{'CPU µs':>9}{'per CPU second':>16}{'ratio':>8}")
+    print(f"{'verify and authorize':<34}{'CPU µs':>9}{'per CPU second':>16}{'ratio':>8}")
     for name, each in medians.items():
         print(f"{name:<34}{each:>9.1f}{1e6 / each:>16,.0f}{medians[PAIR] / each:>7.1f}x", flush=True)
 
