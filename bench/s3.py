@@ -65,7 +65,9 @@ def seaweedfs(servers: Servers) -> None:
     for number in "123":
         weed(f"volume-{number}", master, "-dir=.", "-max=30")
     filer = weed("filer", master)
-    gateway = weed("s3", f"-filer={filer}", "-port.iceberg=0", "-port.lance=0")
+    usage = subprocess.run(["weed", "s3", "-h"], text=True, capture_output=True, timeout=60)
+    unused_ports = [f"{flag}=0" for flag in ("-port.iceberg", "-port.lance") if flag in usage.stdout + usage.stderr]
+    gateway = weed("s3", f"-filer={filer}", *unused_ports)
     servers.urls.append(f"http://{gateway.rpartition('.')[0]}")
     for _ in range(30):
         order = "fs.configure -locationPrefix=/buckets/ -fsync -replication=002 -apply\n"
