@@ -324,6 +324,18 @@ async def test_a_server_stops_writing_when_its_store_is_replaced_or_loses_record
 
 
 @asynchronous
+async def test_a_server_starts_again_when_only_its_layout_is_ahead_of_a_restored_store(tmp_path):
+    async with Objects(tmp_path) as objects:
+        await objects.guard.check()
+        backup = objects.client.copy()
+        await objects.client.put(records.HEAL_WANTED)
+        objects.client.machine = backup.machine
+        with pytest.raises(S3Error, match="has been replaced"):
+            await objects.guard.check()
+        assert objects.guard.replaced.is_set()
+
+
+@asynchronous
 async def test_a_disk_has_one_server_and_keeps_the_newest_entry_despite_late_requests(tmp_path):
     async with Objects(tmp_path) as objects:
         disk, newest = objects.disks["a"], (b"~key", 2, b"new")

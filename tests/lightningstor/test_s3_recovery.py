@@ -151,10 +151,13 @@ def test_a_restored_and_then_a_wiped_store_are_rebuilt_from_the_disks(tmp_path):
         expected, used = contents(s3), usage(cluster)
         assert cluster.ask("rebuild")["changed"] == 0
 
-        starts = cluster.log("n1").count("serving S3")
+        starts = {name: cluster.log(name).count("serving S3") for name in NAMES}
         replace_store(cluster, tmp_path / "backup")  # while the servers keep running
         says(cluster, "older than the disks")
-        wait_until(lambda: cluster.log("n1").count("serving S3") > starts, "n1 has reopened its listener")
+        wait_until(
+            lambda: all(cluster.log(name).count("serving S3") > starts[name] for name in NAMES),
+            "all servers have reopened their listeners",
+        )
         wait_until(lambda: cluster.is_ready("n1"), "it serves reads")
         with refused("ServiceUnavailable"):
             s3.put_object(Bucket="plain", Key="too early")

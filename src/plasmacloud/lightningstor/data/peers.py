@@ -62,6 +62,11 @@ class DiskPeers:
             self._layout = DiskLayout(self._mirror.view, self._layout)
         return self._layout
 
+    @property
+    def revision(self) -> int:
+        """The revision of the store that `layout` shows."""
+        return self._mirror.revision
+
     async def ask(self, disk: ObjectDisk, method: DiskCall, *arguments: object, body: Bytes = b"") -> tuple[Any, Bytes]:
         """Call a disk, and return the result and the response body."""
         if disk.id in self.local:

@@ -101,8 +101,10 @@ class StoreGuard:
 
     async def check(self, disks_s: float = _DISKS_S) -> None:
         """Compare the store with the marks on the local disks, and after an outage with those on all disks."""
-        began_s, revision = time.monotonic(), self._revision
-        marks = await self._read_marks(disks_s, remote=bool(revision) and began_s - self._checked_s > _TRUSTED_S)
+        began_s = time.monotonic()
+        marks = await self._read_marks(disks_s, remote=bool(self._revision) and began_s - self._checked_s > _TRUSTED_S)
+        # A layout that is ahead of the store would ignore all changes, including the request for a rebuild.
+        revision = max(self._revision, self._peers.revision)
         keys = records.INSTALLATION.decode(), records.EPOCH, records.STORE, records.CATALOG
         answer = await self._client.txn(Txn().then(*map(get, keys), get(records.MARKS, prefix=True)))
         installation, epoch, moved, stored, own = cast(tuple[RangeResult, ...], answer.responses)
