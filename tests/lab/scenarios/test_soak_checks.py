@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from lab_handmade import MS, good_record, plan
+from lab_handmade import MS, good_record, plan, trial_events
 
 from plasmacloud.lab.engine.checks import Case
 from plasmacloud.lab.scenarios.storm.duration import WRITES_MAX, minutes_for, rate_for, rounds_for
@@ -37,6 +37,31 @@ def test_late_recovery_times_are_compared_with_early_ones(late_ms: float, verdic
     times = [(number, 1000.0 if number <= 10 else late_ms) for number in range(1, 31)]
     assert check_recovery(soaked(), times).verdict is verdict
     assert check_recovery(soaked(), times[:5]).verdict is Verdict.INCONCLUSIVE
+
+
+@pytest.mark.parametrize("restarts_in_five_rounds", [2, 3])
+@pytest.mark.parametrize(
+    ("writes", "late_restart_ms", "late_other_ms", "verdict"),
+    [
+        (600_000, 3000, 300, Verdict.PASS),
+        (600, 3000, 300, Verdict.FAIL),
+        (600_000, 7000, 300, Verdict.FAIL),
+        (600_000, 800, 1500, Verdict.FAIL),
+    ],
+)
+def test_only_restarts_may_slow_down_with_the_data_whichever_kind_of_round_prevails(
+    restarts_in_five_rounds, writes, late_restart_ms, late_other_ms, verdict
+):
+    events, times = [], []
+    for number in range(1, 31):
+        early_ms, late_ms = 300, late_other_ms
+        if number % 5 < restarts_in_five_rounds:
+            events += trial_events(number, number * 1000)
+            early_ms, late_ms = 800, late_restart_ms
+        times.append((number, early_ms if number <= 10 else late_ms))
+    case = Case(msgspec.structs.replace(soaked().record, events=events))
+    case.outcomes = msgspec.structs.replace(case.outcomes, ok=writes)
+    assert check_recovery(case, times).verdict is verdict
 
 
 def test_the_ends_of_a_series_are_its_first_and_last_third() -> None:

@@ -2,7 +2,8 @@
 
 Each node's memory is recorded after every round, and the last third of the run is compared with the first. A node may
 grow by `MEMORY_SPREAD_MIB` or by ``memory_max_bytes_per_write`` for each write, whichever is more. Recoveries may take
-``recovery_max_growth`` times as long, plus `RECOVERY_SPREAD_MS`.
+``recovery_max_growth`` times as long, plus `RECOVERY_SPREAD_MS`. A restart may also take `RESTART_MS_PER_WRITE` longer
+for each write.
 """
 
 from collections import defaultdict
@@ -20,12 +21,19 @@ MEMORY_SPREAD_MIB: Final = 64
 """Growth below this amount is attributed to caches filling up."""
 RECOVERY_SPREAD_MS: Final = 500
 """The normal variation of recovery times, because rounds have different faults."""
+RESTART_MS_PER_WRITE: Final = 0.01
+"""Each write adds a key, and a node indexes all keys when it starts. `./dev bench large` measures a third of this."""
 
 
 def ends(values: Sequence[float]) -> tuple[float, float]:
     """Return the medians of the first and the last third of the values."""
     third = -(-len(values) // 3)
     return median(values[:third]), median(values[-third:])
+
+
+def _writes_between_ends(case: Case) -> int:
+    """Estimate the number of writes between the middle of the first third and the middle of the last."""
+    return max(1, case.outcomes.ok * 2 // 3)
 
 
 def memory_mib(case: Case) -> dict[str, list[float]]:
@@ -40,7 +48,7 @@ def memory_mib(case: Case) -> dict[str, list[float]]:
 def check_memory(case: Case) -> Check:
     """Check the memory growth of each node relative to the number of writes, since stored data also uses memory."""
     limit_bytes = case.plan.threshold("memory_max_bytes_per_write")
-    written = max(1, case.outcomes.ok * 2 // 3)  # between the middles of the first third and of the last
+    written = _writes_between_ends(case)
     findings, said = [], []
     samples = memory_mib(case)
     for node, values in sorted(samples.items()):
@@ -56,14 +64,28 @@ def check_memory(case: Case) -> Check:
 
 
 def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
-    """Check that late recoveries are not much slower than early ones."""
+    """Check that late recoveries are not much slower than early ones.
+
+    Rounds with and without a restart are compared separately. Each kind makes up about half of a storm, so a common
+    median would describe whichever kind the seed happened to draw more often.
+    """
     factor = case.plan.threshold("recovery_max_growth")
-    limit = f"<= {factor:g} x the first third"
+    limit = f"<= {factor:g} x the first third; restarts + {RESTART_MS_PER_WRITE:g} ms a write"
     if len(rejoin_ms) < ROUNDS_MIN:
         return Check(
             "recovery-trend", Verdict.INCONCLUSIVE, "not measured", limit, (f"fewer than {ROUNDS_MIN} rounds",)
         )
-    first, last = ends([value for _, value in rejoin_ms])
-    worse = [f"recoveries took {first:.0f} ms in the first third and {last:.0f} ms in the last"]
-    verdict, found = bad_if(worse if last > factor * first + RECOVERY_SPREAD_MS else [])
-    return Check("recovery-trend", verdict, f"p50 {first:.0f} ms, then {last:.0f} ms", limit, found)
+    restarted = {trial.number for trial in case.trials if trial.restarts}
+    findings, measured = [], []
+    for has_restart, kind in ((True, "with a restart"), (False, "without a restart")):
+        times_ms = [time_ms for number, time_ms in rejoin_ms if (number in restarted) == has_restart]
+        if len(times_ms) < ROUNDS_MIN // 2:
+            measured.append(f"{kind}: too few rounds")
+            continue
+        first, last = ends(times_ms)
+        measured.append(f"{kind}: p50 {first:.0f} ms, then {last:.0f} ms")
+        indexing_ms = RESTART_MS_PER_WRITE * _writes_between_ends(case) if has_restart else 0
+        if last > factor * first + RECOVERY_SPREAD_MS + indexing_ms:
+            findings.append(f"recoveries {kind} took {first:.0f} ms in the first third and {last:.0f} ms in the last")
+    verdict, found = bad_if(findings)
+    return Check("recovery-trend", verdict, "; ".join(measured), limit, found)
