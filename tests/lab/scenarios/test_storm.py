@@ -34,7 +34,7 @@ from plasmacloud.lab.scenarios.storm.schedule import (
     problems,
     roles,
 )
-from plasmacloud.lab.scenarios.storm.steps import links_of, name_nodes
+from plasmacloud.lab.scenarios.storm.steps import links_of, name_nodes, run_round
 from plasmacloud.sandbox.network.base import DirectedLink, Stopped
 from plasmacloud.sandbox.network.proxies import ProxyNetwork
 
@@ -210,6 +210,25 @@ def test_a_link_cut_by_two_faults_heals_when_both_have_ended() -> None:
 
     asyncio.run(overlap())
     assert recorded == ["FaultInjected", "FaultProof"] * 2 + ["CutEnded"] * 2
+
+
+def test_a_short_cut_of_idle_links_lasts_until_it_has_blocked_a_packet():
+    nodes, packets, recorded = ("n1", "n2", "n3"), iter([0, 0, 0, 1]), {}
+
+    class IdleAtFirst(ProxyNetwork):
+        async def stopped(self):
+            return dict.fromkeys(self.ways, Stopped(count := next(packets), count))
+
+    rig = SimpleNamespace(
+        cluster=SimpleNamespace(network=IdleAtFirst(dict.fromkeys(nodes, ())), names=nodes),
+        watcher=SimpleNamespace(fast=lambda wanted: None),
+        doing=lambda what: None,
+        record=lambda event, **facts: recorded.update({event.__name__: facts}),
+        record_unexpected_exits=lambda: None,
+    )
+    asyncio.run(run_round(rig, [PlannedFault(1, 0, Kind.CUT_OFF, "leader", 0.01)], name_nodes("n1", nodes)))
+    assert recorded["FaultProof"]["landed"]
+    assert not rig.cluster.network.ways
 
 
 class FailsWith:

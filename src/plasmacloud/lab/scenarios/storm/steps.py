@@ -13,6 +13,9 @@ from plasmacloud.lab.faults.process import kill, terminate
 from plasmacloud.lab.scenarios.storm.schedule import CUTS, LEADER, Kind, PlannedFault, roles
 from plasmacloud.sandbox.network.base import DirectedLink, both, isolate
 
+_LONGEST_IDLE_S = 5.0
+"""How long a cut waits for a packet to block. After an earlier cut, TCP's backoff can leave a link idle for seconds."""
+
 
 def name_nodes(leader: str, nodes: Sequence[str]) -> dict[str, str]:
     """Map the role names of a schedule to nodes. ``leader`` is empty if the leader is unknown."""
@@ -77,4 +80,4 @@ def _fault(
             return Freeze(node)
         case kind:
             ways = links_of(kind, node, named[LEADER], rig.cluster.names)
-            return CutLinks(kind.value, node, ways, planned.for_s, present)
+            return CutLinks(kind.value, node, ways, max(planned.for_s, _LONGEST_IDLE_S), present)
