@@ -64,6 +64,19 @@ def test_only_restarts_may_slow_down_with_the_data_whichever_kind_of_round_preva
     assert check_recovery(case, times).verdict is verdict
 
 
+@pytest.mark.parametrize(("rounds", "is_old_evidence"), [(12, False), (30, True)])
+def test_short_runs_and_old_evidence_are_judged_by_the_common_median(rounds, is_old_evidence):
+    record, restarted = soaked().record, range(rounds // 2 + 2, rounds + 1)
+    if is_old_evidence:
+        record = msgspec.structs.replace(
+            record, plan=msgspec.structs.replace(record.plan, thresholds={"recovery_max_growth": 2})
+        )
+    events = [event for number in restarted for event in trial_events(number, number * 1000)]
+    times = [(number, 9000 if number in restarted else 300) for number in range(1, rounds + 1)]
+    check = check_recovery(Case(msgspec.structs.replace(record, events=events)), times)
+    assert (check.verdict, check.measured) == (Verdict.FAIL, "p50 300 ms, then 9000 ms")
+
+
 def test_the_ends_of_a_series_are_its_first_and_last_third() -> None:
     assert ends([1, 2, 3, 50, 60, 70, 7, 8, 9]) == (2, 8)
     assert ends([5]) == (5, 5)

@@ -23,6 +23,7 @@ class Soak(Storm):
         **Storm.thresholds,
         "memory_max_bytes_per_write": 1024,
         "recovery_max_growth": 2,
+        "restart_max_ms_per_write": 0.01,  # `./dev bench large` measures a third of this on an idle machine.
     }
 
     def after_round(self, rig: Rig) -> None:

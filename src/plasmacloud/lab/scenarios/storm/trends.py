@@ -2,8 +2,8 @@
 
 Each node's memory is recorded after every round, and the last third of the run is compared with the first. A node may
 grow by `MEMORY_SPREAD_MIB` or by ``memory_max_bytes_per_write`` for each write, whichever is more. Recoveries may take
-``recovery_max_growth`` times as long, plus `RECOVERY_SPREAD_MS`. A restart may also take `RESTART_MS_PER_WRITE` longer
-for each write.
+``recovery_max_growth`` times as long, plus `RECOVERY_SPREAD_MS`. Each write adds a key, which a starting node must
+index, so a restart may also take ``restart_max_ms_per_write`` longer for each write.
 """
 
 from collections import defaultdict
@@ -21,8 +21,6 @@ MEMORY_SPREAD_MIB: Final = 64
 """Growth below this amount is attributed to caches filling up."""
 RECOVERY_SPREAD_MS: Final = 500
 """The normal variation of recovery times, because rounds have different faults."""
-RESTART_MS_PER_WRITE: Final = 0.01
-"""Each write adds a key, and a node indexes all keys when it starts. `./dev bench large` measures a third of this."""
 
 
 def ends(values: Sequence[float]) -> tuple[float, float]:
@@ -67,25 +65,30 @@ def check_recovery(case: Case, rejoin_ms: Sequence[tuple[int, float]]) -> Check:
     """Check that late recoveries are not much slower than early ones.
 
     Rounds with and without a restart are compared separately. Each kind makes up about half of a storm, so a common
-    median would describe whichever kind the seed happened to draw more often.
+    median would describe whichever kind the seed happened to draw more often. That median is used only if one
+    kind has too few rounds, or if the evidence has no limit for restarts because an older release recorded it.
     """
     factor = case.plan.threshold("recovery_max_growth")
-    limit = f"<= {factor:g} x the first third; restarts + {RESTART_MS_PER_WRITE:g} ms a write"
+    limit = f"<= {factor:g} x the first third"
     if len(rejoin_ms) < ROUNDS_MIN:
         return Check(
             "recovery-trend", Verdict.INCONCLUSIVE, "not measured", limit, (f"fewer than {ROUNDS_MIN} rounds",)
         )
     restarted = {trial.number for trial in case.trials if trial.restarts}
+    restarts = [time_ms for number, time_ms in rejoin_ms if number in restarted]
+    others = [time_ms for number, time_ms in rejoin_ms if number not in restarted]
+    per_write_ms = case.plan.thresholds.get("restart_max_ms_per_write")
+    if per_write_ms is None or min(len(restarts), len(others)) < ROUNDS_MIN:
+        kinds = [("", [time_ms for _, time_ms in rejoin_ms], 0.0)]
+    else:
+        indexing_ms = per_write_ms * _writes_between_ends(case)
+        kinds = [(" with a restart", restarts, indexing_ms), (" without a restart", others, 0.0)]
+        limit += f"; restarts + {per_write_ms:g} ms a write"
     findings, measured = [], []
-    for has_restart, kind in ((True, "with a restart"), (False, "without a restart")):
-        times_ms = [time_ms for number, time_ms in rejoin_ms if (number in restarted) == has_restart]
-        if len(times_ms) < ROUNDS_MIN // 2:
-            measured.append(f"{kind}: too few rounds")
-            continue
+    for kind, times_ms, allowance_ms in kinds:
         first, last = ends(times_ms)
-        measured.append(f"{kind}: p50 {first:.0f} ms, then {last:.0f} ms")
-        indexing_ms = RESTART_MS_PER_WRITE * _writes_between_ends(case) if has_restart else 0
-        if last > factor * first + RECOVERY_SPREAD_MS + indexing_ms:
-            findings.append(f"recoveries {kind} took {first:.0f} ms in the first third and {last:.0f} ms in the last")
+        measured.append(f"p50 {first:.0f} ms, then {last:.0f} ms{kind}")
+        if last > factor * first + RECOVERY_SPREAD_MS + allowance_ms:
+            findings.append(f"recoveries{kind} took {first:.0f} ms in the first third and {last:.0f} ms in the last")
     verdict, found = bad_if(findings)
     return Check("recovery-trend", verdict, "; ".join(measured), limit, found)
