@@ -18,19 +18,19 @@ from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lab.engine.plan import BASIC, COMPLETE
 from plasmacloud.lab.report.behavior import RunIdentity, RunReport, read_report, render_page, with_later
-from plasmacloud.verify.checks import Verdict
+from plasmacloud.verify.checks import Check, Verdict
 
 FACTS = RESULTS.with_suffix(".json")
 
 
 def test_the_page_matches_the_committed_report() -> None:
-    generated = RESULTS.read_text().partition("\n## Measured separately\n")[0]
+    generated = RESULTS.read_text().partition("\n## Conditions of this run\n")[0]
     assert results_page(read_report(FACTS)) == generated
 
 
-def test_the_page_comes_from_one_complete_run() -> None:
+def test_the_page_comes_from_a_complete_run_of_one_release() -> None:
     report = read_report(FACTS)
-    assert not report.repeated
+    assert {run.plasmacloud for run in report.repeated.values()} <= {report.run.plasmacloud}
     assert {result.target for result in report.results} >= set(COMPLETE.on_targets)
     assert {result.scenario for result in report.results} >= {*BASIC, *COMPLETE.suites}
 
@@ -51,17 +51,40 @@ def saved(folder, reports):
 
 
 def test_the_reports_of_single_steps_are_merged_without_the_canaries(tmp_path):
-    report = read_report(FACTS)
+    report = replace(read_report(FACTS), repeated={})
     canary = replace(report.results[0], target="vmc-canary", verdict=Verdict.FAIL)
     steps = [replace(report, results=[result]) for result in (*report.results, canary)]
     write_results(saved(tmp_path, steps), page := tmp_path / "results.md")
     assert page.read_text() == results_page(report)
 
 
-def test_reports_of_different_commits_are_not_merged(tmp_path):
+def test_each_partial_failure_gets_a_row_with_its_verdict(tmp_path):
     report = read_report(FACTS)
-    other = replace(report, run=replace(report.run, commit="abc"))
-    with pytest.raises(PlasmaError, match="different commits"):
+    checks = [
+        Check("link-down", Verdict.FAIL, "stall 40 s", "stall 30 s"),
+        Check("completed", Verdict.PASS, "all", "all"),
+    ]
+    results = [replace(result, checks=checks) for result in report.results]
+    write_results(saved(tmp_path, [replace(report, results=results)]), page := tmp_path / "results.md")
+    assert page.read_text().count("| `link-down` | FAIL | stall 40 s |") == 1
+    assert "`completed`" not in page.read_text()
+
+
+def test_a_step_that_was_repeated_after_a_fix_is_named_with_its_commit(tmp_path):
+    report = read_report(FACTS)
+    again, *others = report.results
+    later = RunReport(run=replace(report.run, started="2099-01-02T03", commit="abc"), results=[again])
+    write_results(saved(tmp_path, [later, replace(report, results=others)]), page := tmp_path / "results.md")
+    assert f"this page from {report.run}," in page.read_text()
+    named = [line for line in page.read_text().splitlines() if " comes from the run " in line]
+    assert named == [f"- `{again.scenario} ({again.target})` comes from the run of 2099-01-02 on abc."]
+
+
+@pytest.mark.parametrize("difference", [{"plasmacloud": "0.1.0"}, {"cpu_model": "another"}, {"cpu_count": 999}])
+def test_reports_of_different_releases_or_machines_are_not_merged(tmp_path, difference):
+    report = read_report(FACTS)
+    other = replace(report, run=replace(report.run, **difference))
+    with pytest.raises(PlasmaError, match="different releases or machines"):
         write_results(saved(tmp_path, [report, other]), tmp_path / "results.md")
     assert not list(tmp_path.glob("results.*"))
 

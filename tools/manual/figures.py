@@ -18,7 +18,14 @@ from tools.run_canary import MUST_FAIL
 from plasmacloud import __version__
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.lab.engine.evidence import cpu_model
-from plasmacloud.lab.report.behavior import RunReport, encode_facts, read_report, render_faults, render_page
+from plasmacloud.lab.report.behavior import (
+    RunReport,
+    encode_facts,
+    read_report,
+    render_faults,
+    render_page,
+    render_partial_failures,
+)
 from plasmacloud.lab.targets.iam.table import render_states
 
 from .assembly import DOCS, ROOT
@@ -38,6 +45,13 @@ _TRANSIENT = re.compile(
     re.MULTILINE | re.VERBOSE,
 )
 _BENCHMARK_S = 2 * 3600
+_PARTIAL_FAILURES = """
+## Partial failures
+
+`plasma lab run partial-failures` injects each case once. *Named* is the time until the status names the cause, *stall*
+is the longest time in which any guest had no write acknowledged, and *restarts* counts the guests that restarted.
+
+"""
 _NETWORK_FAULTS = """
 ## Network faults
 
@@ -57,17 +71,28 @@ In `plasma lab run iam-failover`, each fault lasts four seconds, and callers obs
 
 def results_page(report: RunReport) -> str:
     states = [state for result in report.results for state in result.degraded]
-    return render_page(report) + _NETWORK_FAULTS + render_faults(report) + _IAM_FAULTS + render_states(states)
+    sections = (
+        render_page(report),
+        _PARTIAL_FAILURES + render_partial_failures(report),
+        _NETWORK_FAULTS + render_faults(report),
+        _IAM_FAULTS + render_states(states),
+    )
+    return "".join(sections)
 
 
 def write_results(reports: Iterable[Path], page: Path = RESULTS) -> None:
-    """Write the page, and its data beside it. Failed scenarios are shown, except the canaries, which must fail."""
+    """Write the page, and its data beside it. Failed scenarios are shown, except the canaries, which must fail.
+
+    After a late fix, only some steps are repeated. The page names each of them with its commit.
+    """
     runs = [read_report(path) for path in reports]
-    if len({(each.run.commit, each.run.cpu_count, each.run.cpu_model) for each in runs}) != 1:
-        raise PlasmaError("the lab's reports come from different commits or machines")
-    results = [result for each in runs for result in each.results if result.target not in MUST_FAIL]
+    if len({(each.run.plasmacloud, each.run.cpu_count, each.run.cpu_model) for each in runs}) != 1:
+        raise PlasmaError("the lab's reports come from different releases or machines")
+    first = min((each.run for each in runs), key=lambda run: run.started)
+    shown = [(result, each.run) for each in runs for result in each.results if result.target not in MUST_FAIL]
+    repeated = {f"{result.scenario} ({result.target})": run for result, run in shown if run.commit != first.commit}
     facts = page.with_suffix(".json")
-    facts.write_bytes(encode_facts(RunReport(run=runs[0].run, results=results)))
+    facts.write_bytes(encode_facts(RunReport(run=first, results=[result for result, _ in shown], repeated=repeated)))
     page.write_text(results_page(read_report(facts)))
 
 

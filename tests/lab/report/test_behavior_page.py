@@ -42,6 +42,13 @@ def test_a_failure_is_marked_and_untested_components_get_no_section() -> None:
     assert [line for line in text.splitlines() if line.startswith("## ")] == ["## Virtual machines"]
 
 
+def test_the_page_shows_every_scenario_that_it_counts():
+    names = ["kubernetes", "patroni", "my-service"]
+    text = page(*(result(name, target=name) for name in names))
+    assert "3 of 3 scenarios passed" in text
+    assert [line.split("`")[1] for line in text.splitlines() if line.startswith("| `")] == names
+
+
 def test_reference_targets_are_omitted() -> None:
     other = result("leader-kill", target="etcd", must_hold="as a reference", reference=True)
     assert "as a reference" not in page(result("leader-kill"), other)

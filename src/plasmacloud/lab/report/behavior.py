@@ -13,9 +13,11 @@ import msgspec
 from plasmacloud.lab.engine.coverage import Coverage
 from plasmacloud.lab.engine.metrics import OF_FAULT, PARTS, in_order, metric_label
 from plasmacloud.lab.engine.result import DegradedState
-from plasmacloud.verify.checks import Verdict
+from plasmacloud.verify.checks import Check, Verdict
 from plasmacloud.verify.files import UnreadableEvidence
 from plasmacloud.verify.statistics import summarize
+
+_PARTIAL_FAILURES: Final = "partial-failures"
 
 
 class RunIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -46,6 +48,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     lost: int
     distributions: dict[str, list[float]]
     degraded: list[DegradedState] = []
+    checks: list[Check] = []
 
 
 class RunReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,7 +93,7 @@ COMPONENTS: Final = (
             "cluster-storm",
             "cluster-year",
             "cluster-full",
-            "partial-failures",
+            _PARTIAL_FAILURES,
             "disaster-recovery",
             "site-loss",
         ),
@@ -146,6 +149,11 @@ COMPONENTS: Final = (
         "**What to do**: restart PostgreSQL or promote a standby. Elections resume automatically, with higher epochs. "
         "[More](../standalone/election.md)",
     ),
+    Component(
+        "Kubernetes and Patroni",
+        ("kubernetes", "patroni"),
+        "Both run unmodified, with [ChainFire in place of etcd](../standalone/replace-etcd.md).",
+    ),
 )
 
 
@@ -174,7 +182,7 @@ def encode_facts(report: RunReport) -> bytes:
         if not result.reference:
             names = [*_main(result), *(name for name in result.distributions if OF_FAULT in name)]
             kept = {name: [round(value, 1) for value in result.distributions[name]] for name in names}
-            results.append(msgspec.structs.replace(result, distributions=kept))
+            results.append(msgspec.structs.replace(result, distributions=kept, checks=_partial_failures(result)))
     return msgspec.json.format(msgspec.json.encode(msgspec.structs.replace(report, results=results)), indent=1) + b"\n"
 
 
@@ -188,7 +196,8 @@ def render_page(report: RunReport) -> str:
         "# Measured failures\n\n"
         f"`plasma lab docs` generated this page from {run}{release}. In the tables, {passed} of {len(results)} "
         "scenarios passed. [The lab](../standalone/lab.md) ran all machines, guests and clients on one "
-        f"computer{machine}. `plasma lab run SCENARIO` repeats a row.\n\n"
+        f"computer{machine}. `plasma lab run SCENARIO` repeats a row. If the name appears in several tables, add "
+        "`--target lightningstor` or `--target flaredb` for those components.\n\n"
         "Each time is the median, followed by the maximum and the number of measurements. An "
         "[outage](../standalone/lab.md#outage-rto) lasts until the next acknowledged write, so for a VM "
         "it includes the guest's boot. A *tick* is one write of a [test guest](../standalone/lab.md#built-in-guests).\n"
@@ -197,6 +206,9 @@ def render_page(report: RunReport) -> str:
         own = [result for result in results if _component(result) is component]
         if own:
             text += f"\n## {component.title}\n\n{_table(own)}\n{component.limits}\n"
+    for target in dict.fromkeys(result.target for result in results if _component(result) is None):
+        own = [result for result in results if result.target == target and _component(result) is None]
+        text += f"\n## Target `{_plain(target)}`\n\n{_table(own)}"
     omitted = run.coverage.omitted if run.coverage else []
     if untested := [each for each in omitted if report.repeated.keys().isdisjoint(each.name.split("/"))]:
         text += "\n## Not tested\n\n" + "".join(f"- {_plain(str(each))}\n" for each in untested)
@@ -220,6 +232,17 @@ def render_faults(report: RunReport) -> str:
         cells = {metric: f"{summarize(each).p50:.0f} / {max(each):.0f}" for metric, each in times.items()}
         rows.append([f"`{_plain(fault)}`", str(max(map(len, times.values()))), *(cells.get(it, "-") for it in metrics)])
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def render_partial_failures(report: RunReport) -> str:
+    """Render a Markdown table with each case of the scenario ``partial-failures``."""
+    cases = (check for result in report.results for check in _partial_failures(result))
+    rows = (f"| `{_plain(case.name)}` | {case.verdict.value} | {_plain(case.measured)} |\n" for case in cases)
+    return "| case | verdict | measured |\n|---|---|---|\n" + "".join(rows)
+
+
+def _partial_failures(result: Result) -> list[Check]:
+    return [check for check in result.checks if result.scenario == _PARTIAL_FAILURES and check.name != "completed"]
 
 
 def _component(result: Result) -> Component | None:
