@@ -1,3 +1,3 @@
 """PlasmaCloud: a private cloud that proves its own high availability."""
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"

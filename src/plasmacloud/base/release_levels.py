@@ -12,7 +12,7 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 
-LEVEL: Final = 5
+LEVEL: Final = 6
 """The level of this release."""
 PREVIOUS_LEVEL: Final = LEVEL - 1
 """The level of the oldest release that may run beside this one."""
