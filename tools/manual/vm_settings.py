@@ -2,7 +2,7 @@
 
 import msgspec
 
-from plasmacloud.vmc.model.declarations import DeclaredSetting
+from plasmacloud.vmc.model.declarations import DeclaredSetting, Group
 from plasmacloud.vmc.model.settings import SETTINGS
 from plasmacloud.vmc.model.spec import default_text
 
@@ -20,8 +20,11 @@ the console change only what you give them.
 
 
 def page() -> str:
-    rows = table(["Key", "Default", "If omitted", "A change applies", "Meaning"], map(_row, SETTINGS.values()))
-    return _INTRODUCTION + rows
+    columns = ["Key", "Default", "If omitted", "A change applies", "Meaning"]
+    return _INTRODUCTION + "\n".join(
+        f"## {group.value}\n\n" + table(columns, (_row(it) for it in SETTINGS.values() if it.about.group is group))
+        for group in Group
+    )
 
 
 def _row(setting: DeclaredSetting) -> list[str]:

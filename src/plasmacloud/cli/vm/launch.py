@@ -10,7 +10,7 @@ from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.vm.commands import carry_out
 from plasmacloud.cli.vm.device_options import DISK, GivenNic
 from plasmacloud.cli.vm.options import wait_options
-from plasmacloud.cli.vm.setting_options import given_settings, setting_options, with_first_nic
+from plasmacloud.cli.vm.setting_options import SettingsCommand, given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
 from plasmacloud.vmc.model.hardware import NEWEST, VERSIONS
 from plasmacloud.vmc.model.records import VmSpec
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 
 @click.command(
+    cls=SettingsCommand,
     epilog=examples(
         "plasma vm create ticker web1",
         "plasma vm create linux db1",
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
         "plasma vm create ticker later --stopped",
         "plasma vm create debian web2 --memory 1GiB --network lan --cloud-init web.yaml",
         "plasma vm create ticker shop1 --after db1 --spread shop --priority 10",
-    )
+    ),
 )
 @click.argument("image")
 @click.argument("name")

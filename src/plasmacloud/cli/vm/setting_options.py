@@ -15,7 +15,7 @@ from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Size
 from plasmacloud.cli.vm.device_options import NIC, GivenNic
 from plasmacloud.vmc.model.cloud_init import read_seed, read_ssh_keys
-from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit
+from plasmacloud.vmc.model.declarations import DeclaredSetting, Group, Unit
 from plasmacloud.vmc.model.settings import SETTINGS
 from plasmacloud.vmc.model.spec import default_text
 
@@ -30,6 +30,20 @@ _NOTES: Final = {
     "guest_password": "It is read from this file; - prompts for it or reads standard input.",
     "ssh_keys": "Give a key, or a file of keys.",
 }
+
+
+class SettingsCommand(click.Command):
+    """A command whose help lists the options of VM settings under the headings of their groups."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        headings = {_parameter(setting): setting.about.group.value for setting in SETTINGS.values()}
+        sections: dict[str, list[tuple[str, str]]] = {group.value: [] for group in Group}
+        for parameter in self.get_params(ctx):
+            if row := parameter.get_help_record(ctx):
+                sections.setdefault(headings.get(parameter.name or "", "Options"), []).append(row)
+        for heading, rows in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
 
 def setting_options(
@@ -76,7 +90,7 @@ def _option(setting: DeclaredSetting, new_vm: bool, overrides: Mapping[str, Any]
     elif setting.kind is int:
         attributes["type"] = click.IntRange(*setting.bounds)
     elif setting.choices:
-        attributes["type"] = click.Choice(setting.choices)
+        attributes["type"] = click.Choice(setting.choices, case_sensitive=False)
     attributes["multiple"] = setting.kind is tuple and not setting.about.comma_separated
     attributes |= {**_ATTRIBUTES.get(setting.name, {}), **overrides}
     if new_vm and setting.default is not None and not attributes["multiple"]:

@@ -14,7 +14,7 @@ from plasmacloud.cli.vm.options import (
     wait_options,
 )
 from plasmacloud.cli.vm.progress import change_devices, warn_of_risk
-from plasmacloud.cli.vm.setting_options import given_settings, setting_options, with_first_nic
+from plasmacloud.cli.vm.setting_options import SettingsCommand, given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS, SETTINGS
@@ -28,13 +28,14 @@ _REPORTED_AS: Final = {"cpus": "size", "memory_mib": "size"} | dict.fromkeys(CLO
 
 
 @click.command(
+    cls=SettingsCommand,
     epilog=examples(
         "plasma vm set web1 --memory 4GiB --cpus 4 && plasma vm restart web1",
         "plasma vm set db1 --priority 50 --replicas 3 --disk 40GiB",
         "plasma vm set web1 --after db1 --after cache1",
         "plasma vm set web1 --no-after --spread ''",
         "plasma vm set web1 --tag prod --untag staging --health-check tcp:80",
-    )
+    ),
 )
 @click.argument("name", shell_complete=completion.vms)
 @setting_options(

@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model.cloud_init import with_ssh_keys
-from plasmacloud.vmc.model.declarations import Setting, declared_in
+from plasmacloud.vmc.model.declarations import Group, Setting, declared_in
 from plasmacloud.vmc.model.guest_login import check_user, hash_password
 from plasmacloud.vmc.model.records import CloudInit
 
@@ -19,6 +19,7 @@ class CloudInitOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "SSH public keys",
             "Public keys that cloud-init gives the default user.",
+            Group.CLOUD_INIT,
             restart=True,
             flag="--ssh-key",
             metavar="KEY",
@@ -30,6 +31,7 @@ class CloudInitOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "Guest user",
             "The name that cloud-init gives the default user.",
+            Group.CLOUD_INIT,
             default_text="as in the image",
             restart=True,
             check=check_user,
@@ -42,6 +44,7 @@ class CloudInitOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "Guest password",
             "The default user's password, or its hash. Only a hash is stored.",
+            Group.CLOUD_INIT,
             restart=True,
             secret=True,
             flag="--guest-password-file",

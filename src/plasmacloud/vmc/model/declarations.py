@@ -50,12 +50,24 @@ class Unit(Enum):
         return ""
 
 
+class Group(Enum):
+    """The headings under which ``--help``, the console and the reference list the settings, in their order."""
+
+    GENERAL = "General"
+    CLOUD_INIT = "Login and cloud-init"
+    DISKS = "Disks and CDs"
+    NETWORK = "Network"
+    HARDWARE = "Hardware"
+    AVAILABILITY = "Placement and availability"
+
+
 @dataclass(frozen=True)
 class Setting:
     """Annotates a struct field as a VM setting. The field itself gives the name, the type and the bounds."""
 
     label: str
     help: str
+    group: Group = Group.GENERAL
     _: KW_ONLY
     default_text: str = ""
     """What a new VM gets, where the default value does not say so."""

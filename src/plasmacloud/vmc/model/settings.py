@@ -1,4 +1,4 @@
-"""Every VM setting, with its type, default, validation, help and need for a restart.
+"""Every VM setting, with its type, group, default, validation, help and need for a restart.
 
 The options of `plasma vm create` and `plasma vm set`, the API's bodies, the keys of spec files, the console's forms and
 the reference are derived from these declarations. To add a setting, declare it in `Configuration`, and give `VmSpec` or
@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
-from plasmacloud.vmc.model.declarations import Setting, declared_in
+from plasmacloud.vmc.model.declarations import Group, Setting, declared_in
 from plasmacloud.vmc.model.devices import MAC_ADDRESS, MAX_VLAN, Bus, Firmware, GuestType, NicModel, parse_smbios_uuid
 from plasmacloud.vmc.model.drives import check_class
 from plasmacloud.vmc.model.guest_network import check_addresses, check_domains, check_interfaces
@@ -92,12 +92,15 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     replicas: Annotated[
         Replicas | None,
-        Setting("Disk replicas", "Replicas of the VM's disks. 0 selects the pool's setting."),
+        Setting("Disk replicas", "Replicas of the VM's disks. 0 selects the pool's setting.", Group.DISKS),
     ] = None
     disk_bus: Annotated[
         Bus | None,
         Setting(
-            "Disk bus", "Bus of the root disk. scsi is virtio-scsi, and sata needs no virtio drivers.", restart=True
+            "Disk bus",
+            "Bus of the root disk. scsi is virtio-scsi, and sata needs no virtio drivers.",
+            Group.DISKS,
+            restart=True,
         ),
     ] = None
     disk_class: Annotated[
@@ -105,6 +108,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Drive class",
             "Class of the drives that hold the root disk, such as ssd; or any. A change moves the disk.",
+            Group.DISKS,
             default_text="any",
             check=check_class,
             metavar="CLASS",
@@ -113,13 +117,14 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     ] = None
     disks: Annotated[
         dict[str, WantedDisk] | None,
-        Setting("Disks", "Further disks by name. One that is left out is detached.", see="vms.md#disks"),
+        Setting("Disks", "Further disks by name. One that is left out is detached.", Group.DISKS, see="vms.md#disks"),
     ] = None
     disk_iops: Annotated[
         DiskLimit | None,
         Setting(
             "Disk IOPS limit",
             "The most reads and writes per second on each disk. 0 means no limit.",
+            Group.DISKS,
             see="../vms/manage.md#limit-iops-and-bandwidth",
         ),
     ] = None
@@ -128,18 +133,22 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Disk bandwidth limit (MiB/s)",
             "The most MiB per second that each disk reads and writes. 0 means no limit.",
+            Group.DISKS,
             see="../vms/manage.md#limit-iops-and-bandwidth",
         ),
     ] = None
     cdrom: Annotated[
         str | None,
-        Setting("Installation CD", "The ISO image in the CD drive. An empty value ejects it.", metavar="IMAGE"),
+        Setting(
+            "Installation CD", "The ISO image in the CD drive. An empty value ejects it.", Group.DISKS, metavar="IMAGE"
+        ),
     ] = None
     boot: Annotated[
         tuple[str, ...] | None,
         Setting(
             "Boot order",
             "The drives to boot from: root, cdrom and names of disks.",
+            Group.DISKS,
             restart=True,
             metavar="DRIVES",
             comma_separated=True,
@@ -150,6 +159,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "MAC address",
             "MAC address of the first NIC.",
+            Group.NETWORK,
             default_text="derived from the VM's UUID",
             restart=True,
             check=check_mac,
@@ -160,22 +170,32 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     vlan: Annotated[
         Vlan | None,
         Setting(
-            "VLAN", "VLAN of the first NIC, which must be on a bridge. 0 is untagged.", restart=True, see="vms.md#nics"
+            "VLAN",
+            "VLAN of the first NIC, which must be on a bridge. 0 is untagged.",
+            Group.NETWORK,
+            restart=True,
+            see="vms.md#nics",
         ),
     ] = None
     nic_model: Annotated[
         NicModel | None,
-        Setting("NIC model", "Model of the first NIC. e1000 is for guests without virtio drivers.", restart=True),
+        Setting(
+            "NIC model",
+            "Model of the first NIC. e1000 is for guests without virtio drivers.",
+            Group.NETWORK,
+            restart=True,
+        ),
     ] = None
     nics: Annotated[
         dict[str, WantedNic] | None,
-        Setting("NICs", "Further NICs, named nic1 to nic7.", see="vms.md#nics"),
+        Setting("NICs", "Further NICs, named nic1 to nic7.", Group.NETWORK, see="vms.md#nics"),
     ] = None
     nic_names: Annotated[
         tuple[str, ...] | None,
         Setting(
             "NIC names",
             "The names that a Linux guest gives its NICs, in order, such as ens18,ens19.",
+            Group.NETWORK,
             restart=True,
             check=check_nic_names,
             metavar="NAMES",
@@ -188,6 +208,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Static addresses",
             "Addresses that cloud-init gives the first NIC, such as 192.168.1.20/24, or dhcp.",
+            Group.NETWORK,
             restart=True,
             check=check_interfaces,
             metavar="ADDRESS/PREFIX",
@@ -199,6 +220,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Gateways",
             "The default gateway for the static addresses of each IP version, or none.",
+            Group.NETWORK,
             restart=True,
             check=check_addresses,
             metavar="ADDRESS",
@@ -210,6 +232,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "DNS servers",
             "DNS servers that cloud-init configures, or none.",
+            Group.NETWORK,
             restart=True,
             check=check_addresses,
             metavar="ADDRESS",
@@ -221,6 +244,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "DNS search domains",
             "DNS search domains that cloud-init configures, or none.",
+            Group.NETWORK,
             restart=True,
             check=check_domains,
             metavar="DOMAIN",
@@ -232,6 +256,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Firmware",
             "uefi-secure enforces Secure Boot with Microsoft's keys.",
+            Group.HARDWARE,
             default_text="bios, unless the guest needs UEFI",
             restart=True,
             see="vms.md#firmware-and-tpm",
@@ -239,13 +264,14 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     ] = None
     tpm: Annotated[
         bool | None,
-        Setting("TPM 2.0", "Give the VM a TPM 2.0.", restart=True, see="vms.md#firmware-and-tpm"),
+        Setting("TPM 2.0", "Give the VM a TPM 2.0.", Group.HARDWARE, restart=True, see="vms.md#firmware-and-tpm"),
     ] = None
     watchdog: Annotated[
         bool | None,
         Setting(
             "Watchdog",
             "Give the VM a watchdog, which resets a hung guest.",
+            Group.AVAILABILITY,
             restart=True,
             see="../vms/manage.md#add-a-watchdog",
         ),
@@ -256,6 +282,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             "Health check",
             "Reset the guest when it stops answering for 60s: agent, tcp:PORT, tcp:ADDRESS:PORT or none. "
             "Append ,timeout=2m for another timeout.",
+            Group.AVAILABILITY,
             check=lambda text: "" if text == "none" else text,
             metavar="CHECK",
             see="../vms/manage.md#add-a-health-check",
@@ -266,19 +293,21 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Guest type",
             "windows adds Hyper-V enlightenments, a local-time clock and a second CD drive.",
+            Group.HARDWARE,
             restart=True,
             see="../vms/images-and-installers.md#install-windows",
         ),
     ] = None
     driver_cdrom: Annotated[
         str | None,
-        Setting("Driver CD", "The ISO image in the second CD drive of a Windows guest.", metavar="IMAGE"),
+        Setting("Driver CD", "The ISO image in the second CD drive of a Windows guest.", Group.DISKS, metavar="IMAGE"),
     ] = None
     smbios_uuid: Annotated[
         str | None,
         Setting(
             "SMBIOS UUID",
             "The UUID that the guest sees. Clones do not inherit it.",
+            Group.HARDWARE,
             default_text="the VM's UUID",
             restart=True,
             check=parse_smbios_uuid,
@@ -290,6 +319,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Stop timeout",
             "How long the guest may take to shut down before it is powered off, such as 5m. 0s selects the default.",
+            Group.AVAILABILITY,
             default_text="the host's, or 10m for Windows",
             see="../vms/manage.md#give-a-guest-time-to-shut-down",
         ),
@@ -299,6 +329,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Require live migration",
             "Never restart the VM for a drain. If it cannot migrate live, it stays on its host.",
+            Group.AVAILABILITY,
             see="../cluster/machines.md#reboot-a-host",
         ),
     ] = None
@@ -307,6 +338,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Required hosts",
             "The only hosts that may run the VM, even after a failure, such as h1,zone:a,tag:fast. Empty means any.",
+            Group.AVAILABILITY,
             default_text="any host",
             check=check_selectors,
             metavar="HOSTS",
@@ -319,6 +351,7 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         Setting(
             "Preferred hosts",
             "The hosts that run the VM whenever they can, such as h1,zone:a,tag:fast. Empty means any.",
+            Group.AVAILABILITY,
             default_text="any host",
             check=check_selectors,
             metavar="HOSTS",
@@ -364,28 +397,32 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     disk_bytes: Annotated[
         DiskSize,
         Setting(
-            "Root disk", "Size of the root disk, such as 32GiB. It can only grow.", default_text="size of the image"
+            "Root disk",
+            "Size of the root disk, such as 32GiB. It can only grow.",
+            Group.DISKS,
+            default_text="size of the image",
         ),
     ] = 0
     pool: Annotated[
         str,
-        Setting("Pool", "Storage pool of the disks.", immutable=True, see="../contributors/vm-storage.md"),
+        Setting("Pool", "Storage pool of the disks.", Group.DISKS, immutable=True, see="../contributors/vm-storage.md"),
     ] = "default"
     running: Annotated[bool, Setting("Running", "Whether the VM should run.")] = True
     priority: Annotated[
         int,
         Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY),
-        Setting("Start priority", "VMs with a higher priority are placed and started first."),
+        Setting("Start priority", "VMs with a higher priority are placed and started first.", Group.AVAILABILITY),
     ] = 0
     after: Annotated[
         tuple[str, ...],
-        Setting("Start after", "VMs to start first if they also need starting.", metavar="NAME"),
+        Setting("Start after", "VMs to start first if they also need starting.", Group.AVAILABILITY, metavar="NAME"),
     ] = ()
     spread: Annotated[
         str,
         Setting(
             "Anti-affinity group",
             "VMs of the same anti-affinity group run on different hosts if capacity allows.",
+            Group.AVAILABILITY,
             metavar="GROUP",
         ),
     ] = ""
@@ -394,6 +431,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         Setting(
             "Network",
             "Network of the first NIC: a VM network, bridge:NAME, none, or user for outbound access through the host.",
+            Group.NETWORK,
             restart=True,
             metavar="NAME",
             see="vms.md#network-modes",
@@ -401,13 +439,19 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     ] = "none"
     screen: Annotated[
         bool,
-        Setting("Graphical screen (VNC)", "Serve the VM's display over VNC, and add a pointer device.", restart=True),
+        Setting(
+            "Graphical screen (VNC)",
+            "Serve the VM's display over VNC, and add a pointer device.",
+            Group.HARDWARE,
+            restart=True,
+        ),
     ] = False
     hardware: Annotated[
         HardwareVersion | None,
         Setting(
             "Hardware version",
             "The virtual hardware version, which fixes the machine type and the devices.",
+            Group.HARDWARE,
             default_text="the newest that all hosts have",
             restart=True,
             metavar="VERSION",
@@ -419,6 +463,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         Setting(
             "CPU model",
             "A QEMU CPU model, optionally followed by flags such as ,+md-clear; or host.",
+            Group.HARDWARE,
             default_text="the best that all hosts have",
             restart=True,
             metavar="NAME",
@@ -430,6 +475,7 @@ class VmSettings(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         Setting(
             "cloud-init user data",
             "A file of user data for cloud-init, or a directory with user-data, meta-data and network-config.",
+            Group.CLOUD_INIT,
             restart=True,
             metavar="FILE",
             see="vms.md#cloud-init",
