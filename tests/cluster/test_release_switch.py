@@ -1,13 +1,11 @@
 """Which release a machine may run, and how its supervisor gets there."""
 
-import asyncio
 import contextlib
 import os
 import signal
 import subprocess
 import sys
 import venv
-from pathlib import Path
 
 import pytest
 
@@ -16,15 +14,14 @@ from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
 from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused, decide
 from plasmacloud.cluster.records import TokenRecord
 from plasmacloud.cluster.registration import Machine
+from plasmacloud.cluster.supervisor.forced_restart import restart_supervisor
 from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
 from plasmacloud.cluster.supervisor.release_switch import ReleaseSwitch
-from plasmacloud.cluster.supervisor.releases import Release, accept, previous_release
-from plasmacloud.cluster.supervisor.replacement import replace_old_supervisor
+from plasmacloud.cluster.supervisor.releases import Release, accept
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
 from plasmacloud.operations.maintenance.machine import NotNow
 from plasmacloud.operations.maintenance.upgrade_path import check_path
 from plasmacloud.vmc.host.keeper.handover import inherit
-from support.wait import DEADLINE_S, wait_until_async
 
 
 def release(path, version):
@@ -46,6 +43,10 @@ def release(path, version):
         ("0.5.0", 4, "0.3.0", r"n2 \(0.3.0\); upgrade all machines to release 0.4.0 first"),
         ("0.5.0", 4, "0.2.0", "to release 0.4.0 first"),
         ("0.6.0", 4, "0.5.0", "needs release level 5"),
+        ("0.6.1", 4, "0.6.0", ""),
+        ("0.4.0", 4, "0.6.0", "cannot go back to release 0.4.0"),
+        ("1.0.0", 6, "0.6.0", ""),
+        ("1.6.0", 6, "0.6.0", "cannot run beside"),
     ],
 )
 def test_a_machine_switches_only_to_an_adjacent_release_at_or_above_the_level(target, level, running, reason):
@@ -67,7 +68,7 @@ def test_a_keeper_from_before_the_previous_release_cannot_hand_over():
         inherit(state)
 
 
-@pytest.mark.parametrize(("version", "is_tried"), [("0.4.0", False), ("0.99.0", True)])
+@pytest.mark.parametrize(("version", "is_tried"), [("0.5.0", False), ("0.99.0", True), ("1.0.0", True)])
 def test_an_outdated_command_cannot_put_an_earlier_release_on_trial(tmp_path, version, is_tried):
     with hold(tmp_path, TRIAL, release(tmp_path / "other", version).environment):
         assert ReleaseSwitch(tmp_path, tmp_path / "server.toml").wanted().on_trial == is_tried
@@ -89,29 +90,17 @@ def test_a_rollback_keeps_the_supervisor_if_the_release_rejects_the_configuratio
         ("MainPID=0 Restart=always KillMode=process", signal.SIGTERM),
     ],
 )
-def test_an_old_supervisor_is_killed_after_the_trial_only_if_systemd_restarts_it(tmp_path, monkeypatch, unit, ending):
-    old, new = release(tmp_path / "old", "0.4.0"), Release(str(tmp_path / "new"))
-
-    async def upgrade():
-        with hold(tmp_path, TRIAL, new.environment):
-            replacing = asyncio.create_task(replace_old_supervisor(tmp_path))
-            await wait_until_async(lambda: previous_release(tmp_path))
-            assert not replacing.done()
-            accept(tmp_path, new)
-        await asyncio.wait_for(replacing, DEADLINE_S)
-
-    idle = [old.python, "-c", "print(flush=True); input()"]
+def test_a_hung_supervisor_is_killed_only_if_systemd_restarts_it(tmp_path, monkeypatch, unit, ending):
+    idle = [sys.executable, "-c", "print(flush=True); input()"]
     with subprocess.Popen(idle, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor, hold(tmp_path, OWN_LOCK):
         supervisor.stdout.readline()
         write_state(tmp_path, MachineState(name="n1", supervisor=supervisor.pid))
         (tmp_path / "systemctl").write_text(f"#!/bin/sh\necho ActiveState=active {unit.format(supervisor.pid)}\n")
         (tmp_path / "systemctl").chmod(0o755)
         monkeypatch.setenv("PATH", str(tmp_path))
-        monkeypatch.setattr(sys, "executable", new.python)
-        asyncio.run(upgrade())
+        assert restart_supervisor(tmp_path) == (ending == signal.SIGKILL)
         supervisor.terminate()
     assert supervisor.returncode == -ending
-    assert Path(previous_release(tmp_path).environment).samefile(old.environment)
 
 
 def test_a_machine_accepts_no_new_level_while_its_first_upgrade_rolls_back(tmp_path):

@@ -7,7 +7,16 @@ import pytest
 from client_calls import run_with_client
 
 from plasmacloud import __version__
-from plasmacloud.base.release_levels import FEATURE_LEVELS, LEVEL, LevelError, encode_registration, level_of
+from plasmacloud.base import release_levels
+from plasmacloud.base.release_levels import (
+    FEATURE_LEVELS,
+    LEVEL,
+    PREVIOUS_LEVEL,
+    LevelError,
+    encode_registration,
+    level_of,
+    release_of,
+)
 from plasmacloud.cluster import records as machines
 from plasmacloud.common.http_api import discovery
 from plasmacloud.common.network_model import records as networks
@@ -19,6 +28,7 @@ from plasmacloud.vmc.model import records as vms
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 
+PREVIOUS = release_of(PREVIOUS_LEVEL)
 HOST = vms.HostRecord(name="n2", incarnation="i", boot_id="b", accelerator="tcg", qemu="7", cpus=1, memory_mib=1)
 SERVERS = {
     "machine": (
@@ -54,8 +64,12 @@ def run(store):
     return lambda scenario: run_with_client(store, scenario)
 
 
+def as_previous_release(record):
+    return encode_registration(record, PREVIOUS_LEVEL)
+
+
 async def start(client, kind, encode=encode_registration):
-    """Register a server and return its lease. Release 0.4.0 encodes its records with `msgspec.json.encode`."""
+    """Register a server and return its lease."""
     lease = (await client.lease_grant(600)).id
     for records, attached in zip(SERVERS[kind], (0, lease), strict=True):
         for key, record in records.items():
@@ -67,15 +81,26 @@ def test_the_level_is_that_of_this_release():
     assert level_of(__version__) == LEVEL
 
 
+def test_no_feature_waits_for_a_level_that_is_always_in_force():
+    assert set(FEATURE_LEVELS.values()) <= {LEVEL}
+
+
+def test_the_levels_continue_across_a_major_release(monkeypatch):
+    assert [level_of(each) - LEVEL for each in ("1.0.0", "1.1.0", "2.0.0")] == [1, 2, 2]
+    monkeypatch.setattr(release_levels, "_FIRST_LEVELS", (0, 9))
+    for level, release in enumerate(["0.8.0", "1.0.0", "1.1.0"], 8):
+        assert (level_of(release), release_of(level)) == (level, release)
+
+
 @pytest.mark.parametrize("kind", SERVERS)
 def test_the_level_waits_for_an_old_server_even_while_it_is_offline(run, kind):
     async def scenario(client):
-        lease = await start(client, kind, msgspec.json.encode)
+        lease = await start(client, kind, as_previous_release)
         await check_release(client)
-        assert (await advance(client, without=["n2"])).obstacle.endswith(": n2 (0.4.0)")
+        assert (await advance(client, without=["n2"])).obstacle.endswith(f": n2 ({PREVIOUS})")
         await client.lease_revoke(lease)
         assert (await advance(client)).obstacle.endswith(": n2 (offline)")
-        assert await read_level(client) == 4
+        assert await read_level(client) == PREVIOUS_LEVEL
         lease = await start(client, kind)
         assert (await advance(client)).level == await read_level(client) == LEVEL
         await client.lease_revoke(lease)
@@ -87,7 +112,7 @@ def test_the_level_waits_for_an_old_server_even_while_it_is_offline(run, kind):
 def test_the_level_waits_for_an_old_api_server(run):
     async def scenario(client):
         await client.put(f"{discovery.PREFIX}api/http://a", "http://a", lease=(await client.lease_grant(600)).id)
-        assert (await advance(client)).obstacle.endswith(": http://a (0.4.0)")
+        assert (await advance(client)).obstacle.endswith(": http://a (0.4.0 or earlier)")
         async with discovery.announced(client, "api", "http://a"):
             assert (await advance(client)).level == LEVEL
 
@@ -97,9 +122,9 @@ def test_the_level_waits_for_an_old_api_server(run):
 def test_a_hold_and_the_maintenance_lock_each_keep_the_level(run):
     async def scenario(client):
         await start(client, "machine")
-        assert (await set_hold(client, True)).level == 4
+        assert (await set_hold(client, True)).level == PREVIOUS_LEVEL
         async with client.lock(machines.MAINTENANCE):
-            assert (await set_hold(client, False)).level == 4
+            assert (await set_hold(client, False)).level == PREVIOUS_LEVEL
         assert (await advance(client)).level == (await set_hold(client, True)).level == LEVEL
 
     run(scenario)
@@ -136,11 +161,11 @@ def test_an_old_server_that_registers_during_the_rise_prevents_it(run, monkeypat
 
         async def interleaved(txn):
             if not txn.read_only:
-                await start(client, "objects", msgspec.json.encode)
+                await start(client, "objects", as_previous_release)
             return await execute(txn)
 
         monkeypatch.setattr(client, "txn", interleaved)
-        assert (await advance(client)).level == await read_level(client) == 4
+        assert (await advance(client)).level == await read_level(client) == PREVIOUS_LEVEL
 
     run(scenario)
 
@@ -151,10 +176,10 @@ def test_a_new_setting_is_refused_with_the_machines_that_lag(run, monkeypatch):
     changed = msgspec.structs.replace(plain, devices=Devices(firmware="uefi"))
 
     async def scenario(client):
-        await start(client, "host", msgspec.json.encode)
+        await start(client, "host", as_previous_release)
         await require_settings(client, None, plain)
         await require_settings(client, changed, changed)
-        with pytest.raises(LevelError, match=r"firmware needs release level 5, .*n2 \(0.4.0\)"):
+        with pytest.raises(LevelError, match=rf"firmware needs release level {LEVEL}, .*n2 \({PREVIOUS}\)"):
             await require_settings(client, plain, changed)
         await start(client, "host")
         await require_settings(client, plain, changed)
@@ -172,8 +197,8 @@ def test_a_server_refuses_a_cluster_with_a_higher_level(run):
     run(scenario)
 
 
-def test_a_server_refuses_a_running_peer_of_0_3_but_outwaits_a_stopped_one(run, monkeypatch):
-    key, record = objects.SERVERS + "n2", json.dumps({"name": "n2", "last_call": 9})
+def test_a_server_refuses_a_running_peer_of_0_4_but_outwaits_a_stopped_one(run, monkeypatch):
+    key, record = objects.SERVERS + "n2", json.dumps({"name": "n2"})
 
     async def scenario(client):
         await client.put(key, record, lease=(await client.lease_grant(2)).id)
@@ -181,8 +206,8 @@ def test_a_server_refuses_a_running_peer_of_0_3_but_outwaits_a_stopped_one(run, 
         assert not (await client.get(key)).kvs
         await client.put(key, record, lease=(await client.lease_grant(600)).id)
         monkeypatch.setattr(cluster_level, "_EXPIRY_MARGIN_S", -600)
-        with pytest.raises(LevelError, match=r"cannot run beside n2 \(0.3.0\)") as refusal:
+        with pytest.raises(LevelError, match=r"cannot run beside n2 \(0.4.0 or earlier\)") as refusal:
             await check_release(client)
-        assert "to 0.4.0 first" in refusal.value.hint
+        assert f"to {PREVIOUS} first" in refusal.value.hint
 
     run(scenario)

@@ -141,7 +141,6 @@ def test_an_unlisted_region_without_a_leader_delays_the_first_epoch_unless_it_wa
     )
     tenant = Tenant(name="default", regions=(Region(id=1, first=0, end=16, founders=(1,), members=(1,)),))
     driver = PlacementDriver(memory_flaredb.MemoryStore().router, None, None)
-    driver._may_describe = True
     assert lacks_region(RegionMap(store.view), tenant) == is_missing
     assert driver._uses_epochs(RegionMap(store.view), tenant) != is_missing
 

@@ -1,6 +1,6 @@
 """The release levels, and the level that each setting and format needs.
 
-A release's level is its minor version. The cluster has one stored level, which `control.cluster_level` raises once
+Each minor release has the next level. The cluster has one stored level, which `control.cluster_level` raises once
 every machine has accepted a release. Only adjacent releases run together, so whatever `PREVIOUS_LEVEL` supports needs
 no check. Stored data of every release stays readable.
 """
@@ -16,24 +16,11 @@ LEVEL: Final = 6
 """The level of this release."""
 PREVIOUS_LEVEL: Final = LEVEL - 1
 """The level of the oldest release that may run beside this one."""
+_FIRST_LEVELS: Final = (0,)
+"""The level of release 0.0, of release 1.0, and so on."""
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
-    "on-host-stop": 5,
-    "JobSettings.time_zone": 5,
-    "ceph-grants": 5,
-    "CephPool.shared_key": 5,
-    "ec2-rule-editing": 5,
-    "metrics-epochs": 5,
-    "auto-repair": 5,
-    "VmSpec.hosts": 5,
-    "VmSpec.prefer_hosts": 5,
-    "shared-object-data": 5,
-    "VmSpec.notes": 5,
-    "VmSpec.site": 5,
-    "VmSpec.deletion_protection": 5,
-    "IPv6": 5,
-    "shared-address": 5,
-    "vrrp": 5,
+    # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 
@@ -48,13 +35,20 @@ class LevelError(ConfigError):
 
 def release_of(level: int) -> str:
     """Return the first release of a level."""
-    return f"0.{level}.0"
+    major = max((major for major, first in enumerate(_FIRST_LEVELS) if first <= level), default=0)
+    return f"{major}.{level - _FIRST_LEVELS[major]}.0"
 
 
 def level_of(release: str) -> int:
-    """Return the level of a release such as ``0.4.1``. Raises `ValueError`."""
-    _, minor, *_ = release.split(".")
-    return int(minor)
+    """Return the level of a release such as ``0.4.1``. Raises `ValueError`.
+
+    For a major version that this release does not know, the result is the lowest possible level. The later release
+    knows the true one, and checks the upgrade itself.
+    """
+    major, minor = map(int, release.split(".")[:2])
+    if major < len(_FIRST_LEVELS):
+        return _FIRST_LEVELS[major] + minor
+    return LEVEL + 1 + major - len(_FIRST_LEVELS) + minor
 
 
 def settings_in(value: object) -> Iterator[str]:

@@ -40,7 +40,6 @@ from plasmacloud.cluster.registration import (
 )
 from plasmacloud.cluster.supervisor.halt import Halt, read_halt, write_halt
 from plasmacloud.cluster.supervisor.machine_state import MachineState, read_state
-from plasmacloud.cluster.supervisor.replacement import replace_old_supervisor
 from plasmacloud.common.authorization.access_tokens import TokenRefused
 from plasmacloud.common.authorization.certificate_callers import NotAllowed, admit_monitor
 from plasmacloud.common.authorization.guard import OPEN, STALE
@@ -214,7 +213,6 @@ async def serve(client: Client, machine: Machine, access: Access, *, insecure: b
         stop_on_signals(http.stop, log=log)
         log.info("serving", url=machine.url)
         beside = [
-            asyncio.create_task(replace_old_supervisor(machine.run_dir)),
             asyncio.create_task(keep_registered(client, machine)),
             asyncio.create_task(MachineChecks(client, machine).run()),
             asyncio.create_task(keep_endpoints(client, machine)),

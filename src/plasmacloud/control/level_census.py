@@ -57,14 +57,6 @@ MEMBERSHIPS: Final = (
 
 UNSTATED_LEVEL: Final = 4
 """The last level whose release stated none."""
-_ADDED_FIELDS: Final = {
-    LIVE_MACHINES: ("key", "links"),
-    HOSTS: ("features", "heartbeat"),
-    LIVE_STORAGE: ("protocol", "histories"),
-    LIVE_OBJECTS: ("last_call", "authenticates"),
-    LIVE_METRICS: ("format", "site_revision"),
-}
-"""Each registration has a field that release 0.3.0 added, and one that 0.4.0 added."""
 _STORE_IDS: Final = 1 << 26
 """The low bits of a FlareDB replica's ID identify its store."""
 
@@ -79,7 +71,8 @@ class Participant(NamedTuple):
     lease: int = 0
 
     def __str__(self) -> str:
-        return f"{self.name} ({'offline' if self.level is None else release_of(self.level)})"
+        release = "offline" if self.level is None else release_of(self.level)
+        return f"{self.name} ({release}{' or earlier' if self.level == UNSTATED_LEVEL else ''})"
 
 
 def participants(view: View) -> list[Participant]:
@@ -99,7 +92,7 @@ def _servers(view: View) -> Iterator[Participant]:
         for key, kv in _below(view, prefix).items():
             name = str(_fields(kv).get("name", key))
             members.discard(name)
-            yield Participant(name, _level(prefix, kv), kv.lease)
+            yield Participant(name, _level(kv), kv.lease)
         yield from map(Participant, members)
     yield from _hosts(view)
     yield from _storage_servers(view)
@@ -125,7 +118,7 @@ def _hosts(view: View) -> Iterator[Participant]:
     for name, kv in _below(view, HOSTS).items():
         alive = view.get(LIVE_HOSTS + name)
         if alive is not None and _fields(alive).get("incarnation") == _fields(kv).get("incarnation"):
-            yield Participant(name, _level(HOSTS, kv), alive.lease)
+            yield Participant(name, _level(kv), alive.lease)
         else:
             yield Participant(name)
 
@@ -139,15 +132,13 @@ def _storage_servers(view: View) -> Iterator[Participant]:
         server, name = _fields(kv), key.partition("/")[2]
         address = str(server.get("address", name))
         members -= {name, server.get("host"), address.rpartition(":")[0].strip("[]")}
-        yield Participant(server.get("host") or address, _level(LIVE_STORAGE, kv), kv.lease)
+        yield Participant(server.get("host") or address, _level(kv), kv.lease)
     yield from map(Participant, members)
 
 
-def _level(prefix: str, kv: KeyValue) -> int:
-    fields = _fields(kv)
-    if isinstance(level := fields.get("release_level"), int):
-        return level
-    return UNSTATED_LEVEL - sum(name not in fields for name in _ADDED_FIELDS.get(prefix, ()) if fields)
+def _level(kv: KeyValue) -> int:
+    level = _fields(kv).get("release_level")
+    return level if isinstance(level, int) else UNSTATED_LEVEL
 
 
 def _below(view: View, prefix: str) -> dict[str, KeyValue]:

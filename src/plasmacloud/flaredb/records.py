@@ -41,8 +41,6 @@ SITES: Final = PREFIX + "sites/"
 """Key prefix of the `SiteRecord` of each tenant that has taken part in a promotion."""
 PAUSED: Final = PREFIX + "paused/"
 """Key prefix of the tenants whose writes are paused for a failback. The keys have leases."""
-UPGRADED: Final = PREFIX + "format"
-"""Stores of release 0.4.0 use `FORMAT` only if this key exists."""
 FORMAT: Final = 2
 """The version of commands, files and tenant settings that this release understands. Release 0.2.0 has version 1."""
 
@@ -110,7 +108,7 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     remote write URL. Of two samples for one series and timestamp, the later write wins if ``last_wins`` is set, and
     otherwise the larger value. Series that differ only in ``replica_labels`` are one series to queries.
 
-    ``epoch`` is 0 while the cluster's release level does not allow descriptors. Commands change settings in the
+    ``epoch`` is 0 until a tenant of 0.4.0 or earlier gets its first descriptor. Commands change settings in the
     directory, without a new epoch, so ``changed_ms`` orders the values of each setting.
     """
 
@@ -257,7 +255,7 @@ class MetricsStore(msgspec.Struct, frozen=True, kw_only=True):
     backfill_full: bool = False  # its disk is too full for a new replica
     places: bool = False
     replicas: dict[int, ReplicaReport] = {}
-    format: int = FORMAT  # a constant that only release 0.4.0 and API clients read
+    format: int = FORMAT  # a constant that only API clients read
     zone: str = ""
     problems: tuple[str, ...] = ()
     site_revision: int = 0

@@ -1,7 +1,7 @@
 """The correction of a tenant record that is older than the stores' data, as after a restore of ChainFire. No I/O.
 
-It covers the changes from before a tenant's first epoch, which no descriptor records, and is needed for as long as a
-cluster can run below release level 5.
+It covers the changes from before a tenant's first epoch, which no descriptor records, and is needed for as long as
+data of release 0.4.0 can be opened.
 
 The stores outrank the record, but only with positive evidence: a missing replica may be on a store that is offline.
 """

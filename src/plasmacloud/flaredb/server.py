@@ -132,7 +132,6 @@ def _refuse_twins(twins: list[MetricsStore]) -> None:
 async def _found(client: Client, config: FlareConfig) -> bytes:
     """Create the stores' shared secret and the default tenant if they are missing, and return the secret."""
     await client.txn(Txn().when(missing(records.SECRET)).then(put(records.SECRET, secrets.token_hex(32))))
-    await client.txn(Txn().when(missing(records.UPGRADED)).then(put(records.UPGRADED, str(records.FORMAT))))
     is_new = await create_tenant(client, Tenant(name=records.DEFAULT_TENANT, copies=config.copies, last_wins=True))
     if is_new and config.monitoring is not None:
         await create_tenant(client, health_tenant(config.copies))

@@ -238,7 +238,7 @@ class ObjectServer(msgspec.Struct, frozen=True, kw_only=True):
     hour: int = 0
     shortage: str = ""
     key_ids: tuple[str, ...] = ()
-    # Only release 0.4.0 and API clients read these constants.
+    # Only API clients read these constants.
     last_call: int = 12
     knows_roles: bool = True
     authenticates: bool = True

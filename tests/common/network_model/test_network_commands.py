@@ -9,7 +9,6 @@ import pytest
 from plasmacloud.base.process import ManagedProcess, free_ports
 from plasmacloud.client import Client
 from plasmacloud.common.network_model import records
-from plasmacloud.control.cluster_level import HOLD_KEY
 from plasmacloud.vmc.host.qemu.seed_disk import prepare_seed
 from plasmacloud.vmc.model import records as of_vms
 from plasmacloud.vmc.model.network_names import ip_address
@@ -227,10 +226,7 @@ def test_networks_are_managed_through_the_http_api(store, tmp_path):
         "port create vip --network lan --member web1",
     ],
 )
-def test_a_setting_that_the_previous_release_cannot_read_waits_for_the_release_level(store, line):
-    with_client(store, lambda client: client.put(HOLD_KEY))
-    assert "needs release level 5" in run_network(store, line, code=6)
-    with_client(store, lambda client: client.delete(HOLD_KEY))
+def test_ipv6_vrrp_and_shared_addresses_are_accepted(store, line):
     run_network(store, line)
     assert "web1" in run_network(store, "list")
 

@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import concurrent.futures
+import json
 from unittest import mock
 
 import msgspec
@@ -24,7 +25,6 @@ from ec2_requests import (
     tagged,
 )
 
-from plasmacloud.base.release_levels import LevelError
 from plasmacloud.client import Client, Txn
 from plasmacloud.common.audit.entries import ENTRIES
 from plasmacloud.common.authorization import records as iam
@@ -35,8 +35,6 @@ from plasmacloud.common.network_model.references import references_to
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.common.s3_protocol.access_keys import STORE_LINK
-from plasmacloud.control import cluster_level
-from plasmacloud.control.cluster_level import LEVEL_KEY
 from plasmacloud.operations.backup.services import vm_restore
 from plasmacloud.operations.backup.services.vms import VmSource
 from plasmacloud.vmc.ec2 import call as calls
@@ -45,7 +43,7 @@ from plasmacloud.vmc.ec2.authentication import read_key
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.configuration import Configuration
-from plasmacloud.vmc.model.ec2_keys import PREFIX
+from plasmacloud.vmc.model.ec2_keys import PREFIX, prefix_of
 from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.service import vms
@@ -439,7 +437,6 @@ def test_policies_apply_to_single_vms_and_changes_and_denials_are_audited(cloud,
 
 
 def test_an_edited_rule_keeps_its_id_and_its_former_content_can_be_added_again(cloud):
-    cloud.do(lambda client: client.put(LEVEL_KEY, "5"))
     ec2 = cloud.ec2(cloud.add_project())
     group = {"GroupId": ec2.create_security_group(GroupName="web", Description="")["GroupId"]}
     ssh = {"IpProtocol": "tcp", "FromPort": 22, "ToPort": 22}
@@ -487,17 +484,16 @@ def test_an_ipv6_rule_of_the_topology_survives_other_edits_and_can_be_revoked(cl
 
 
 @pytest.mark.parametrize("upgraded", [True, False])
-def test_termination_protection_is_the_vm_setting_once_the_level_allows_it(cloud, project, ec2, monkeypatch, upgraded):
-    cloud.do(lambda client: client.put(LEVEL_KEY, "5"))
-    if not upgraded:
-        monkeypatch.setattr(termination_protection, "require", mock.AsyncMock(side_effect=LevelError("too early")))
-    instance = run(ec2, DisableApiTermination=True)
+def test_termination_protection_becomes_the_vm_setting_after_an_upgrade(cloud, project, ec2, upgraded):
+    instance = run(ec2, DisableApiTermination=upgraded)
+    if not upgraded:  # Release 0.4.0 stored the protection in the instance's record.
+        stored = cloud.do(lambda client: client.get(prefix_of(project) + instance)).first
+        cloud.do(lambda client: client.put(stored.key, json.dumps(json.loads(stored.value) | {"protected": True})))
     assert [spec.deletion_protection for spec in specs(cloud, project).values()] == [upgraded]
     attribute = ec2.describe_instance_attribute(InstanceId=instance, Attribute="disableApiTermination")
     assert attribute["DisableApiTermination"] == {"Value": True}
     with refused("OperationNotPermitted", "protected"):
         ec2.terminate_instances(InstanceIds=[instance])
-    monkeypatch.setattr(termination_protection, "require", cluster_level.require)
     cloud.do(termination_protection.adopt_earlier_protection)
     assert [spec.deletion_protection for spec in specs(cloud, project).values()] == [True]
     ec2.modify_instance_attribute(InstanceId=instance, DisableApiTermination={"Value": False})
@@ -505,7 +501,6 @@ def test_termination_protection_is_the_vm_setting_once_the_level_allows_it(cloud
 
 
 def test_a_detached_volume_is_protected_with_its_vm_unless_ec2_has_set_the_protection(cloud, project, ec2):
-    cloud.do(lambda client: client.put(LEVEL_KEY, "5"))
     db, volume = run(ec2, "db"), ec2.create_volume(AvailabilityZone="plasmaa", Size=1)["VolumeId"]
     ec2.stop_instances(InstanceIds=[db])
     reach(ec2, "stopped", db)

@@ -1,17 +1,12 @@
 """The configurations of other hypervisors become the right settings, and everything else is reported."""
 
-import asyncio
-from unittest import mock
-
 import pytest
 from foreign_vms import OVF, PROXMOX, UUID, VMX, item, setting
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import LevelError
 from plasmacloud.vmc.controller.placement import Demand, HostCapacity, place
 from plasmacloud.vmc.model.devices import Devices, Nic, hot_plugged
 from plasmacloud.vmc.model.nic_names import check_nic_names
-from plasmacloud.vmc.service.importing import transfer
 from plasmacloud.vmc.service.importing.ovf import parse_ovf
 from plasmacloud.vmc.service.importing.plan import Choices, NicTarget, default_name, launch_options, plan_import
 from plasmacloud.vmc.service.importing.proxmox import parse_proxmox
@@ -143,9 +138,3 @@ def test_a_nic_with_a_vlan_is_placed_only_on_a_bridge_that_filters_vlans(devices
     common = {"cpus": 1, "memory_mib": 64, "bridges": ("b",)}
     hosts = [HostCapacity(host="h1", plain_bridges=("b",), **common), HostCapacity(host="h2", **common)]
     assert place([Demand(vm="a", cpus=1, memory_mib=64, segment="bridge:b", devices=devices)], hosts)["a"].host == host
-
-
-def test_during_an_upgrade_a_vm_is_imported_without_its_notes(monkeypatch):
-    monkeypatch.setattr(transfer, "require", mock.AsyncMock(side_effect=LevelError("n2 lags")))
-    vm = asyncio.run(transfer._at_cluster_level(None, plan(parse_proxmox(PROXMOX)).vm, warnings := []))
-    assert (vm.notes, warnings) == (None, ["the notes are not carried over: n2 lags"])

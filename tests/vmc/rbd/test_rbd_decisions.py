@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.control import cluster_level
 from plasmacloud.vmc.host.agent.lease_support import LeaseSupport
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CephPool
@@ -195,26 +194,22 @@ def test_a_guest_gets_a_key_of_the_default_type_if_ceph_refuses_the_requested_on
     ceph.command.assert_called_with("auth get-or-create", entity="client.guest", caps=mock.ANY)
 
 
-@pytest.mark.parametrize(("level", "servers"), [(b"4", ()), (b"5", ("unix:ceph/default/grants.sock",))])
-def test_a_guest_gets_grants_only_once_every_fence_waits_for_them(level, servers):
-    values = {cluster_level.LEVEL_KEY: level, records.COPIES + VM.disk: records.encode_record(VM.copies)}
+def test_a_guest_asks_the_ceph_server_of_its_own_host_for_grants():
+    servers = ("unix:ceph/default/grants.sock",)
+    values = {records.COPIES + VM.disk: records.encode_record(VM.copies)}
     view = {key: mock.Mock(value=value) for key, value in values.items()}
     assert LeaseSupport(None, None, None)._servers(view, mock.Mock(vm="web", uuid="u")) == servers
 
 
-def test_a_plain_key_is_refused_during_an_upgrade_and_for_a_confined_pool(monkeypatch):
-    def add(level, before):
-        status = cluster_level.LevelStatus(level=level)
-        monkeypatch.setattr(cluster_level, "advance", mock.AsyncMock(return_value=status))
+def test_a_plain_key_is_refused_only_for_a_confined_pool(monkeypatch):
+    def add(before):
         monkeypatch.setattr(ceph_pools, "_check_from", mock.AsyncMock(side_effect=[{"h1": CANNOT_CREATE_USERS}, {}]))
         return asyncio.run(ceph_pools._checked(None, ["h1"], before, pool, print))
 
     pool = CephPool(name="default", ceph_pool="vms", user="me", key=KEY, options={})
-    assert add(5, None).shared_key
-    with pytest.raises(cluster_level.LevelError):
-        add(4, None)
+    assert add(None).shared_key
     with pytest.raises(ceph_pools.VmError, match=CANNOT_CREATE_USERS):
-        add(5, pool)
+        add(pool)
 
 
 def test_a_disk_is_fenced_once_its_vm_has_no_host_and_deleted_only_after_that():

@@ -184,7 +184,7 @@ def released(commit, folder):
 
 @pytest.fixture(scope="module")
 def previous_release(tmp_path_factory):
-    return released("e6c3f33", tmp_path_factory.mktemp("released"))
+    return released("3e519a2d", tmp_path_factory.mktemp("released"))
 
 
 @pytest.mark.extended

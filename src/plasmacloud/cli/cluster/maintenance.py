@@ -30,7 +30,7 @@ CONFIG = config_option(help="Configuration file of `plasma server`.")
     epilog=examples(
         "plasma upgrade --dry-run                    # after installing the new Debian package with apt",
         "plasma upgrade",
-        "plasma upgrade --to plasmacloud-0.5.0-cp311-cp311-linux_x86_64.whl",
+        "plasma upgrade --to plasmacloud-0.6.0-cp311-cp311-linux_x86_64.whl",
         "plasma upgrade --back                       # until the release level has risen",
     )
 )
@@ -93,7 +93,7 @@ def upgrade(
             follows = PACKAGED.is_dir() and machine.directory == Path(DEFAULT_DATA)
             command = "" if follows else f"; its command is {site.run_dir / LINK}/bin/plasma"
             if not dry_run and level_of(version) == LEVEL:
-                await _report_remaining_steps(site)
+                await _report_level(site)
             click.echo(f"{site.name} runs {job.name}{command}")
             return
         await job.check()
@@ -128,16 +128,11 @@ def _previous_environment(machine: MachineConfig) -> Path:
     return Path(release.environment)
 
 
-async def _report_remaining_steps(site: "Site") -> None:
+async def _report_level(site: "Site") -> None:
     from plasmacloud.cli.cluster.level import describe_level
     from plasmacloud.client import ClientError
-    from plasmacloud.cluster.supervisor.replacement import MANUAL_RESTART
     from plasmacloud.control.cluster_level import advance
 
-    if (state := site.state()) is not None and not state.program:
-        site.say(
-            f"the supervisor still runs the previous release, because systemd does not manage it: {MANUAL_RESTART}"
-        )
     with contextlib.suppress(ClientError):  # The upgrade has succeeded, and the servers raise the level too.
         site.say(describe_level(await advance(site.client)))
 

@@ -92,8 +92,7 @@ def restore(settings: CloudSettings, vm: str, name: str, new_name: str, dry_run:
     if settings.output != "table":
         emit(made, settings.output)
         return
-    # A server of release 0.4.0 returns no plan.
-    plan = made.get("plan") or {"mode": "new-vm", "target": made["name"], "backup": name, "summary": []}
+    plan = made["plan"]
     for remark in [] if given["in_place"] else [*plan["summary"], *made["remarks"]]:
         errors.say(remark)
     show_result(plan, made["temporary_images"], started=given["start"])

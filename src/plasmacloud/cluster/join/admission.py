@@ -11,7 +11,7 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import release_of
+from plasmacloud.base.release_levels import PREVIOUS_LEVEL, release_of
 from plasmacloud.base.units import format_duration
 from plasmacloud.base.zones import crowding
 from plasmacloud.cluster.links.model import addresses_by_network
@@ -19,7 +19,6 @@ from plasmacloud.cluster.records import MachineRecord, TokenRecord
 from plasmacloud.control.level_census import UNSTATED_LEVEL
 
 PROTOCOL = 3
-"""Release 0.4.0 sends a lower version if that can express its request. Earlier releases refuse this one."""
 MAX_CLOCK_S = 60.0
 """The maximum clock skew of a joining machine. Certificates are backdated by five minutes."""
 _MAX_PORTS = 20
@@ -93,7 +92,7 @@ def decide(
     now_s: float,
     closed: bool = False,
     zones: Mapping[str, str] | None = None,
-    level: int = UNSTATED_LEVEL,
+    level: int = PREVIOUS_LEVEL,
 ) -> MachineRecord:
     """Return the record for a machine that may join, or raise `Refused`.
 

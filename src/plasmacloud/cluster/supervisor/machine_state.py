@@ -44,9 +44,7 @@ class MachineState(msgspec.Struct, frozen=True, kw_only=True):
     waits_for_slow_guests: bool = False
     """Whether its host is stopping, and waits for guests to migrate or shut down."""
     program: str = ""
-    """The version of the supervisor itself. It is empty in release 0.4.0, whose supervisor needs a `replacement`."""
-    can_halt: bool = False
-    """Whether it follows `halt` requests. The `plasma cluster shutdown` of release 0.4.0 requires this."""
+    """The version of the supervisor itself."""
 
     @property
     def problems(self) -> list[str]:

@@ -437,7 +437,6 @@ class Supervisor:
             stopping=self._ending,
             waits_for_slow_guests=self._stop_extended,
             program=__version__,
-            can_halt=True,
             roles=tuple(
                 RoleReport(
                     name=name,

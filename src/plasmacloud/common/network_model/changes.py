@@ -35,7 +35,6 @@ from plasmacloud.common.network_model.references import without_members
 from plasmacloud.common.network_model.state import NetworkState, read_state, trial_key
 from plasmacloud.common.network_model.topology import KINDS, Topology, differences
 from plasmacloud.common.network_model.validation import checked, members_named
-from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
 
 TRIAL_S: Final = 60
@@ -78,8 +77,6 @@ async def change(
         if set(projects) & set(state.trials):
             raise NetworkError("the last change is unconfirmed", hint="run `plasma network confirm` or `revert`")
         wanted, made = await asyncio.to_thread(_evaluate, state, wanted)
-        for feature in sorted(_features(wanted) - _features(state.topology)):
-            await require(client, feature)
         txn, tried = unchanged(state), bool(made.lockouts and trial_s)
         incarnations, recording = await _incarnations(client, state.topology, wanted, projects, on_trial=tried)
         extra = also(incarnations) if callable(also) else also or Txn()
@@ -111,18 +108,6 @@ def _evaluate(state: NetworkState, wanted: Topology) -> tuple[Topology, Change]:
     return wanted, Change(
         differences(state.topology, wanted), lockouts(state, after), [*_remarks(state.topology, after)]
     )
-
-
-def _features(topology: Topology) -> set[str]:
-    """Return the entries of `FEATURE_LEVELS` that a validated topology uses."""
-    rules = [rule for group in topology.group.values() for rule in (*group.allow, *group.allow_out)]
-    ipv6 = (*(it.subnet6 for it in topology.network.values()), *(it.address6 for it in topology.router.values()))
-    in_use = {
-        "IPv6": any(ipv6) or any(":" in rule for rule in rules),
-        "shared-address": any(port.is_shared for port in topology.port.values()),
-        "vrrp": any(rule.startswith("vrrp") for rule in rules),
-    }
-    return {feature for feature, used in in_use.items() if used}
 
 
 def check_total_size(topology: Topology) -> None:

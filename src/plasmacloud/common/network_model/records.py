@@ -64,7 +64,7 @@ class Host(msgspec.Struct, frozen=True):
     address: str
     tunnel_address: str
     uplinks: tuple[str, ...] = ()
-    projects: bool = True  # a constant that only release 0.4.0 and API clients read
+    projects: bool = True  # a constant that only API clients read
     zone: str = ""
 
 

@@ -3,16 +3,13 @@
 `plasmacloud.flaredb.records` explains the protocol, and `plasmacloud.flaredb.placement` makes the decisions.
 """
 
-import contextlib
 import time
 from typing import Final
 
 from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
-from plasmacloud.base.release_levels import LevelError
 from plasmacloud.client import Leadership, Txn, put
-from plasmacloud.control.cluster_level import require
 from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.operations import remove_tenant, write_tenant
@@ -21,7 +18,6 @@ from plasmacloud.flaredb.records import DELETED, RETIRED, RegionMap, Tenant
 from plasmacloud.flaredb.restored_placement import is_contradicted
 
 _IDLE_S: Final = 0.5
-_LEVEL_EVERY_S: Final = 5.0
 _MIRROR_S: Final = 5.0
 
 log = get_logger("flaredb")
@@ -55,12 +51,10 @@ class PlacementDriver:
     def __init__(self, router: RegionRouter, placement: RegionPlacement, leadership: Leadership) -> None:
         self._router, self._links, self._placement, self._leadership = router, router.links, placement, leadership
         self._committed: dict[str, Tenant | None] = {}
-        self._may_describe, self._check_level_s = False, 0.0
 
     async def step(self) -> None:
         """Make the next change, or wait briefly for a reason to make one. May raise `PlasmaError`."""
         await self._catch_up(self._leadership.won_at)
-        await self._check_level()
         now, revision = self._links.map, self._links.mirror.revision
         proposal = self._placement.decide(now, time.monotonic())
         if (update := directory_update(now)) is not None:
@@ -87,13 +81,13 @@ class PlacementDriver:
     def _uses_epochs(self, now: RegionMap, tenant: Tenant) -> bool:
         """Return whether to commit in the first region. Moves and merges that began in the directory end there."""
         is_steady = all(now.is_settled(each) and each.first < each.end for each in tenant.regions)
-        return tenant.epoch > 0 or (self._may_describe and is_steady and not is_contradicted(now, tenant))
+        return tenant.epoch > 0 or (is_steady and not is_contradicted(now, tenant))
 
     async def _change(self, now: RegionMap, after: Tenant, reason: str) -> None:
         before = now.tenants[after.name]
         log.info(f"{after.name}: {reason}")
         if not before.regions:
-            await self._write(write_tenant(now, before, replace(after, epoch=int(self._may_describe))))
+            await self._write(write_tenant(now, before, replace(after, epoch=1)))
         elif self._uses_epochs(now, before):
             self._committed[after.name] = await commit(self._router, before, after)
         else:
@@ -108,10 +102,3 @@ class PlacementDriver:
     async def _catch_up(self, revision: int) -> None:
         if not await self._links.mirror.reached(revision, _MIRROR_S):
             raise RegionUnavailable("this store's copy of the records in ChainFire is not being updated")
-
-    async def _check_level(self) -> None:
-        if not self._may_describe and time.monotonic() >= self._check_level_s:
-            with contextlib.suppress(LevelError):
-                await require(self._router.client, "metrics-epochs")
-                self._may_describe = True
-            self._check_level_s = time.monotonic() + _LEVEL_EVERY_S

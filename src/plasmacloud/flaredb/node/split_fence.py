@@ -1,6 +1,7 @@
 """The fence that keeps a store that has missed a region split from acknowledging writes to the old region.
 
-Only tenants without an epoch use it, while stores of release 0.4.0 may still run.
+Only tenants without an epoch use it: those of release 0.4.0 or earlier, until their regions have settled after an
+upgrade or a restore.
 
 Reads prefer the later of two regions, so a correction that went to the old region would be lost. A store therefore
 tells the earlier regions where their slots end before it writes to a later one. They answer `FENCED` to any store that

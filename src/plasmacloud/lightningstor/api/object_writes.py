@@ -8,10 +8,8 @@ from xml.etree.ElementTree import Element
 
 from msgspec.structs import replace
 
-from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.client import ClientError, Txn
 from plasmacloud.common.s3_protocol.documents import Xml, fields
-from plasmacloud.control.cluster_level import read_level
 from plasmacloud.lightningstor.api import checksums, conditions, sse
 from plasmacloud.lightningstor.api.acls import with_grants
 from plasmacloud.lightningstor.api.authorization import authorize, may
@@ -198,15 +196,13 @@ def _has_checksum(source: Version, algorithm: str) -> bool:
 
 async def _replace_metadata(request: S3Request, source: Version, draft: Version) -> Version | None:
     """Copy the current version onto itself without moving its data. Return None if the data must be copied."""
-    draft, may_share = await with_grants(request, draft), False
-    if request.bucket.versioning:  # Release 0.4.0 would delete shared data together with either version.
-        may_share = await read_level(request.backend.main) >= FEATURE_LEVELS["shared-object-data"]
-    if may_share:
+    draft = await with_grants(request, draft)
+    if request.bucket.versioning:
         await request.backend.project_quotas.charge(request.bucket.project, source.size)
 
     async def decide(change: ObjectChange) -> Version | None:
         conditions.check_write(request.headers, change.head)
-        if not source.has_data_of(change.head) or (change.keeps_head and not may_share):
+        if not source.has_data_of(change.head) or (change.keeps_head and not request.bucket.versioning):
             return None
         version = await change.add_with_current_data(with_default_retention(change.bucket, draft))
         request.notify(change, "ObjectCreated:Copy", version)

@@ -72,7 +72,7 @@ class Blobs:
         return memoryview(await self.read_stripe(blob, number))[start:end]
 
     async def _read_share(self, stripe: bytes, coded: bool, shard: int, start: int, end: int) -> Bytes:
-        """Return a range of one piece, or nothing if its usual disks are away, lack it or run release 0.4.0."""
+        """Return a range of one piece, or nothing if its usual disks are away or lack it."""
         name, found = stripe + bytes([shard]), dict[bytes, Bytes]()
         disks = self._likely_holders(stripe, coded, own_first=True)[: SHARDS if coded else self.copies]
         if coded:

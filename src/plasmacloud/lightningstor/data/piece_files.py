@@ -46,7 +46,6 @@ _ADD_PLACES: Final = """
     CREATE INDEX places ON pieces (pack, start, length) WHERE pack IS NOT NULL;
     COMMIT;
 """
-# Release 0.4.0 can use a disk with this table, because the trigger also cleans up after its deletions.
 _ADD_BLOCKS: Final = """
     BEGIN;
     CREATE TABLE IF NOT EXISTS blocks (name BLOB PRIMARY KEY, checksums BLOB NOT NULL) WITHOUT ROWID;

@@ -132,10 +132,6 @@ class ClusterRoutes(Controller):
     async def change_migration(self, data: MigrationPolicy, client: Client) -> MigrationPolicy:
         """Change the given settings, which also apply to migrations in progress."""
         _note(data)
-        if data.on_host_stop is migration.HostStop.MIGRATE:  # Any refusal must precede the first write.
-            await cluster_level.require(client, "on-host-stop")
-        if data.auto_repair not in (None, migration.AutoRepair.OFF):
-            await cluster_level.require(client, "auto-repair")
         if data.bandwidth_bytes_per_s is not None:
             await migration.write_bandwidth(client, data.bandwidth_bytes_per_s)
         if data.on_host_stop is not None:

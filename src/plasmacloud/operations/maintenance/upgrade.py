@@ -20,8 +20,8 @@ from plasmacloud.client import ClientError, Txn, put
 from plasmacloud.client.key_queue import Turn
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import RejectedRelease
+from plasmacloud.cluster.supervisor.forced_restart import restart_supervisor
 from plasmacloud.cluster.supervisor.releases import Release, accept, accepted_release, locate_accepted, set_previous
-from plasmacloud.cluster.supervisor.replacement import restart_supervisor
 from plasmacloud.cluster.supervisor.supervisor_locks import TRIAL, hold
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import LAPSE_S, NotNow, Site

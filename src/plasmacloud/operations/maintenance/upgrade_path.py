@@ -5,13 +5,14 @@ from collections.abc import Mapping
 from plasmacloud.base.release_levels import level_of, release_of
 from plasmacloud.client import Client
 from plasmacloud.cluster.members import list_machines
-from plasmacloud.control.cluster_level import read_level
+from plasmacloud.control.cluster_level import read_stored_level
 from plasmacloud.operations.maintenance.machine import NotNow
 
 
 def check_path(target: str, level: int, running: Mapping[str, str]) -> None:
     """Raise `NotNow` unless a machine may start the version ``target``. ``running`` has each machine's version."""
     wanted = level_of(target)
+    level = max([level, *(level_of(version) - 1 for version in running.values())])  # It may have skipped a release.
     if wanted < level:
         raise NotNow(
             f"cannot go back to release {target}: the cluster has release level {level}, so it may have stored "
@@ -33,4 +34,4 @@ def check_path(target: str, level: int, running: Mapping[str, str]) -> None:
 async def require_path(client: Client, target: str) -> None:
     """Apply `check_path` to the cluster. Raises `NotNow` or `ClientError`."""
     running = {each.name: each.status.program for each in await list_machines(client) if each.status is not None}
-    check_path(target, await read_level(client), running)
+    check_path(target, await read_stored_level(client), running)

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from plasmacloud.common.network_model.rules import Direction
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.control import cluster_level
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.errors import Ec2Error, invalid
 from plasmacloud.vmc.ec2.listing import Listing, filter_paths, select
@@ -359,7 +358,6 @@ async def modify_rules(call: Call, asked: ModifySecurityGroupRules) -> Document:
     call.authorize(group)
     if len(asked.security_group_rule) > _MAX_RULES:
         raise Ec2Error("RulesPerSecurityGroupLimitExceeded", f"a request can have at most {_MAX_RULES} rules")
-    await cluster_level.require(call.client, "ec2-rule-editing")
     existing = {view.rule_id(rule): rule for rule in view.rules_of(group)}
     edits: dict[str, GroupRule] = {}
     records: dict[str, Record | None] = {}

@@ -21,7 +21,6 @@ from plasmacloud.vmc.ec2.query import Document, Off, Parameters
 from plasmacloud.vmc.ec2.records import Record, derived_id, slug, unique_name
 from plasmacloud.vmc.ec2.security_groups import groups_named, with_member
 from plasmacloud.vmc.ec2.tags import Tagged
-from plasmacloud.vmc.ec2.termination_protection import has_vm_setting
 from plasmacloud.vmc.ec2.view import USER_SUBNET, find
 from plasmacloud.vmc.ec2.volumes import GIB, ROOT_DEVICES, Device, SizeGib, VolumeType, snapshot_source
 from plasmacloud.vmc.model.admission import host_refusals
@@ -223,7 +222,7 @@ class _Launch:
     async def create(self, index: int, name: str, first_id: str) -> tuple[str, VmSpec | None]:
         """Return the ID of one instance, and its spec unless a request with the same token has created it."""
         call, asked = self._call, self._asked
-        protected = asked.disable_api_termination and await has_vm_setting(call)
+        protected = asked.disable_api_termination
         for attempt in range(_ATTEMPTS):
             if earlier := call.created_before(asked.client_token, index):
                 return earlier, None
@@ -271,7 +270,6 @@ class _Launch:
                 key_name=asked.key_name,
                 client_token=asked.client_token,
                 launched_with=first_id,
-                protected=asked.disable_api_termination and not spec.deletion_protection,
                 termination_only=spec.deletion_protection,
                 metadata_options=asked.metadata_options.as_document() if asked.metadata_options else {},
             )

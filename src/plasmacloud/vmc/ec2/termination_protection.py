@@ -1,6 +1,6 @@
 """DisableApiTermination, which is a VM's deletion protection.
 
-Up to release level 4 it is stored in the instance's EC2 record instead, where only this API honours it.
+Releases up to 0.4.0 stored it in the instance's EC2 record instead, where only this API honours it.
 
 In EC2, the attribute does not cover an instance's detached volumes, and clients rely on that. `Record.termination_only`
 therefore marks a protection that this API has set. Any other protection also refuses DeleteVolume.
@@ -14,9 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import FEATURE_LEVELS, LevelError
 from plasmacloud.client import Client, KeyValue, Txn, mod_revision, put
-from plasmacloud.control.cluster_level import read_level, require
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record
@@ -27,7 +25,6 @@ from plasmacloud.vmc.model.records import VMS, VmSpec
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.reads import decode_or_none
 
-_FEATURE: Final = "VmSpec.deletion_protection"
 _RETRY_S: Final = 60.0
 
 
@@ -35,32 +32,19 @@ def is_protected(call: Call, instance: Instance) -> bool:
     return instance.spec.deletion_protection or call.view.record(instance.id).protected
 
 
-async def has_vm_setting(call: Call) -> bool:
-    """Return whether the cluster's release level allows the VM setting."""
-    try:
-        await require(call.client, _FEATURE)
-    except LevelError:
-        return False
-    return True
-
-
 async def set_protection(call: Call, instance: Instance, *, protected: bool) -> None:
-    in_spec = protected and (instance.spec.deletion_protection or await has_vm_setting(call))
-    if in_spec != instance.spec.deletion_protection:
-        await vms.change(call.client, instance.name, configuration=Configuration(deletion_protection=in_spec))
-    await call.update(
-        instance.id, lambda record: replace(record, protected=protected and not in_spec, termination_only=in_spec)
-    )
+    if protected != instance.spec.deletion_protection:
+        await vms.change(call.client, instance.name, configuration=Configuration(deletion_protection=protected))
+    await call.update(instance.id, lambda record: replace(record, protected=False, termination_only=protected))
 
 
 async def adopt_earlier_protection(client: Client) -> None:
-    """Wait until the release level allows the VM setting, and give it to the instances that were protected before."""
+    """Give the VM setting to the instances that an earlier release has protected."""
     while True:
         with contextlib.suppress(PlasmaError):
-            if await read_level(client) >= FEATURE_LEVELS[_FEATURE]:
-                stored = [kv async for kv in client.scan(PREFIX, prefix=True) if b"/i-" in kv.key]
-                if all([await _adopt(client, kv) for kv in stored]):
-                    return
+            stored = [kv async for kv in client.scan(PREFIX, prefix=True) if b"/i-" in kv.key]
+            if all([await _adopt(client, kv) for kv in stored]):
+                return
         await asyncio.sleep(_RETRY_S)
 
 
@@ -72,7 +56,6 @@ async def _adopt(client: Client, stored: KeyValue) -> bool:
         return True
     if not record.protected:
         return True
-    await require(client, _FEATURE)
     for kv in await client.get(VMS, prefix=True):
         if (spec := decode_or_none(kv, VmSpec)) and spec.uuid == record.vm and not spec.deleted:
             txn = Txn().when(*(mod_revision(each.key) == each.mod_revision for each in (stored, kv)))

@@ -51,7 +51,7 @@ TPM_VOLUME: Final = "tpm-state"
 TPM_BYTES: Final = 1 << 20
 
 BASE_FEATURE: Final = "devices"
-"""Every host has this feature. Only release 0.4.0 checks it."""
+"""Every host has this feature. Only API clients read it."""
 
 STATE_PROCESS_DIED: Final = (
     "the process that stores its UEFI variables and TPM state has exited, so the guest cannot change them; "

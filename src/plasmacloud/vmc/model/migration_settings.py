@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.units import format_size
-from plasmacloud.control.cluster_level import read_level, require
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.records import PREFIX
 
@@ -68,9 +66,7 @@ async def read_auto_repair(client: "Client") -> AutoRepair:
 
 
 async def write_auto_repair(client: "Client", mode: AutoRepair) -> None:
-    """Set which moves the controller makes by itself. Raises `LevelError` and `ClientError`."""
-    if mode is not AutoRepair.OFF:
-        await require(client, "auto-repair")
+    """Set which moves the controller makes by itself. Raises `ClientError`."""
     await client.put(AUTO_REPAIR_KEY, mode.record)
 
 
@@ -86,14 +82,12 @@ async def read_host_stop(client: "Client") -> HostStop:
 
 
 async def lacks_host_stop(client: "Client") -> bool:
-    """Return whether the setting is available and has not been chosen. Raises `ClientError`."""
-    return not (await client.get(HOST_STOP_KEY)).kvs and await read_level(client) >= FEATURE_LEVELS["on-host-stop"]
+    """Return whether the setting has not been chosen. Raises `ClientError`."""
+    return not (await client.get(HOST_STOP_KEY)).kvs
 
 
 async def write_host_stop(client: "Client", policy: HostStop) -> None:
-    """Set what happens to the guests of a host that stops. Raises `LevelError` and `ClientError`."""
-    if policy is HostStop.MIGRATE:
-        await require(client, "on-host-stop")
+    """Set what happens to the guests of a host that stops. Raises `ClientError`."""
     await client.put(HOST_STOP_KEY, policy.record)
 
 

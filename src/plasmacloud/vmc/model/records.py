@@ -163,7 +163,7 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
-    # Only release 0.4.0 and API clients read these constants.
+    # Only API clients read these constants.
     confirms_outages: bool = True
     failover_settings: bool = True
     heartbeat: bool = True
@@ -207,7 +207,6 @@ class ImageServer(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     tls: bool = False  # whether it uses TLS
     server: str = ""  # `DiskServer.name`
-    imports_snapshots: bool = True  # a constant that only release 0.4.0 reads
     shared: bool = False  # whether all servers of the pool use the same stored images, so that any one speaks for all
 
 

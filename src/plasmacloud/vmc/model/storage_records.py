@@ -82,12 +82,12 @@ class DiskServer(msgspec.Struct, frozen=True, kw_only=True):
     scrub: ScrubStatus | None = None
     links: dict[str, str] = {}  # by probed server: a `storage_links.LinkState`; empty while all its links work
     drives: tuple[DriveStatus, ...] = ()  # empty if it has only its data directory, without a class
-    file_systems: tuple[FileSystemUsage, ...] = ()  # empty for Ceph, and in release 0.4.0
+    file_systems: tuple[FileSystemUsage, ...] = ()  # empty for Ceph
     uncopied_snapshots: tuple[str, ...] = ()  # the disks of which it has a snapshot that another replica still lacks
     moving: VolumeMove | None = None
     stranded: dict[str, str] = {}  # by disk, or "snapshots on PATH": why it cannot move to another of its drives
     backend: str = ""  # the system, such as Ceph, that stores the data; any server of the pool can then serve any disk
-    # Only release 0.4.0 and API clients read these constants.
+    # Only API clients read these constants.
     protocol: int = 2
     renames: bool = True
     histories: bool = True
@@ -205,7 +205,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     name: str  # see `export_name`; empty if no export is open
     address: str = ""  # host:port of the NBD server
     tls: bool = False  # whether the server requires TLS
-    guest_certificates: bool = True  # a constant that only release 0.4.0 and API clients read
+    guest_certificates: bool = True  # a constant that only API clients read
     closed: tuple[str, ...] = ()  # the exports that were closed to make way for this one
     closed_ns: int = 0
     opened_ns: int = 0

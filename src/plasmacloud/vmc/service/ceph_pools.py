@@ -11,7 +11,6 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
-from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.ceph_pools import CANNOT_CREATE_USERS, CEPH_CANDIDATES, CEPH_CHECKS, CEPH_POOLS, CephPool
 from plasmacloud.vmc.model.records import POOLS, SERVERS, PoolRecord, decode_record
@@ -92,7 +91,6 @@ async def _checked(
     problems = await _check_from(client, hosts, pool, progress)
     if CANNOT_CREATE_USERS in problems.values() and (before is None or before.shared_key):
         pool = msgspec.structs.replace(pool, shared_key=True)
-        await require_settings(client, before, pool)
         progress(
             "warning: every QEMU will get this key, so a guest that takes control of its QEMU can read and change "
             "all disks that the key reaches, and can blocklist other clients"

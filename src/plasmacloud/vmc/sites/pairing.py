@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
-from plasmacloud.control.cluster_level import require
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.network_names import stored
 from plasmacloud.vmc.sites.peer import WILDCARD_HOSTS, Peer, SiteAddress
@@ -62,7 +61,6 @@ def new_address(urls: tuple[str, ...], ca: str, *, pinned: bool) -> SiteAddress:
 
 async def invite(client: Client, own: SiteAddress) -> str:
     """Return a token that pairs another cluster with this one within an hour. It replaces any earlier token."""
-    await require(client, "VmSpec.site")
     await client.put(INVITATION, msgspec.json.encode(_Invitation(_hash(own.secret), time.time_ns() + _TOKEN_NS)))
     return _TOKEN_PREFIX + base64.urlsafe_b64encode(msgspec.json.encode(own)).decode()
 
@@ -75,7 +73,6 @@ async def pair(client: Client, token: str, own: SiteAddress, networks: dict[str,
     except (ValueError, msgspec.MsgspecError):
         raise ConfigError("the token is incomplete", hint="copy the whole output of `plasma site token`") from None
     check_networks(networks)
-    await require(client, "VmSpec.site")
     issued = decode((await client.get(INVITATION)).first, _Invitation)
     if issued is not None and issued.accepted_hash == _hash(address.secret):
         raise SiteError("this cluster has issued the token", hint="run `plasma site pair` at the other site")

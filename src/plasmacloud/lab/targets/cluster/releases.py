@@ -11,8 +11,8 @@ from typing import Final
 import plasmacloud
 from plasmacloud.base.errors import ConfigError
 
-PREVIOUS_RELEASE: Final = "0.4.0"
-_COMMIT: Final = "e6c3f3311a79c457582458995f256fda193022ca"
+PREVIOUS_RELEASE: Final = "0.5.0"
+_COMMIT: Final = "3e519a2dbb30bc738a7f48fa65058f9765c8e0b3"
 _SOURCE: Final = Path(plasmacloud.__file__).parent.parent
 
 

@@ -11,10 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
-from plasmacloud.base.release_levels import FEATURE_LEVELS
 from plasmacloud.base.tasks import cancel_all
 from plasmacloud.client import Client, ClientError, KeyValue
-from plasmacloud.control.cluster_level import LEVEL_KEY, level_in
 from plasmacloud.vmc.host import protocol
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient, KeeperRefused, KeeperTimeout
 from plasmacloud.vmc.host.config import AgentConfig
@@ -46,7 +44,7 @@ class LeaseSupport:
 
     async def run(self) -> None:
         """Run until the keeper exits. Raises `ClientError` if the initial read of the store fails."""
-        async with self._client.mirror([COPIES, EXPORTS, FAILOVER, LEVEL_KEY, OWNERS, SERVERS, VMS]) as mirror:
+        async with self._client.mirror([COPIES, EXPORTS, FAILOVER, OWNERS, SERVERS, VMS]) as mirror:
             while not self._keeper.gone.is_set():
                 view, revision = self._keeper.view, mirror.revision
                 with contextlib.suppress(KeeperRefused, KeeperTimeout, ClientError):  # The next round tries again.
@@ -90,9 +88,8 @@ class LeaseSupport:
         copies = _record(view, COPIES + find_disk(view, guest.vm, guest.uuid), Copies)
         if copies is None:
             return ()
-        if copies.backend:  # The previous release would fence without waiting for a grant.
-            is_safe = level_in(view) >= FEATURE_LEVELS["ceph-grants"]
-            return (LOCAL_SERVER + socket_name(copies.pool, "grants"),) if is_safe else ()
+        if copies.backend:
+            return (LOCAL_SERVER + socket_name(copies.pool, "grants"),)
         keys = sorted(
             {f"{SERVERS}{copies.pool}/{name}" for name in (*copies.complete, copies.joining, *copies.holders)}
         )

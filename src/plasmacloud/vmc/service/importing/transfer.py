@@ -12,11 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.base.release_levels import LevelError
 from plasmacloud.base.units import format_size
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
-from plasmacloud.control.cluster_level import require
 from plasmacloud.vmc.controller.capacity import host_capacities, where_now
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count
 from plasmacloud.vmc.model.devices import ROOT_DISK, VARIABLES_VOLUMES
@@ -89,7 +87,7 @@ async def import_vm(
     if header.adopt:
         authorize_adoption()
     warnings: list[str] = []
-    spec = await launch_vm(client, await _at_cluster_level(client, new, warnings), warnings.append, dry_run=True)
+    spec = await launch_vm(client, new, warnings.append, dry_run=True)
     inventory = await vms.read_inventory(client)
     warnings += missing_bridge_warnings(spec, hosts_that_count(inventory))
     if not host_capacities(inventory):
@@ -117,17 +115,6 @@ async def import_vm(
                 await vms.create(client, spec, new.cloud_init, also=lambda _: record)
             task.result = f"imported into the pool {spec.pool}"
     return ImportResult(name=name, uuid=spec.uuid, warnings=warnings, cannot_start=_why_no_host(spec, inventory))
-
-
-async def _at_cluster_level(client: "Client", new: NewVm, warnings: list[str]) -> NewVm:
-    """Leave out the notes during an upgrade, because they are no reason to refuse the VM."""
-    try:
-        if new.notes:
-            await require(client, "VmSpec.notes")
-    except LevelError as error:
-        warnings.append(f"the notes are not carried over: {error}")
-        return replace(new, notes=None)
-    return new
 
 
 def _why_no_host(spec: VmSpec, inventory: Inventory) -> str:

@@ -32,7 +32,7 @@ class ClusterOperations(CloudAccess):
         except RequestRefused:  # The user of the store may read only the keys of one service.
             return False
         except ApiRefused as refused:
-            if refused.kind not in ("not-found", "forbidden"):  # A server of release 0.4.0 lacks the route.
+            if refused.kind != "forbidden":
                 raise
             return False
 

@@ -17,7 +17,6 @@ from plasmacloud.base.release_levels import LEVEL, PREVIOUS_LEVEL
 from plasmacloud.guests import linux
 from plasmacloud.lab.targets.cluster.releases import current_environment, previous_environment
 from plasmacloud.lab.targets.cluster.rig import NAMES, ClusterRig
-from plasmacloud.lab.targets.cluster.upgrade.service_manager import manage
 from plasmacloud.lab.targets.cluster.upgrade.workload import Workload
 
 
@@ -65,7 +64,6 @@ async def _previous_cluster(rig: ClusterRig) -> AsyncIterator[Workload]:
     old = await asyncio.to_thread(previous_environment, _environment(rig, "old"))
     for host in NAMES:
         rig.use_python(host, old / "bin" / "python")
-        manage(rig.server(host), rig.data.resolve() / "services")
     await rig.init_and_join(rig.roles_flag)
     load = Workload(rig)
     try:

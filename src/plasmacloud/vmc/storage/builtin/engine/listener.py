@@ -209,7 +209,7 @@ class NbdListener:
         elif option in self.options and handshake.guest is None:
             _answer(channel, option, option, self.options[option](data))
         else:
-            _answer(channel, option, wire.REP_ACK if option == wire.OPT_QUERIES else wire.ERR_UNSUPPORTED)
+            _answer(channel, option, wire.ERR_UNSUPPORTED)
         return None
 
     def _open(self, channel: Channel, handshake: Handshake, option: int, name: str) -> _Transmission | None:

@@ -28,8 +28,6 @@ REPLY_MAGIC: Final = 0x67446698
 
 FIXED_NEWSTYLE, NO_ZEROES = 1, 2
 OPT_EXPORT_NAME, OPT_ABORT, OPT_LIST, OPT_STARTTLS, OPT_INFO, OPT_GO = 1, 2, 3, 5, 6, 7
-OPT_QUERIES: Final = 0x50435131
-"""A private option with which release 0.4.0 asks whether a server understands `QUERY`."""
 OPT_STORED_FILE: Final = 0x50435132
 """A private option that asks about a snapshot or an image. See `integrity.stored_files`."""
 OPT_ROUTE: Final = 0x50435133
