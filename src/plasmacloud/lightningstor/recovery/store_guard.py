@@ -109,8 +109,9 @@ class StoreGuard:
         answer = await self._client.txn(Txn().then(*map(get, keys), get(records.MARKS, prefix=True)))
         installation, epoch, moved, stored, own = cast(tuple[RangeResult, ...], answer.responses)
         if answer.header.revision < revision or moved.kvs or not epoch.kvs or not self._is_ours(installation.first):
-            self._checked_s = -_TRUSTED_S
             self.replaced.set()
+        if self.replaced.is_set():  # It stays set, because further writes let a restored store pass the old revision.
+            self._checked_s = -_TRUSTED_S
             raise S3Error("ServiceUnavailable", "the metadata store has been replaced or has lost records")
         state, known = records.decode_state(stored.first), {entry_key(kv.key): kv.mod_revision for kv in own.kvs}
         if not state.hold and any(stamp > state.base + known.get(key, 0) for key, stamp, _ in marks):
