@@ -125,7 +125,7 @@ async def test_the_reuse_of_any_earlier_refresh_token_ends_the_session(iam, refr
 
 @asynchronous
 async def test_a_logout_with_an_earlier_token_ends_only_that_session_also_for_the_store(iam):
-    store, other = IamTokens(iam.client.machine.store), await iam.sessions.log_in("bob", PASSWORD)
+    store, other = IamTokens(iam.client.store.mvcc), await iam.sessions.log_in("bob", PASSWORD)
     tokens = await iam.sessions.refresh(iam.bob.refresh_token)
     assert store.owner(tokens.access_token, ["bob"], None) == "bob"
     await iam.send("", "POST /v1/logout", {"refresh_token": iam.bob.refresh_token})

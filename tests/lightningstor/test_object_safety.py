@@ -315,7 +315,7 @@ async def test_a_server_stops_writing_when_its_store_is_replaced_or_loses_record
         await client.put("later")
         await objects.guard.check()
         if event == "restored":
-            client.machine = backup.machine
+            client.store.put_back(backup.store.backup())
         else:
             await (client.put(records.STORE, '{"endpoints": []}') if event == "moved" else client.delete(event))
         with pytest.raises(S3Error, match="has been replaced"):
@@ -329,7 +329,7 @@ async def test_a_server_starts_again_when_only_its_layout_is_ahead_of_a_restored
         await objects.guard.check()
         backup = objects.client.copy()
         await objects.client.put(records.HEAL_WANTED)
-        objects.client.machine = backup.machine
+        objects.client.store.put_back(backup.store.backup())
         with pytest.raises(S3Error, match="has been replaced"):
             await objects.guard.check()
         assert objects.guard.replaced.is_set()

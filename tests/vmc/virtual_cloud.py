@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
-from virtual_client import VirtualClient
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.release_levels import LEVEL
@@ -26,6 +25,7 @@ from plasmacloud.vmc.model.records import (
 )
 from plasmacloud.vmc.model.snapshots import Snapshot
 from plasmacloud.vmc.storage.shared.images import protocol, rounds
+from support.memory_store import VirtualClient
 from support.virtual_time import listen
 
 UUID, SIZE = "01234567-89ab-4def-8123-456789abcdef", 1 << 20
@@ -121,7 +121,7 @@ def both(*changes):
 
 
 def servers(**behaviour):
-    return lambda cloud: vars(cloud).update(behaviour)
+    return lambda cloud: [setattr(cloud, *each) for each in behaviour.items()]
 
 
 class Guarded(NamedTuple):

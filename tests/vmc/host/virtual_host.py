@@ -13,7 +13,6 @@ from unittest import mock
 
 import msgspec
 import pytest
-from virtual_client import VirtualClient
 
 from plasmacloud.vmc.host.agent import guest_loop
 from plasmacloud.vmc.host.agent.keeper_client import KeeperClient
@@ -31,6 +30,7 @@ from plasmacloud.vmc.host.protocol import Start, UseGrants
 from plasmacloud.vmc.model.grants import LOCAL_SERVER, GrantReply
 from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, Export, Owner, Phase, VmSpec
 from plasmacloud.vmc.storage.shared.tls import PoolTls
+from support.memory_store import VirtualClient
 from support.virtual_time import running
 
 TTL_S = 3

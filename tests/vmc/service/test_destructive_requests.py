@@ -5,7 +5,6 @@ import contextlib
 
 import pytest
 from msgspec.structs import replace
-from virtual_client import STORE_ID
 from virtual_cloud import (
     COPIES,
     COPIES_KEY,
@@ -29,6 +28,7 @@ from virtual_cloud import (
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.common.authorization.actor import UNRESTRICTED
+from plasmacloud.sim.cloud.store import STORE_ID
 from plasmacloud.vmc.ec2 import instance_changes, retained_volumes, snapshots, volumes
 from plasmacloud.vmc.ec2.call import Call
 from plasmacloud.vmc.ec2.records import Record

@@ -9,7 +9,6 @@ from unittest import mock
 import msgspec
 import pytest
 from msgspec.structs import replace
-from virtual_client import STORE_ID
 from virtual_cloud import (
     COPIES_KEY,
     EXPORT_KEY,
@@ -34,6 +33,7 @@ from plasmacloud.common.network_model.nics import Nic
 from plasmacloud.common.network_model.records import TOPOLOGY
 from plasmacloud.common.network_model.state import read_state
 from plasmacloud.control.silence import SILENT
+from plasmacloud.sim.cloud.store import STORE_ID
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, VMS, Volume
 from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink

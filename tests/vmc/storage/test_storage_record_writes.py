@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
-from virtual_client import VirtualClient
 from virtual_cloud import Guarded, servers, write
 from vm_cluster import Cluster
 
@@ -32,6 +31,7 @@ from plasmacloud.vmc.storage.shared import workers
 from plasmacloud.vmc.storage.shared.disks.record_view import RecordView
 from plasmacloud.vmc.storage.shared.disks.steps import Write
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec
+from support.memory_store import VirtualClient
 from support.virtual_time import in_virtual_time, running
 
 UUID = "uuid-of-web"
