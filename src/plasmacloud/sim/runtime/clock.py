@@ -49,6 +49,10 @@ class World:
         """Make `run` return after the current event."""
         self.stopped = True
 
+    def clear(self) -> None:
+        """Drop all scheduled events."""
+        self._heap.clear()
+
     def run(self, until_ns: int) -> None:
         """Run all events due by ``until_ns`` and advance the clock to that time, unless `stop` is called first."""
         self.stopped = False

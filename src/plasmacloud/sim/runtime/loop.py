@@ -148,7 +148,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         events._set_running_loop(self)
         try:
             for task in self._tasks:
-                _bury(task)
+                bury(task)
         finally:
             events._set_running_loop(running)
         self._tasks.clear()
@@ -253,7 +253,7 @@ def _nothing() -> None:
     """Do nothing. Scheduling this call triggers a loop iteration."""
 
 
-def _bury(task: "asyncio.Task[Any]") -> None:
+def bury(task: "asyncio.Task[Any]") -> None:
     """End the coroutine of a dead process by throwing `PowerLoss` into it. Its cleanup code has no effect.
 
     ``close()`` cannot be used, because it fails for a coroutine that awaits during cleanup.

@@ -1,0 +1,132 @@
+"""The simulated operating system, compared with the real one where that is possible."""
+
+import asyncio
+import os
+import random
+import secrets
+import socket
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from plasmacloud.base.boot_id import boot_id
+from plasmacloud.base.files.durable_file import write_durably
+from plasmacloud.base.files.sparse_files import punch_hole
+from plasmacloud.sim.kernel import Kernel
+from plasmacloud.sim.violation import Violation
+
+
+def simulate(scenario, seed=1):
+    kernel = Kernel(seed)
+    return kernel.run(lambda: scenario(kernel))
+
+
+async def on(machine, function, *arguments):
+    return await machine.spawn("job", asyncio.Event().wait).call(lambda: asyncio.to_thread(function, *arguments))
+
+
+def test_seed_decides_the_order_of_threads_and_all_randomness():
+    async def scenario(_kernel):
+        lock, order = threading.Lock(), []
+
+        def work(name):
+            for _ in range(20):
+                with lock:
+                    order.append(name)
+
+        await asyncio.gather(*(asyncio.to_thread(work, name) for name in "abc"))
+        return "".join(order), secrets.token_hex(), random.Random().random(), random.random(), time.time_ns()
+
+    assert simulate(scenario, 1) == simulate(scenario, 1)
+    assert all(one != other for one, other in zip(simulate(scenario, 1), simulate(scenario, 2), strict=True))
+
+
+def test_files_behave_like_real_ones_and_leave_those_alone(tmp_path):
+    def exercise():
+        rng, reads = random.Random(1), []
+        (tmp_path / "a").mkdir(parents=True)
+        with (tmp_path / "a/file").open("w+b", buffering=0) as file:
+            for _ in range(500):
+                offset, length = (rng.randrange(1, 6) * 4096 + rng.choice((-1, 0, 0, 700)) for _ in range(2))
+                match rng.randrange(4):
+                    case 0:
+                        file.truncate(offset)
+                    case 1:
+                        punch_hole(file.fileno(), offset, length)
+                    case _:
+                        os.pwrite(file.fileno(), rng.randbytes(length), offset)
+                reads.append(os.pread(file.fileno(), rng.randrange(50_000), rng.randrange(20_000)))
+        (tmp_path / "link").symlink_to((tmp_path / "a").rename(tmp_path / "b"))
+        return reads, sorted(tmp_path.glob("*")), (tmp_path / "link/file").read_bytes()
+
+    simulated = simulate(lambda kernel: on(kernel.outside, exercise))
+    assert not list(tmp_path.iterdir())
+    assert simulated == exercise()
+
+
+def test_power_cut_keeps_synced_data_and_any_part_of_the_rest():
+    def write():
+        write_durably(Path("/file"), b"o" * 8192)
+        os.pwrite(os.open("/file", os.O_RDWR), b"n" * 8192, 0)
+        return boot_id()
+
+    async def scenario(kernel):
+        machine, outcomes = kernel.add_machine("a"), set()
+        for _ in range(60):
+            boot = await on(machine, write)
+            machine.power_off(kernel.rng)
+            machine.power_on()
+            assert await on(machine, boot_id) != boot
+            outcomes.add((await on(machine, Path("/file").read_bytes))[::4096])
+        return outcomes
+
+    assert simulate(scenario) == {b"oo", b"on", b"no", b"nn"}
+
+
+def test_partition_holds_data_and_a_rebooted_peer_resets_the_connection():
+    cleaned_up = []
+
+    def echo():
+        connection, _ = socket.create_server(("0.0.0.0", 7)).accept()
+        try:
+            while True:
+                connection.sendall(connection.recv(100))
+        finally:
+            cleaned_up.append(True)
+
+    async def scenario(kernel):
+        server = kernel.add_machine("a")
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection(server.address, 7)
+        server.spawn("echo", lambda: asyncio.to_thread(echo))
+        await asyncio.sleep(1)
+        reader, writer = await asyncio.open_connection(server.address, 7)
+        kernel.network.cut(server, kernel.outside)
+        writer.write(b"held")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.read(1), 60)
+        kernel.network.heal_all()
+        assert await reader.readexactly(4) == b"held"
+        server.power_off(kernel.rng)
+        writer.write(b"lost")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reader.read(1), 60)
+        server.power_on()
+        with pytest.raises(ConnectionResetError):
+            await reader.read(1)
+        assert not cleaned_up
+
+    simulate(scenario)
+
+
+def test_bug_in_a_thread_fails_the_run_and_the_real_functions_return():
+    async def scenario(_kernel):
+        threading.Thread(target=lambda: 1 / 0).start()
+        await asyncio.sleep(1)
+
+    before = time.monotonic, open, socket.socket, boot_id()
+    with pytest.raises(Violation, match="ZeroDivisionError"):
+        simulate(scenario)
+    assert (time.monotonic, open, socket.socket, boot_id()) == before
