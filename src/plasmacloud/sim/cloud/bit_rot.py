@@ -1,0 +1,71 @@
+"""Flips bits in replicas, and follows each flip until it is repaired.
+
+A bit flips only in a block that is at rest and that another in-sync replica has, so an intact copy always exists.
+"""
+
+import math
+import random
+from typing import NamedTuple
+
+from plasmacloud.sim.cloud.cloud import Cloud
+from plasmacloud.sim.cloud.oracle import AREAS, BLOCK_BYTES
+from plasmacloud.sim.cloud.storage import StorageServer
+from plasmacloud.sim.cloud.storage_steps import replicas
+
+_AT_REST_S = 12.0
+_RECOVERY_S = 40.0
+
+
+class _Flip(NamedTuple):
+    server: StorageServer
+    disk: str
+    block: int
+    page: bytes
+    at_s: float
+
+    def is_on(self, server: StorageServer) -> bool:
+        return (file := server.volume(self.disk)) is not None and file.cached.pages.get(self.block) == self.page
+
+
+class BitRot:
+    def __init__(self, cloud: Cloud) -> None:
+        self._cloud = cloud
+        self._flips: list[_Flip] = []
+
+    def flip(self, rng: random.Random) -> str:
+        now_s = self._cloud.kernel.world.now_s
+        candidates = [
+            (server, disk, oracle, offset)
+            for disk, oracle, servers in replicas(self._cloud)
+            for start, length in AREAS
+            for offset in range(start, start + length - BLOCK_BYTES + 1, BLOCK_BYTES)
+            if len(servers) > 1 and offset // BLOCK_BYTES not in oracle.damaged
+            if oracle.flushed_s(offset, BLOCK_BYTES) < now_s - _AT_REST_S
+            for server in servers
+        ]
+        rng.shuffle(candidates)
+        for server, disk, oracle, offset in candidates:
+            file, block = server.volume(disk), offset // BLOCK_BYTES
+            if file is not None and file.flip_bit(offset + rng.randrange(BLOCK_BYTES), rng.randrange(8)):
+                oracle.damaged.add(block)
+                self._flips.append(_Flip(server, disk, block, file.cached.pages[block], now_s))
+                if now_s < _AT_REST_S and oracle.flushed_s(offset, BLOCK_BYTES) == -math.inf:
+                    self._cloud.note("damage-in-new-volume")
+                self.observe()
+                return f"block {block} of {oracle.name} on {server.name}"
+        return "no block is at rest on two replicas"
+
+    def observe(self) -> None:
+        """Note the faults that coincide with unrepaired damage."""
+        for flip in self._flips:
+            if flip.is_on(flip.server):
+                if flip.server.crashed_s > flip.at_s - _RECOVERY_S:
+                    self._cloud.note("damage-and-crash")
+                if any(disk == flip.disk and it == [flip.server] for disk, _, it in replicas(self._cloud)):
+                    self._cloud.note("damage-on-last-replica")
+
+    def unrepaired(self) -> str:
+        """Describe damage that an in-sync replica still has, if there is any."""
+        in_sync = {disk: servers for disk, _, servers in replicas(self._cloud)}
+        damaged = ((it, server) for it in self._flips for server in in_sync[it.disk] if it.is_on(server))
+        return next((f"block {it.block} of {it.disk} is damaged on {server.name}" for it, server in damaged), "")

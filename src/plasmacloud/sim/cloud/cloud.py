@@ -1,0 +1,94 @@
+"""The base of every simulated installation: a store, storage servers, and the steps that a plan can take."""
+
+import asyncio
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+
+from plasmacloud.base.release_levels import LEVEL
+from plasmacloud.client import Client, put
+from plasmacloud.control.cluster_level import LEVEL_KEY
+from plasmacloud.sim.cloud.store import MemoryStore
+from plasmacloud.sim.cloud.store_client import Route, StoreClient
+from plasmacloud.sim.kernel import Kernel, current_process
+from plasmacloud.sim.violation import Violation
+from plasmacloud.vmc.model.records import decode_record
+
+if TYPE_CHECKING:
+    from plasmacloud.sim.cloud.oracle import DiskOracle
+    from plasmacloud.sim.cloud.storage import StorageServer
+
+T = TypeVar("T")
+
+Action = Callable[[Any, random.Random], Awaitable[str | None]]
+"""Takes one step in a cloud, with random numbers of its own. It may return a description of what it chose."""
+
+
+class Cloud(ABC):
+    """One installation. Each subclass is a *profile*, which decides what runs and what can happen to it."""
+
+    steps: ClassVar[Mapping[str, tuple[float, Action]]]
+    """The weight and the action of each kind of step."""
+    rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {}
+    """The states that a campaign should reach, each with the steps that lead towards it. See `note`."""
+    step_counts: ClassVar[tuple[int, int]] = (6, 24)
+    pauses_s: ClassVar[tuple[float, ...]] = (0.0, 0.01, 0.1, 1.0, 3.0, 8.0)
+    """The upper bounds from which the pause before a step is drawn."""
+
+    def __init__(self, kernel: Kernel, prefix: str = "") -> None:
+        """``prefix`` begins the names of the machines, to tell several sites apart."""
+        self.kernel, self.prefix = kernel, prefix
+        self.servers: list[StorageServer] = []
+        self.oracles: dict[str, DiskOracle] = {}
+        self.store = MemoryStore(lambda: kernel.world.now_s)
+        self.store.execute("Put", put(LEVEL_KEY, str(LEVEL)).message().SerializeToString())
+        self.store_machine = kernel.add_machine(f"{prefix}store")
+        self.store_delay_s = 0.001
+        """The longest time that a message takes to or from the store."""
+        self.tasks: list[asyncio.Task[object]] = []
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start the services and guests."""
+
+    @abstractmethod
+    async def finish(self) -> None:
+        """End all faults and make the final checks. Raises `Violation`."""
+
+    def connect(self) -> Client:
+        """Return a new store client for the calling process."""
+        machine, kernel = current_process().machine, self.kernel
+        route = Route(
+            lambda: not kernel.network.is_cut(machine, self.store_machine),
+            lambda: kernel.rng.uniform(0.1, 1.0) * self.store_delay_s,
+        )
+        return StoreClient(self.store, route)
+
+    def records(self, prefix: str, kind: type[T]) -> dict[str, T]:
+        """Return the store's records by the rest of their keys, whatever faults are in effect."""
+        stored = self.store.records(prefix)
+        return {key.removeprefix(prefix): decode_record(value, kind) for key, value in stored.items()}
+
+    def note(self, state: str) -> None:
+        """Count that the run has reached a state."""
+        self.kernel.trace.count(state)
+
+    def in_background(self, work: Coroutine[Any, Any, object]) -> None:
+        """Let ``work`` overlap with the following steps. An exception in it fails the run."""
+
+        def check(task: asyncio.Task[object]) -> None:
+            self.tasks.remove(task)
+            if not task.cancelled() and (error := task.exception()):
+                self.kernel.fail(error)
+
+        self.tasks.append(asyncio.create_task(work))
+        self.tasks[-1].add_done_callback(check)
+
+    async def eventually(self, rule: str, problem: Callable[[], str], within_s: float) -> None:
+        """Wait until ``problem`` returns nothing. Raises a `Violation` of ``rule`` after ``within_s``."""
+        deadline_s = self.kernel.world.now_s + within_s
+        while text := problem():
+            if self.kernel.world.now_s > deadline_s:
+                raise Violation(rule, f"after {within_s:g} s, {text}")
+            await asyncio.sleep(0.25)

@@ -1,0 +1,146 @@
+"""Decides what a disk may contain, from its guests' requests alone. Nothing here comes from the product.
+
+A sector holds its last *firm* write, or any later one. A write is firm for everybody once it was flushed, and for its
+own guest once it was acknowledged. What a guest has read is firm for that guest too.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from plasmacloud.sim.kernel import current_process
+from plasmacloud.sim.runtime.disk import SECTOR_BYTES
+from plasmacloud.sim.violation import Violation
+
+_KIB, _MIB = 1 << 10, 1 << 20
+BLOCK_BYTES = 4 * _KIB
+DISK_BYTES = 192 * _MIB + 70 * _KIB
+AREAS = (
+    (0, 256 * _KIB),
+    (64 * _MIB - 128 * _KIB, 256 * _KIB),
+    (160 * _MIB, 192 * _KIB),
+    (192 * _MIB - 64 * _KIB, 134 * _KIB),
+)
+"""The ranges that guests use. They lie around the boundaries of chunks and regions, and at the unaligned end."""
+
+
+def labelled(label: str, offset: int, length: int) -> bytes:
+    """Return data in which each sector has a label and its own number."""
+    return b"".join(f"{label} @{it}".encode().ljust(32)[-32:] * 16 for it in sectors_of(offset, length))
+
+
+def sectors_of(offset: int, length: int) -> range:
+    return range(offset // SECTOR_BYTES, (offset + length) // SECTOR_BYTES)
+
+
+IMAGE = b"boot".ljust(510) + b"\x55\xaa" + labelled("image", SECTOR_BYTES, 160 * _KIB)
+
+
+@dataclass(slots=True)
+class Write:
+    """A write and the virtual times of its life. ``guest`` identifies one boot of the VM."""
+
+    guest: object
+    began_s: float
+    acknowledged_s: float = math.inf
+    flushed_s: float = math.inf
+
+
+class DiskOracle:
+    """The history of a disk that was created from `IMAGE`. Its checks raise `Violation`."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.world = current_process().kernel.world
+        self.generation = 0
+        """The highest generation that has had the disk. No write of a lower one may take effect any more."""
+        self.writes = 0
+        self.damaged: set[int] = set()
+        """The blocks of which a replica has had a bit flipped. Guests only read them, so the others stay current."""
+        self.latest: Write | None = None
+        """The last write that was acknowledged."""
+        created = Write(None, -math.inf, -math.inf, -math.inf)
+        self._history = {
+            sector: [(created, data)]
+            for offset, length in AREAS
+            for sector, data in _split(offset, IMAGE[offset:].ljust(length, b"\0"))
+        }
+
+    def fence(self, generation: int) -> None:
+        self.generation = max(self.generation, generation)
+
+    def begin_write(self, guest: object, generation: int, offset: int, data: bytes) -> Write | None:
+        """Record a write that is about to be sent, or return None if it has to be refused."""
+        self.writes += 1
+        if generation < self.generation:
+            return None
+        write = Write(guest, self.world.now_s)
+        for sector, part in _split(offset, data):
+            self._history[sector].append((write, part))
+        return write
+
+    def acknowledge(self, write: Write | None) -> Write:
+        if write is None:
+            raise Violation("one-writer", f"a guest of {self.name} wrote after the fence of {self.generation}")
+        write.acknowledged_s, self.latest = self.world.now_s, write
+        return write
+
+    def flushed_s(self, offset: int, length: int) -> float:
+        """Return since when a range has been at rest, which is minus infinity if no guest has written to it."""
+        return max(self._history[sector][-1][0].flushed_s for sector in sectors_of(offset, length))
+
+    def check_read(self, guest: object, offset: int, data: bytes) -> None:
+        """Judge a read during which the guest has not written to its range."""
+        now_s = self.world.now_s
+        for sector, part in _split(offset, data):
+            last, expected = self._history[sector][-1]
+            if part != expected or (last.guest is not guest and last.flushed_s > now_s):
+                self._origin("a guest's read", sector, part, guest, (now_s, now_s))
+                self._history[sector].append((Write(guest, now_s, now_s), part))
+
+    def check_replica(self, what: str, areas: Mapping[int, bytes]) -> None:
+        """Check that a replica's file has all flushed writes, apart from injected damage."""
+        now_s = self.world.now_s
+        for offset, data in areas.items():
+            for sector, part in _split(offset, data):
+                if part != self._history[sector][-1][1] and not self._is_damaged(sector):
+                    self._origin(what, sector, part, None, (now_s, now_s))
+
+    def check_copy(self, what: str, areas: Mapping[int, bytes], from_s: float, until_s: float) -> None:
+        """Check that a copy of the `AREAS`, by offset, shows the disk at one moment between these times."""
+        survivor = self.latest.guest if self.latest and self.latest.began_s > until_s else None
+        parts = [each for offset, data in areas.items() for each in _split(offset, data)]
+        newest_s = max(self._origin(what, *each, survivor, (from_s, until_s)).began_s for each in parts)
+        for each in parts if newest_s > from_s else ():
+            self._origin(what, *each, survivor, (newest_s, until_s))
+
+    def _is_damaged(self, sector: int) -> bool:
+        return sector * SECTOR_BYTES // BLOCK_BYTES in self.damaged
+
+    def _origin(self, what: str, sector: int, data: bytes, guest: object, period: tuple[float, float]) -> Write:
+        """Return the oldest write that explains a sector's data at some time of a period."""
+        origin, history, (from_s, until_s) = None, self._history[sector], period
+        for write, expected in reversed(history):
+            if expected == data and write.began_s <= until_s:
+                origin = write
+            if write.flushed_s <= from_s or (write.guest is guest and write.acknowledged_s <= from_s):
+                break
+        if origin is not None:
+            return origin
+        times = [each.began_s for each, written in history if written == data]
+        if times and times[0] < write.began_s and write.flushed_s <= from_s:
+            rule = "flushed-write-kept"
+        else:
+            rule = "damage-detected" if self._is_damaged(sector) and not times else "right-data"
+        place = f"offset {sector * SECTOR_BYTES} of {self.name}"
+        raise Violation(rule, f"{what} has {_describe(data)} at {place}, instead of {_describe(expected)}")
+
+
+def _split(offset: int, data: bytes) -> Iterator[tuple[int, bytes]]:
+    return enumerate([data[at : at + SECTOR_BYTES] for at in range(0, len(data), SECTOR_BYTES)], offset // SECTOR_BYTES)
+
+
+def _describe(data: bytes) -> str:
+    if data != data[:32] * 16:
+        return "damaged data"
+    return repr(data[:32].decode(errors="replace").strip()) if any(data) else "zeros"

@@ -1,0 +1,85 @@
+"""Runs the real storage server on a simulated machine, as ``plasma pool serve --workers 0`` without TLS does."""
+
+import itertools
+import math
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+
+from plasmacloud.client import Client
+from plasmacloud.sim.cloud.oracle import AREAS, IMAGE
+from plasmacloud.sim.kernel import Kernel, Machine, Process
+from plasmacloud.sim.kernel.drive import Inode
+from plasmacloud.vmc.qemu_programs import Qemu
+from plasmacloud.vmc.storage.builtin.engine import channel, pacing
+from plasmacloud.vmc.storage.builtin.engine.connection import Connection
+from plasmacloud.vmc.storage.builtin.images import scanner
+from plasmacloud.vmc.storage.builtin.server import main
+from plasmacloud.vmc.storage.builtin.settings import PoolSettings
+from plasmacloud.vmc.storage.shared import reserve, workers
+
+IMAGE_NAME = "base"
+DATA_DIR = "/pool"
+_QEMU = Qemu(system=Path("/qemu"), version=(9, 0))
+
+
+class StorageServer:
+    """A server of the pool ``default``, named after its machine. ``host`` is the VM host on that machine, if any."""
+
+    def __init__(
+        self, machine: Machine, connect: Callable[[], Client], settings: PoolSettings | None = None, host: str = ""
+    ) -> None:
+        self.machine, self.name = machine, machine.name
+        self.process: Process | None = None
+        self.crashed_s = -math.inf
+        self._connect = connect
+        self._config = main.make_config(
+            name="default",
+            data_dir=Path(DATA_DIR),
+            listen=f"{machine.address}:10809",
+            advertise=None,
+            insecure=True,
+            host=host,
+            settings=settings,
+        )
+        machine.drive.install(f"{DATA_DIR}/server", self.name.encode())
+        machine.drive.install(f"{DATA_DIR}/images/{IMAGE_NAME}.raw", IMAGE)
+        _separate_processes(machine.kernel)
+
+    @property
+    def is_running(self) -> bool:
+        return self.process is not None and self.process.is_alive
+
+    def start(self) -> None:
+        """Start the server, unless it runs or its machine is off."""
+        if self.machine.is_on and not self.is_running:
+            self.process = self.machine.spawn("pool", self._serve)
+            self.process.on_exit.append(self._ended)
+
+    async def _serve(self) -> None:
+        async with self._connect() as client:
+            await main._verify_and_serve(self._config, client, None)
+
+    def _ended(self) -> None:
+        if self.process is not None and self.process.error is None:
+            self.crashed_s = self.machine.kernel.world.now_s
+
+    def volume(self, disk: str) -> Inode | None:
+        """Return the file of a disk's root volume."""
+        return self.machine.drive.find(f"{DATA_DIR}/disks/{disk}.raw")
+
+    def contents(self, disk: str) -> dict[int, bytes]:
+        """Return what that file has in each of the `AREAS`. Missing data counts as zeros."""
+        file = self.volume(disk)
+        return {at: (file.cached.read(at, length) if file else b"").ljust(length, b"\0") for at, length in AREAS}
+
+
+def _separate_processes(kernel: Kernel) -> None:
+    kernel.per_process(workers, "_idle", list)
+    kernel.per_process(reserve, "_devices", weakref.WeakKeyDictionary)
+    kernel.per_process(channel, "_numbers", lambda: itertools.count(1))
+    kernel.per_process(pacing.GUEST_LOAD, "__dict__", lambda: vars(pacing.GuestLoad()))
+    for kind in (channel.Channel, Connection):
+        kernel.hash_in_order(kind)
+    for module in (main, scanner):
+        kernel.patch(module, "find_qemu", lambda: _QEMU)
