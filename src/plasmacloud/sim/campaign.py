@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Executor, Future, ProcessPoolExecutor, wait
 from contextlib import contextmanager
-from typing import Protocol, cast
+from typing import Protocol, TypeVar, cast
 
 import msgspec
 
@@ -23,6 +23,9 @@ from plasmacloud.sim.simulation import Simulation, SimulationOutcome
 
 _AHEAD = 2  # seeds submitted per worker
 _POLL_S = 0.5
+
+Input = TypeVar("Input")
+Outcome = TypeVar("Outcome")
 
 
 class Totals(msgspec.Struct):
@@ -87,22 +90,36 @@ def run_seeds(
     on_outcome: Callable[[SimulationOutcome], bool],
     on_idle: Callable[[], bool],
 ) -> None:
-    """Run seeds until they are exhausted or a callback returns False.
+    """Simulate a ChainFire cluster for each seed. See `run_all`."""
+    run_all(run_seed, seeds, executor, processors, on_outcome=on_outcome, on_idle=on_idle)
+
+
+def run_all(
+    run: Callable[[Input], Outcome],
+    inputs: Iterator[Input],
+    executor: Executor,
+    processors: int,
+    *,
+    on_outcome: Callable[[Outcome], bool],
+    on_idle: Callable[[], bool],
+) -> None:
+    """Run the inputs until they are exhausted or a callback returns False.
 
     ``on_outcome`` receives each outcome in completion order, and ``on_idle`` is called periodically. Runs still in
     progress at the end are abandoned.
     """
-    pending: set[Future[SimulationOutcome]] = set()
+    pending: list[Future[Outcome]] = []
     go_on = True
     try:
         while go_on:
-            while len(pending) < _AHEAD * processors and (seed := next(seeds, None)) is not None:
-                pending.add(executor.submit(run_seed, seed))
+            while len(pending) < _AHEAD * processors and (each := next(inputs, None)) is not None:
+                pending.append(executor.submit(run, each))
             if not pending:
                 return
-            done, pending = wait(pending, timeout=_POLL_S, return_when=FIRST_COMPLETED)
-            for outcome in sorted((future.result() for future in done), key=lambda outcome: outcome.seed):
-                go_on = on_outcome(outcome) and go_on
+            done, _ = wait(pending, timeout=_POLL_S, return_when=FIRST_COMPLETED)
+            for future in sorted(done, key=pending.index):
+                pending.remove(future)
+                go_on = on_outcome(future.result()) and go_on
             go_on = on_idle() and go_on
     finally:
         for future in pending:

@@ -5,12 +5,15 @@ shrunk failures, are therefore stored as cases.
 """
 
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.sim.options import Options, draw_options
 from plasmacloud.sim.schedule import Fault, draw_schedule
+
+T = TypeVar("T")
 
 
 class Case(msgspec.Struct, frozen=True):
@@ -32,8 +35,12 @@ def case_of_seed(seed: int) -> Case:
 
 def read_case(path: Path) -> Case:
     """Read a case file. Raises `ConfigError` if the file is unreadable or invalid."""
+    return read_case_as(path, Case)
+
+
+def read_case_as(path: Path, kind: type[T]) -> T:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Case)
+        return msgspec.json.decode(path.read_bytes(), type=kind)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except msgspec.MsgspecError as error:

@@ -12,7 +12,7 @@ import click
 
 from plasmacloud.base.errors import ConfigError, ExitCode, PlasmaError
 from plasmacloud.cli.common import errors
-from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
 from plasmacloud.cli.common.options import option
 from plasmacloud.cli.common.param_type import Parsed
 
@@ -21,11 +21,15 @@ if TYPE_CHECKING:
     from plasmacloud.sim.case import Case
     from plasmacloud.sim.simulation import SimulationOutcome
 
-_REPORT_EVERY_S = 10.0
+REPORT_EVERY_S = 10.0
 _LAST_WORDS = 40
 
 
-@click.group(cls=LazyGroup, epilog=examples("plasma sim run --minutes 5", "plasma sim run --seed 4711 --shrink"))
+@click.group(
+    cls=LazyGroup,
+    lazy={"cloud": Lazy("plasmacloud.cli.lab.sim_cloud:cloud", "Run the real VM plane on simulated machines.")},
+    epilog=examples("plasma sim cloud", "plasma sim run --minutes 5", "plasma sim run --seed 4711 --shrink"),
+)
 def sim() -> None:
     """Run whole clusters in one process under virtual time and check their invariants."""
 
@@ -36,6 +40,9 @@ def _parse_seeds(text: str) -> range:
     if not (dots and first.isdigit() and last.isdigit() and int(first) <= int(last)):
         raise ConfigError(f"{text!r} is not a range of seeds; use A..B, for example 1..1000")
     return range(int(first), int(last) + 1)
+
+
+SEEDS = Parsed("A..B", _parse_seeds)
 
 
 @sim.command(
@@ -49,7 +56,7 @@ def _parse_seeds(text: str) -> range:
     )
 )
 @option("--seed", type=click.IntRange(0), help="Run this single seed.")
-@option("--seeds", type=Parsed("A..B", _parse_seeds), help="Run this inclusive range of seeds.")
+@option("--seeds", type=SEEDS, help="Run this inclusive range of seeds.")
 @option("--case", "case_file", type=click.Path(path_type=Path), help="Replay a case file written by --shrink.")
 @option(
     "--minutes", type=click.FloatRange(0, min_open=True), help="Time limit in minutes. [default: 1; none with --seeds]"
@@ -115,7 +122,7 @@ def _run_many(
     def on_idle() -> bool:
         nonlocal reported
         now = time.monotonic()
-        if now - reported >= _REPORT_EVERY_S:
+        if now - reported >= REPORT_EVERY_S:
             reported = now
             errors.say(_progress(totals, now - began))
         return limit_s is None or now - began < limit_s
@@ -180,7 +187,7 @@ def _shrink(case: "Case", outcome: "SimulationOutcome") -> None:
 
 
 @sim.command(epilog=examples("plasma sim regions --seeds 1..1000"))
-@option("--seeds", type=Parsed("A..B", _parse_seeds), default="1..100", help="Range of seeds to run.")
+@option("--seeds", type=SEEDS, default="1..100", help="Range of seeds to run.")
 def regions(seeds: range) -> None:
     """Simulate FlareDB's Raft groups under crashes, partitions and replica moves.
 
@@ -202,7 +209,7 @@ def regions(seeds: range) -> None:
 
 
 @sim.command(epilog=examples("plasma sim vms --seeds 1..10000", "plasma sim vms --mutant uses-generation-again"))
-@option("--seeds", type=Parsed("A..B", _parse_seeds), default="1..1000", help="Range of seeds to run.")
+@option("--seeds", type=SEEDS, default="1..1000", help="Range of seeds to run.")
 @option("--mutant", default="", metavar="NAME", help="Inject this deliberate bug; `list` prints the names.")
 def vms(seeds: range, mutant: str) -> None:
     """Simulate VM failover, migration, placement repair and disk replication under crashes and delays.

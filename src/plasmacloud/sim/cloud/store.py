@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
+from plasmacloud.chainfire.mvcc.errors import RpcRefusal
 from plasmacloud.chainfire.mvcc.events import Selection
 from plasmacloud.chainfire.mvcc.range_query import range_end
 from plasmacloud.chainfire.mvcc.records import EmptyRecordStore
@@ -15,6 +16,7 @@ from plasmacloud.chainfire.mvcc.slices import finish
 from plasmacloud.chainfire.mvcc.store import MvccStore
 from plasmacloud.chainfire.mvcc.watch_hub import Watch
 from plasmacloud.rpc.proto import rpc_pb2
+from plasmacloud.rpc.status import StatusCode
 
 STORE_ID = 1
 _MEMBER_ID = 1
@@ -65,6 +67,8 @@ class MemoryStore:
                 return header + rpc_pb2.StatusResponse(leader=_MEMBER_ID, version="chainfire").SerializeToString()
             case "MemberList" | "Alarm" | "Check":
                 return header
+            case "Members":
+                raise RpcRefusal(StatusCode.UNIMPLEMENTED, "like etcd, this store does not describe its members")
             case "LeaseGrant":
                 self._last_lease_id += 1  # An ID in the request overrides this one.
                 body = rpc_pb2.LeaseGrantRequest(ID=self._last_lease_id).SerializeToString() + body
