@@ -20,6 +20,7 @@ from plasmacloud.base.process import free_ports, launch
 from plasmacloud.sandbox.cloud.local_cloud import LocalCloud
 from plasmacloud.sandbox.cloud.plan import LONG_TIMERS, CloudPlan, MachinePlan, roles
 from plasmacloud.sandbox.network.machines import Machines, machines_problem
+from plasmacloud.sandbox.tools import environment
 from plasmacloud.vmc.qemu_programs import find_qemu
 from support.cli import Cli
 from support.wait import DEADLINE_S, wait_until
@@ -124,6 +125,11 @@ class Cloud:
         if process or self._network is not None:
             return _ProcessCli(*server.command(), env=env)
         return Cli(env=dict.fromkeys(os.environ) | env)
+
+    def shell(self, name, script):
+        """Run a shell script in a machine's namespaces, and return the completed process."""
+        argv = [*self._network.inside(name), "sh", "-c", script]
+        return subprocess.run(argv, capture_output=True, text=True, env=environment(), timeout=3 * DEADLINE_S)
 
     def power_off(self, name):
         if self._network is None:

@@ -21,6 +21,9 @@ _FIRST_LEVELS: Final = (0,)
 
 FEATURE_LEVELS: Final[Mapping[str, int]] = {
     # An entry and its checks are deleted once its level is `PREVIOUS_LEVEL`.
+    "VmSpec.login": 6,
+    "Devices.disconnected_nics": 6,
+    "vm-reset": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -65,7 +65,7 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
     disk, _ = ensure_images()
     directory = tmp_path_factory.mktemp("devices")
     with Etcd(directory) as store, Cloud(directory, store) as cloud:
-        cloud.plasma("image", "import", disk, "--as", "shell")
+        cloud.plasma("image", "import", disk, "--as", "shell", "--no-cloud-init")
         (iso := directory / "small.iso").write_bytes(uefi_ticker.installer_iso())
         cloud.plasma("image", "import", iso, "--as", "cd")
         yield cloud

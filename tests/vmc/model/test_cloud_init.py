@@ -7,8 +7,9 @@ import pytest
 from running_plane import Plasma, RunningPlane
 
 from plasmacloud.base.errors import ConfigError, ExitCode
-from plasmacloud.vmc.model.cloud_init import MAX_BYTES, digest, files_of, read_seed, seed_warnings
+from plasmacloud.vmc.model.cloud_init import MAX_BYTES, digest, files_of, read_seed
 from plasmacloud.vmc.model.records import SEEDS, CloudInit, decode_record
+from plasmacloud.vmc.model.user_data import seed_warnings
 
 USER_DATA = "#cloud-config\npackages: [nginx]\n"
 
@@ -87,12 +88,39 @@ def test_a_cloud_init_path_is_relative_to_the_spec_file(plane: RunningPlane, pla
         ("\ufeff\n#cloud-config\n---\n", False),
         ("## template: jinja\n#cloud-config\n", False),
         ("MIME-Version: 1.0\n\n#cloud-config\n", False),
+        ("packages: [nginx]\n", True),
+        ("# cloud-config\npackages: [nginx]\n", True),
+        ("#cloud-config\npackages:\n\t- nginx\n", True),
+        ("#cloud-config\npackages:\xa0[nginx]\n", True),
+        ("#cloud-config\npackages\xa0: [nginx]\n", True),
+        ("#cloud-config\n- nginx\n", True),
+        ("#cloud-config\r\npackages: [nginx]\r\n", False),
+        ("#!/bin/sh\n\ttrue: [\n", False),
+        ("", False),
         ('{"ignition": {}}', False),
     ],
 )
-def test_a_configuration_without_its_header_causes_a_warning(text, is_ignored):
+def test_user_data_that_cloud_init_ignores_causes_a_warning(text, is_ignored):
     assert any(seed_warnings(CloudInit(user_data=text), "web")) == is_ignored
 
 
 def test_the_guest_gets_user_data_without_a_byte_order_mark():
     assert files_of(CloudInit(user_data="\ufeff#cloud-config\n"), "web", "id")["user-data"] == b"#cloud-config\n"
+
+
+@pytest.mark.parametrize(
+    ("config", "user", "cancels"),
+    [
+        ("users: [{name: ann}]", "", True),
+        ("users: []", "", True),
+        ("users: [default, {name: ann}]", "", False),
+        ("users: ann, default", "", False),
+        ("users: [{name: ann}]", "bob", False),
+        ("allow_public_ssh_keys: false", "", True),
+        ("disable_root: true", "root", True),
+        ("disable_root: true", "bob", False),
+    ],
+)
+def test_user_data_that_cancels_a_key_causes_a_warning(config, user, cancels):
+    seed = CloudInit(user_data=f"#cloud-config\n{config}\n", ssh_keys=("key",), user=user)
+    assert any(seed_warnings(seed, "web")) == cancels

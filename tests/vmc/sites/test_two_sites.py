@@ -121,7 +121,7 @@ def test_a_selected_vm_gets_a_standby_on_the_mapped_network_that_cannot_be_start
     a.ok("site", "add", "--tag", "prod")
     assert "1.0 MiB/s" in a.ok("site", "set", "--bandwidth", "1MiB", "--lag-target", "1m")
     (image := tmp_path / "scribe.raw").write_bytes(scribe.disk_content())
-    a.ok("image", "import", image, "--as", "scribe")
+    a.ok("image", "import", image, "--as", "scribe", "--no-cloud-init")
     a.ok("vm", "create", "scribe", "db", "--tag", "prod", "--network", "lan", "--stop-timeout", "1s")
     a.wait_for(role="primary", other_role="standby", problem="")
     b.wait("the standby has the definition of its first round", lambda: b.spec()["segment"])

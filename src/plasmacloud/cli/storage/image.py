@@ -67,6 +67,9 @@ def image() -> None:
 @option("--replace", is_flag=True, help="Replace an image of the same name. Existing disks are unaffected.")
 @option("--max-size", type=Size(), default="100GiB", metavar="SIZE", help="Size limit.")
 @option("--data-disk", is_flag=True, help="Accept an image that cannot boot, for use as a further disk.")
+@option(
+    "--no-cloud-init", is_flag=True, help="Give its VMs no cloud-init disk by default: the guest is already set up."
+)
 @project_command("name")
 def import_image(settings: CloudSettings, source: str, pool: str, sha256: str, max_size: int, **fields: Any) -> None:
     """Import an image into a pool: raw, qcow2, vmdk, vhdx, vdi, vhd, an ISO file or an OVA.

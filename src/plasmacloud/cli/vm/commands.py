@@ -47,6 +47,9 @@ if TYPE_CHECKING:
         "set": Lazy("plasmacloud.cli.vm.update:set_vm", "Change a VM's size, firmware, tags and other settings."),
         "disk": Lazy("plasmacloud.cli.vm.devices:disk", "Add, grow and remove a VM's disks."),
         "nic": Lazy("plasmacloud.cli.vm.devices:nic", "Add and remove a VM's NICs."),
+        "key": Lazy("plasmacloud.cli.vm.login:key", "List, add and remove a guest's SSH keys."),
+        "password": Lazy("plasmacloud.cli.vm.login:password", "Set or remove a guest's password."),
+        "user-data": Lazy("plasmacloud.cli.vm.login:user_data", "Show or replace a VM's cloud-init user data."),
         "cdrom": Lazy("plasmacloud.cli.vm.devices:cdrom", "Change the CD in a VM's drive."),
         "snapshot": Lazy("plasmacloud.cli.vm.snapshot:snapshot", "Take snapshots, and roll back to them."),
         "backup": Lazy("plasmacloud.cli.vm.backup:backup", "Back up a VM, and restore its backups."),
@@ -105,6 +108,20 @@ def restart(settings: CloudSettings, within: float, wait: bool, **selection: Any
     --stop-timeout of the VM, or else of its host. Pass --within to give it longer.
     """
     return _power(settings, "restart", Selection(**selection), within, wait=wait)
+
+
+@vm.command(epilog=examples("plasma vm reset web1"))
+@click.argument("name", shell_complete=completion.vms)
+@wait_options
+@project_command("name")
+def reset(settings: CloudSettings, name: str, **waiting: Any) -> None:
+    """Reboot a guest at once, like a reset button. Its unsaved data is lost.
+
+    Settings that need a restart do not take effect.
+    """
+    from plasmacloud.vmc.service.convergence import was_reset
+
+    carry_out(settings, name, lambda cloud: cloud.reset(name), arrived=was_reset, **waiting)
 
 
 def _power(

@@ -194,7 +194,15 @@ def list_nics(settings: CloudSettings, vm: str) -> None:
     table(
         ["NAME", "NETWORK", "MAC", "VLAN", "MODEL", "ADDRESS", "STATE"],
         [
-            [it.name, safe(it.network), safe(it.mac), it.vlan or "-", it.model, it.address or "-", it.state]
+            [
+                it.name,
+                safe(it.network),
+                safe(it.mac),
+                it.vlan or "-",
+                it.model,
+                it.address or "-",
+                it.state if it.connected else "disconnected",
+            ]
             for it in nics
         ],
     )
@@ -236,6 +244,32 @@ def remove_nic(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> N
     """Remove a NIC, such as nic1."""
 
     _run(settings, vm, lambda cloud: cloud.remove_nic(vm, name), lambda _: f"removed {name}", **waiting)
+
+
+@nic.command(epilog=examples("plasma vm nic disconnect web1 nic0"))
+@vm_argument
+@click.argument("name")
+@wait_options
+@project_command("vm")
+def disconnect(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> None:
+    """Take a NIC's link down. The guest keeps the device, and a TCP health check is suspended."""
+    _run(
+        settings,
+        vm,
+        lambda cloud: cloud.set_link(vm, name, connected=False),
+        lambda _: f"disconnected {name}",
+        **waiting,
+    )
+
+
+@nic.command(epilog=examples("plasma vm nic connect web1 nic0"))
+@vm_argument
+@click.argument("name")
+@wait_options
+@project_command("vm")
+def connect(settings: CloudSettings, vm: str, name: str, **waiting: Any) -> None:
+    """Bring a NIC's link up again."""
+    _run(settings, vm, lambda cloud: cloud.set_link(vm, name, connected=True), lambda _: f"connected {name}", **waiting)
 
 
 @click.group(epilog=examples("plasma vm cdrom insert win1 virtio-win", "plasma vm cdrom eject win1"))

@@ -39,7 +39,7 @@ class SettingsCommand(click.Command):
         headings = {_parameter(setting): setting.about.group.value for setting in SETTINGS.values()}
         sections: dict[str, list[tuple[str, str]]] = {group.value: [] for group in Group}
         for parameter in self.get_params(ctx):
-            if row := parameter.get_help_record(ctx):
+            if isinstance(parameter, click.Option) and (row := parameter.get_help_record(ctx)):
                 sections.setdefault(headings.get(parameter.name or "", "Options"), []).append(row)
         for heading, rows in sections.items():
             with formatter.section(heading):
@@ -110,7 +110,7 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
     if setting.name == "cloud_init":
         return read_seed(value)
     if setting.name == "guest_password":
-        return value and _read_guest_password(value)
+        return value and read_guest_password(value)
     if setting.name == "ssh_keys":
         return read_ssh_keys(value)
     if setting.about.comma_separated:
@@ -125,7 +125,7 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
     return setting.validate(value)
 
 
-def _read_guest_password(file: str) -> str:
+def read_guest_password(file: str) -> str:
     if file == "-" and sys.stdin.isatty():
         return str(click.prompt("guest password", hide_input=True, confirmation_prompt=True, err=True))
     if not (password := read_password(Path(file))):

@@ -140,7 +140,7 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
         if spec.cloud_init:
             options = {"address": spec.ip, "gateway": spec.gateway, "DNS": (*spec.dns, *spec.dns_search)}
             given = [f"{label} {' '.join(values)}" for label, values in options.items() if values]
-            facts.append(("cloud-init", safe(", ".join(["yes", *given]))))
+            facts.append(("cloud-init", safe(", ".join(["yes", *given]) + f"; see `plasma vm key list {vm.name}`")))
         if order := _order(spec):
             facts.append(("scheduling", order))
     if export is not None and export.rbd is not None:

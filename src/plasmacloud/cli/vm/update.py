@@ -10,6 +10,7 @@ from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.lazy import examples
 from plasmacloud.cli.common.output import emit
 from plasmacloud.cli.vm.device_options import GivenNic
+from plasmacloud.cli.vm.login import follow_login
 from plasmacloud.cli.vm.options import (
     wait_options,
 )
@@ -42,7 +43,9 @@ _REPORTED_AS: Final = {"cpus": "size", "memory_mib": "size"} | dict.fromkeys(CLO
     CHANGEABLE_SETTINGS.values(),
     new_vm=False,
     tags={"help": "Adds a tag. Repeatable."},
-    ssh_keys={"help": "Repeatable. Replaces the stored keys."},
+    ssh_keys={
+        "help": "Repeatable. Replaces the stored keys, but only `plasma vm key remove` takes one from the guest."
+    },
 )
 @click.option("--untag", multiple=True, metavar="TAG", help="Remove a tag. Repeatable.")
 @click.option("--no-after", is_flag=True, help="Remove all start dependencies.")
@@ -61,10 +64,11 @@ def set_vm(
     """Change a VM's configuration. Omitted options are unchanged.
 
     A running VM gets a larger disk, a CD, replicas and a health check at once. Other hardware takes effect at the next
-    start, for example after `plasma vm restart`. So does new cloud-init data, for which the guest repeats its
-    first-boot steps; by default these include new SSH host keys.
+    start, for example after `plasma vm restart`. So do new user data and a new guest user, for which the guest repeats
+    its first boot; by default that renews its SSH host keys.
     """
     from plasmacloud.vmc.service.requests.vm_requests import VmPatch
+    from plasmacloud.vmc.service.vms.logins import APPLIED
 
     given = given_settings(values)
     if network is not None:
@@ -88,9 +92,12 @@ def set_vm(
             await warn_of_risk(cloud)
         return changed
 
-    waits = wait and given.keys() & {"disk_bytes", "cdrom", "driver_cdrom"}
+    waits = wait and given.keys() & {"disk_bytes", "cdrom", "driver_cdrom", "disconnected_nics"}
     spec, devices = settings.run(lambda cloud: change_devices(cloud, name, change, within if waits else None))
     later = [*dict.fromkeys(later), *devices] if spec.running else []
+    if spec.running and given.keys() & {"ssh_keys", "guest_password"} and "cloud-init" not in later:
+        state = settings.run(lambda cloud: follow_login(cloud, spec, within)) if wait and spec.login else ""
+        later += [] if state == APPLIED else ["cloud-init"]
     if settings.output == "table":
         click.echo(f"{name}: changed" + (f" (at the next start: {', '.join(later)})" if later else ""))
         return

@@ -73,7 +73,9 @@ class ProjectManager:
         for vm in (project.guest, project.restored):
             await self._client.put(f"{EXCLUDED}vms/{vm}", "")
         await self._plasma("iam", "project", "put", project.name, "--description", "plasma lab accept")
-        await self._plasma("image", "import", str(image), "--as", project.image, "--pool", project.pool)
+        await self._plasma(
+            "image", "import", str(image), "--as", project.image, "--pool", project.pool, "--no-cloud-init"
+        )
         await self._plasma("network", "create", project.network, "--subnet", "10.20.0.0/24", "--backend", "socket")
         await self._plasma(
             *("vm", "launch", project.image, project.guest, "--pool", project.pool, "--memory", f"{MEMORY_MIB}MiB"),

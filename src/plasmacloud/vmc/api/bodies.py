@@ -71,6 +71,12 @@ class CdRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     image: Annotated[str, Meta(min_length=1)]
 
 
+class NicPatch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The state of a NIC's link."""
+
+    connected: bool
+
+
 class DrainAnswer(msgspec.Struct, frozen=True):
     """Whether the host is marked as drained now, and whether it was before the call."""
 

@@ -1,6 +1,6 @@
 """The routes for single disks, NICs and the CD of a VM. With ``wait``, a change is followed until the guest has it."""
 
-from litestar import Controller, Response, delete, get, put
+from litestar import Controller, Response, delete, get, patch, put
 
 from plasmacloud.client import Client
 from plasmacloud.common.authorization.guard import needs
@@ -13,7 +13,7 @@ from plasmacloud.common.http_api.problems import (
     UNAUTHENTICATED,
     refusals,
 )
-from plasmacloud.vmc.api.bodies import CdRequest, VmAnswer
+from plasmacloud.vmc.api.bodies import CdRequest, NicPatch, VmAnswer
 from plasmacloud.vmc.api.vm_actions import UNDER_WAY, VmActions, Wait
 from plasmacloud.vmc.model.configuration import Configuration, WantedDisk, WantedNic
 from plasmacloud.vmc.service import vm_devices, vms
@@ -58,6 +58,15 @@ class DeviceRoutes(Controller):
     ) -> Response[VmAnswer]:
         """Set one of the NICs ``nic1`` to ``nic7``."""
         return await orders.carry_out(name, lambda: vm_devices.put_nic(client, name, nic, data), wait, has_devices)
+
+    @patch("/nics/{nic:str}", summary="Connect or disconnect a NIC", responses=_CHANGE, opt=needs("vm.put"))
+    async def patch_nic(
+        self, name: str, nic: str, data: NicPatch, client: Client, orders: VmActions, wait: Wait = ""
+    ) -> Response[VmAnswer]:
+        """Take the link of any NIC up or down. The guest keeps the device."""
+        return await orders.carry_out(
+            name, lambda: vm_devices.set_link(client, name, nic, connected=data.connected), wait, has_devices
+        )
 
     @delete("/nics/{nic:str}", status_code=200, summary="Remove a NIC", responses=_CHANGE, opt=needs("vm.put"))
     async def remove_nic(

@@ -28,6 +28,7 @@ _Sha256 = Annotated[
 ]
 _Replace = Annotated[bool, QueryParameter(name="replace", description="Replace an image of the same name.")]
 _DataDisk = Annotated[bool, QueryParameter(name="data_disk", description="Accept an image that cannot boot.")]
+_NoCloudInit = Annotated[bool, QueryParameter(description="Give its VMs no cloud-init disk by default.")]
 _MaxBytes = Annotated[int, QueryParameter(name="max_bytes", ge=1, description="The limit for each unpacked image.")]
 _Force = Annotated[bool, QueryParameter(name="force", description="Delete it even if a new VM still needs it.")]
 
@@ -78,6 +79,7 @@ class ImageRoutes(Controller):
         sha256: _Sha256 = "",
         replace: _Replace = False,
         data_disk: _DataDisk = False,
+        no_cloud_init: _NoCloudInit = False,
         max_bytes: _MaxBytes = DEFAULT_MAX_BYTES,
     ) -> UploadedImages:
         """Import the request body, and answer when the image can be launched. A broken upload leaves nothing behind.
@@ -93,6 +95,7 @@ class ImageRoutes(Controller):
             sha256=sha256,
             replace=replace,
             data_disk=data_disk,
+            no_cloud_init=no_cloud_init,
             max_bytes=max_bytes,
         )
         return await image_requests.upload_image(client, upload, streamed_body(request), pools.tls)

@@ -28,9 +28,12 @@ from plasmacloud.vmc.model.records import CloudInit, VmSpec
 from plasmacloud.vmc.model.spec import WantedVm
 from plasmacloud.vmc.service import apply
 from plasmacloud.vmc.service import vms as vm_service
-from plasmacloud.vmc.service.convergence import has_applied, has_moved
+from plasmacloud.vmc.service.convergence import has_applied, has_moved, was_reset
 from plasmacloud.vmc.service.protection import Protections, read_protections
 from plasmacloud.vmc.service.visibility import visible_inventory
+from plasmacloud.vmc.service.vm_devices import find_vm
+from plasmacloud.vmc.service.vms.actions import reset
+from plasmacloud.vmc.service.vms.logins import GuestLogin, login_of
 
 IdempotencyKey = Annotated[
     str, HeaderParameter(name="Idempotency-Key", required=False, description="Calls with the same key run only once.")
@@ -92,6 +95,17 @@ class VmRoutes(Controller):
         if seed is None:
             raise Problem(NOT_FOUND, f"{name} has no cloud-init")
         return seed
+
+    @get(
+        "/{name:str}/login",
+        summary="List a guest's user and SSH keys",
+        responses=refusals(UNAUTHENTICATED, NOT_FOUND, STORE),
+        opt=SECRET | needs("vm.read-cloud-init"),
+    )
+    async def get_login(self, name: str, client: Client) -> GuestLogin:
+        """Return what the VM's settings give its guest. A PATCH of the VM changes it."""
+        vm = await find_vm(client, name)
+        return login_of(vm, await stored_seed(client, vm.spec) if vm.spec else None)
 
     @put(
         "/{name:str}",
@@ -201,6 +215,15 @@ class VmRoutes(Controller):
         return await orders.once(
             key, "restart", name, lambda: vm_service.restart(client, name, shutdown_timeout_s=timeout_s), wait
         )
+
+    @post(
+        "/{name:str}/reset", status_code=200, summary="Reset a VM", responses=_ACTION_RESPONSES, opt=needs("vm.restart")
+    )
+    async def reset_vm(
+        self, name: str, client: Client, orders: VmActions, key: IdempotencyKey = "", wait: Wait = ""
+    ) -> Response[VmAnswer]:
+        """Reboot the guest at once, without a shutdown. Its unsaved data is lost."""
+        return await orders.once(key, "reset", name, lambda: reset(client, name), wait, was_reset)
 
     @post(
         "/{name:str}/pause", status_code=200, summary="Pause a VM", responses=_ACTION_RESPONSES, opt=needs("vm.pause")

@@ -11,7 +11,7 @@ import binascii
 import contextlib
 import hashlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,7 +31,6 @@ MAX_BYTES: Final = 64 << 10
 _KEY: Final = re.compile(r"((?:ssh|ecdsa|sk)-[\w@.-]+) +([A-Za-z0-9+/=]+)( .*)?")
 _FILES: Final = {"user-data": "user_data", "meta-data": "meta_data", "network-config": "network_config"}
 _BYTE_ORDER_MARK: Final = "\ufeff"
-_HEADERS: Final = ("#cloud-", "#!", "#include", "## template:", "#part-handler")
 _NOT_YAML_TEXT: Final = re.compile(r"[0-9].*|true|false|yes|no|on|off|null")
 """The VM names that YAML may read as a number, a date, a Boolean or null."""
 
@@ -41,14 +40,13 @@ def digest(seed: CloudInit) -> str:
     return hashlib.sha256(msgspec.json.encode(seed)).hexdigest()[:16]
 
 
-def is_same_text(seed: CloudInit, other: CloudInit | None) -> bool:
-    """Return whether the files differ at most in line endings and byte-order marks, which release 0.2.0 stored."""
+def needs_first_boot(seed: CloudInit, before: CloudInit | None) -> bool:
+    """Return whether more than the keys and the password differ, apart from line endings and byte-order marks."""
 
-    def plain(each: CloudInit) -> list[object]:
-        login = (each.ssh_keys or (), each.user or "", each.password_hash or "")
-        return [*login, *(decode_text(getattr(each, field).encode()) for field in _FILES.values())]
+    def plain(each: CloudInit) -> list[str]:
+        return [each.user or "", *(decode_text(getattr(each, field).encode()) for field in _FILES.values())]
 
-    return other is not None and plain(seed) == plain(other)
+    return before is None or plain(seed) != plain(before)
 
 
 def check_size(seed: CloudInit) -> CloudInit:
@@ -65,18 +63,6 @@ def check_size(seed: CloudInit) -> CloudInit:
     if seed.ssh_keys and (seed.meta_data.lstrip().startswith("{") or re.search("(?m)^public-keys", seed.meta_data)):
         raise ConfigError("SSH keys cannot be added to this meta-data", hint="list them under public-keys there")
     return seed
-
-
-def seed_warnings(seed: CloudInit | None, vm: str) -> Iterator[str]:
-    """Yield a warning if user data looks like a configuration, but cloud-init would not recognise it."""
-    text = "" if seed is None else seed.user_data.removeprefix(_BYTE_ORDER_MARK).lstrip().lower()
-    has_login = seed is not None and (seed.user or seed.password_hash)
-    if has_login and (key := re.search(r"(?m)^(users?|password|chpasswd|vendor_data):", text)):
-        yield f"the key {key[1]} in the user data of {vm} may override its guest user and password"
-    if text.startswith("---") or (
-        "\n#cloud-config" in text and not text.startswith(_HEADERS) and "mime-version:" not in text
-    ):
-        yield f"cloud-init will ignore the user data of {vm}, because its first line is not #cloud-config"
 
 
 def read_ssh_keys(sources: Iterable[str], directory: Path = Path()) -> tuple[str, ...]:
@@ -103,6 +89,21 @@ def _check_key(line: str) -> str:
     raise ConfigError(
         "the SSH key is not a public key in OpenSSH's format", hint="it looks like: ssh-ed25519 AAAAC3..."
     )
+
+
+class SshKey(msgspec.Struct, frozen=True):
+    """A public key, as ``ssh-keygen -l`` describes it."""
+
+    fingerprint: str
+    type: str
+    comment: str
+
+
+def describe_key(line: str) -> SshKey:
+    """Describe a line of ``authorized_keys``. Raises `ConfigError`."""
+    kind, blob, *comment = _check_key(line).split(maxsplit=2)
+    hashed = base64.b64encode(hashlib.sha256(base64.b64decode(blob)).digest()).decode()
+    return SshKey(f"SHA256:{hashed.rstrip('=')}", kind, "".join(comment))
 
 
 def with_ssh_keys(seed: CloudInit | None, keys: Iterable[str]) -> CloudInit:

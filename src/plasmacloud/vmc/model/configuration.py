@@ -97,7 +97,12 @@ def configure(
         volumes.setdefault(name, Volume(name=name, size_bytes=_STATE_BYTES[name]))
     spec = replace(spec, devices=devices, volumes=tuple(volumes.values()), **values)
     _check_whole(spec)
-    return spec
+    names = [nic.name for nic in nics_of(spec)]
+    for name in {*devices.disconnected_nics} - {*names, *before.disconnected_nics}:
+        raise ConfigError(f"{spec.name} has no NIC {name!r}", hint=f"its NICs: {', '.join(names) or 'none'}")
+    # A further NIC takes its state with it when it is removed. The first one stays in the guest until a restart.
+    down = tuple(sorted({*devices.disconnected_nics} & {*names, "nic0"}))
+    return replace(spec, devices=replace(devices, disconnected_nics=down))
 
 
 def _with_full_names(

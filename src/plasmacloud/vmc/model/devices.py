@@ -98,6 +98,7 @@ class Devices(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     vlan: int = 0
     nic_model: NicModel = "virtio"
     nics: tuple[Nic, ...] = ()  # the further NICs
+    disconnected_nics: tuple[str, ...] = ()  # the names of the NICs whose link is down
     firmware: Firmware = "bios"
     tpm: bool = False
     watchdog: bool = False
@@ -168,6 +169,9 @@ class GuestStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     agent: bool = False  # the QEMU guest agent answers
     addresses: tuple[str, ...] = ()  # as the guest agent reports them
     health: Health = ""  # empty: there is neither a health check nor a guest agent
+    login_serial: int = 0  # the `LoginChanges.serial` that the guest agent has last been given
+    login_problem: str = ""  # why the guest has not applied it
+    reset_serial: int = 0  # the last `ResetRequest.serial` that was carried out
     resets: int = 0  # how often the host has reset this generation because it hung
     last_reset: str = ""  # the reason
     frozen: str = ""  # the `Freeze.id` for which its file systems are frozen
@@ -195,6 +199,7 @@ def hot_plugged(running: Devices, wanted: Devices, exported: Collection[str], ha
     drivers = wanted.driver_cdrom if wanted.driver_cdrom in exported and running.guest_type == "windows" else ""
     if hardware >= FIRST_FOR_SERVERS:
         running = msgspec.structs.replace(running, disk_iops=wanted.disk_iops, disk_mibps=wanted.disk_mibps)
+    running = msgspec.structs.replace(running, disconnected_nics=wanted.disconnected_nics)
     return msgspec.structs.replace(running, disks=in_order(disks), cdrom=cdrom, driver_cdrom=drivers, nics=nics)
 
 

@@ -32,7 +32,7 @@ def check_password_hash(text: str) -> str:
 def hash_password(password: str, previous: str = "") -> str:
     """Return the hash of a password, unless it is one. Raises `ConfigError`.
 
-    A ``previous`` hash of the same password is kept, because new data makes cloud-init repeat the first boot.
+    A ``previous`` hash of the same password is kept, so that the stored data does not change.
     """
     import bcrypt
 

@@ -4,6 +4,8 @@ from typing import Final
 
 import msgspec
 
+from plasmacloud.client.types import KeyValue
+
 IMAGES: Final = "/plasmacloud/vmc/images/v1/"
 """The prefix of the keys ``POOL/NAME``. Only the pool's servers write them."""
 _REMEMBERED: Final = 20
@@ -17,15 +19,35 @@ class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True):
     replaced: tuple[str, ...] = ()  # earlier versions, newest first
     size_bytes: int = 0  # what counts against the disk quota of its project
     created_s: float = 0.0  # when this version was published; 0 if a release up to 0.3.0 did that
+    cloud_init: bool = False  # whether its VMs get a cloud-init disk even without cloud-init settings
 
 
 def next_entry(
-    before: CatalogEntry | None, version: str, file: str, size_bytes: int = 0, now_s: float = 0.0
+    before: CatalogEntry | None,
+    version: str,
+    file: str,
+    size_bytes: int = 0,
+    now_s: float = 0.0,
+    cloud_init: bool | None = None,
 ) -> CatalogEntry:
     """Return the entry that makes ``version`` the current one."""
     earlier = () if before is None else (before.version, *before.replaced)
     replaced = tuple(each for each in earlier if each not in ("", version))
     created_s = before.created_s if before is not None and before.version == version else now_s
+    if cloud_init is None:
+        cloud_init = bool(version and before and before.cloud_init)
     return CatalogEntry(
-        version=version, file=file, replaced=replaced[:_REMEMBERED], size_bytes=size_bytes, created_s=created_s
+        version=version,
+        file=file,
+        replaced=replaced[:_REMEMBERED],
+        size_bytes=size_bytes,
+        created_s=created_s,
+        cloud_init=cloud_init,
     )
+
+
+def decode_entry(stored: KeyValue | None) -> CatalogEntry | None:
+    try:
+        return None if stored is None else msgspec.json.decode(stored.value, type=CatalogEntry)
+    except msgspec.MsgspecError:
+        return None

@@ -10,6 +10,9 @@ from plasmacloud.vmc.model.records import HostRecord, VmSpec
 
 def network_warnings(before: VmSpec | None, spec: VmSpec, hosts: Iterable[HostRecord]) -> Iterator[str]:
     """Yield the warnings about what has changed. ``before`` is None for a new VM."""
+    hosts = list(hosts)
+    if before is None or nics_of(before) != nics_of(spec):
+        yield from missing_bridge_warnings(spec, hosts)
     bridges = {bridge for host in hosts for bridge in host.bridges}
     known = {nic.network for nic in nics_of(before)} if before else set()
     for nic in (nic for nic in nics_of(spec) if nic.network not in known):
@@ -20,9 +23,8 @@ def network_warnings(before: VmSpec | None, spec: VmSpec, hosts: Iterable[HostRe
         yield "`plasma vm forward` and tcp:PORT checks reach a static address only on a network with a subnet"
 
 
-def missing_bridge_warnings(spec: VmSpec, hosts: Iterable[HostRecord]) -> Iterator[str]:
+def missing_bridge_warnings(spec: VmSpec, hosts: list[HostRecord]) -> Iterator[str]:
     """Yield a warning for each of the VM's bridges that not all hosts have, or have with its VLANs."""
-    hosts = list(hosts)
     for bridge in sorted({bridge_of(nic.network) for nic in nics_of(spec)} - {""}):
         if lacking := sum(bridge not in host.bridges for host in hosts):
             yield f"{lacking} of {len(hosts)} hosts have no bridge {bridge}, and cannot run {spec.name}"

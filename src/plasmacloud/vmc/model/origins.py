@@ -13,7 +13,7 @@ RESTORE_PREFIX: Final = "restore-"
 
 
 def with_origins(restored: VmSpec, original: VmSpec) -> VmSpec:
-    """Return the spec of a restored VM, whose disks report the images of the original's."""
+    """Return the spec of a clone or a restored VM, whose disks report the images of the original's."""
     origins = {each.name: each.declared_image or NO_IMAGE for each in original.volumes}
     volumes = tuple(replace(each, origin=origins.get(each.name, NO_IMAGE)) for each in restored.volumes)
     return replace(restored, origin=original.declared_image, volumes=volumes)

@@ -231,6 +231,26 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
         return Volume(name=self.name, size_bytes=size_bytes, image=image, drive_class=self.drive_class, origin=origin)
 
 
+class LoginChanges(msgspec.Struct, frozen=True, kw_only=True):
+    """The changes to a guest's keys and password since its VM was created. See `login_script`."""
+
+    serial: int = 0  # the `next_serial` of the latest change
+    password_serial: int = 0  # the same for the password alone
+    removed_keys: tuple[str, ...] = ()  # their fingerprints, oldest first
+
+
+class ResetRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to reset one QEMU process, so that it cannot affect a restarted, cloned or restored guest."""
+
+    started_ns: int  # identifies the process, as in its `Report`
+    serial: int  # see `next_serial`
+
+
+def next_serial(previous: int, now_ns: int) -> int:
+    """Return a higher serial number. It follows the clock, so that a restored store does not repeat a number."""
+    return max(previous + 1, now_ns // 10**6)
+
+
 class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The desired state of a VM. ``uuid`` is unique even if a name is reused."""
 
@@ -264,6 +284,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Incremented by `plasma vm start`, which starts a VM that has failed or powered itself off."""
     restarts: int = 0
     """Incremented by `plasma vm restart`, which makes a running VM shut down and start again."""
+    reset: ResetRequest | None = None
     migrations: int = 0
     """Incremented by `plasma vm migrate`, which makes a running VM migrate."""
     migrate_to: str = ""
@@ -294,6 +315,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The `cloud_init.digest` of the VM's `CloudInit` record, or empty if it has none."""
     instance_id: str = ""
     """The instance ID for cloud-init, which repeats its first-boot steps for a new one. Empty means ``uuid``."""
+    login: LoginChanges | None = None
     vendor_data: bool = False
     """Whether cloud-init also gets the hook of `vendor_data`. VMs that earlier releases created do not."""
     ip: tuple[str, ...] = ()
@@ -320,7 +342,7 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     original_name: str = ""
     """If the VM has been renamed or moved to another pool: the name under which its disk was created."""
     origin: str = ""
-    """If the VM has been restored: the image that it was launched from. ``image`` then names the restored data."""
+    """For a clone or a restored VM: the image of the original. ``image`` then names the copied data."""
     former_pools: tuple[str, ...] = ()
     """The pools that it has been moved from. A description that names one of them still matches."""
     staging: str = ""

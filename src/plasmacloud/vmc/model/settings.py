@@ -190,6 +190,16 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         dict[str, WantedNic] | None,
         Setting("NICs", "Further NICs, named nic1 to nic7.", Group.NETWORK, see="vms.md#nics"),
     ] = None
+    disconnected_nics: Annotated[
+        tuple[str, ...] | None,
+        Setting(
+            "Disconnected NICs",
+            "The NICs whose link is down, such as nic0,nic2.",
+            Group.NETWORK,
+            metavar="NICS",
+            comma_separated=True,
+        ),
+    ] = None
     nic_names: Annotated[
         tuple[str, ...] | None,
         Setting(

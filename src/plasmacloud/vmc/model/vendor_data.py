@@ -1,4 +1,4 @@
-"""The cloud-init vendor data of a VM: its login and network options, and a hook for a changed MAC address.
+"""The cloud-init vendor data of a VM: its login and network options, its `login_script`, and a hook for a new MAC.
 
 The options are vendor data so that the user data stays as it was written, whatever its format.
 
@@ -15,8 +15,10 @@ from typing import Final
 import msgspec
 
 from plasmacloud.vmc.model.guest_login import check_password_hash
+from plasmacloud.vmc.model.login_script import login_script
 from plasmacloud.vmc.model.network_names import nics_of
 from plasmacloud.vmc.model.records import CloudInit, VmSpec
+from plasmacloud.vmc.model.user_data import login_user
 
 _HOOK: Final = r"""
 file=/etc/netplan/50-cloud-init.yaml
@@ -40,13 +42,16 @@ def vendor_data_of(spec: VmSpec, seed: CloudInit) -> bytes:
     """Return the whole vendor data of a VM, which may be empty."""
     config: dict[str, object] = {"user": {"name": seed.user}} if seed.user else {}
     hook = b""
+    login = f"#cloud-boothook\n{login_script(seed, spec.login, at_boot=True)}".encode() if spec.login else b""
+    if login_user(seed) == "root":
+        config["disable_root"] = False
     if seed.password_hash:
         config |= {"password": check_password_hash(seed.password_hash), "chpasswd": {"expire": False}}
     if not seed.network_config and spec.managed_network:
         config["updates"] = {"network": {"when": ["boot-new-instance", "boot"]}}
     elif not seed.network_config and spec.vendor_data and (nics := nics_of(spec)):
         hook = vendor_data(nics[0].mac_address(spec.uuid))
-    if not config:
+    if not config and not login:
         return hook
-    parts = (b"#cloud-config\n" + msgspec.json.encode(config), hook)
+    parts = (b"#cloud-config\n" + msgspec.json.encode(config) if config else b"", hook, login)
     return b"#cloud-config-archive\n" + msgspec.json.encode([{"content": part.decode()} for part in parts if part])

@@ -8,7 +8,6 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.common.authorization.projects import project_of, qualify
-from plasmacloud.vmc.model.cloud_init import seed_warnings
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, SETTINGS
@@ -87,15 +86,14 @@ async def check(client: "Client", steps: Iterable[Step], warn: Warn = None) -> N
     specs, warnings = [], list[str]()
     for step in steps:
         try:
-            specs.append(await _write(client, step, dry_run=True))
+            specs.append(await _write(client, step, warnings.append, dry_run=True))
         except (VmError, ConfigError) as error:
             named = str(error) if step.vm in str(error).split() else f"{step.vm}: {error}"
             raise type(error)(named, hint=error.hint) from error
-        warnings += seed_warnings(step.wanted.cloud_init, step.vm)
     for project in sorted({spec.project for spec in specs if spec is not None}):
         for refusal in (await vms.read_allocator(client, project)).quota_refusals([*filter(None, specs)]):
             raise vms.QuotaExceeded(refusal.problem, hint=refusal.hint)
-    for warning in (*warnings, *await check_capacity(client, *filter(None, specs))):
+    for warning in dict.fromkeys([*warnings, *await check_capacity(client, *filter(None, specs))]):
         if warn is not None:
             warn(warning)
 
@@ -108,15 +106,16 @@ async def carry_out(client: "Client", step: Step) -> VmSpec | None:
     return written
 
 
-async def _write(client: "Client", step: Step, *, dry_run: bool) -> VmSpec | None:
+async def _write(client: "Client", step: Step, warn: Warn = None, *, dry_run: bool) -> VmSpec | None:
     wanted, launches = step.wanted, step.action is Action.LAUNCH
     fields = {
         name: getattr(wanted, name) for name in BASIC_SETTINGS if launches or name in step.changes.keys() - {"running"}
     }
     if dry_run:
         fields.pop("after", None)  # `plan` has checked it, and may name VMs that do not exist yet.
+    fields |= {"configuration": wanted.configuration, "warn": warn, "dry_run": dry_run}
     if launches:
-        return await vms.launch(client, name=step.vm, **fields, configuration=wanted.configuration, dry_run=dry_run)
+        return await vms.launch(client, name=step.vm, **fields)
     if step.changes.keys() - {"running"}:
-        return await vms.change(client, step.vm, **fields, configuration=wanted.configuration, dry_run=dry_run)
+        return await vms.change(client, step.vm, **fields)
     return None

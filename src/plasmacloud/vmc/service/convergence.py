@@ -57,6 +57,16 @@ def has_applied(vm: Vm | None, ordered: VmSpec) -> bool:
     return has_converged(vm, ordered) and has_devices(vm, ordered)
 
 
+def was_reset(vm: Vm | None, ordered: VmSpec) -> bool:
+    """Return whether the requested reset has happened. Raises `NotConverging` if its QEMU process has gone."""
+    report, request = vm and vm.current_report, ordered.reset
+    if report and request and report.guest.reset_serial >= request.serial:
+        return True
+    if not report or not request or report.started_ns != request.started_ns or report.state is RunState.ENDED:
+        raise NotConverging(f"{ordered.name} has stopped or moved before its reset was confirmed")
+    return False
+
+
 def has_moved(vm: Vm | None, ordered: VmSpec) -> bool:
     """Return whether a requested migration has completed. Raises `NotConverging` if it has failed."""
     owner = vm.owner if vm is not None else None

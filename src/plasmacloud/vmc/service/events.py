@@ -118,7 +118,8 @@ def _phase(vm: Vm, owner: Owner, spec: VmSpec) -> str:
             failure = f" ({said})" if (said := last_failure(vm)) else ""
             return f"{owner.cause}{failure}: generation {owner.generation} goes to {owner.host}"
         case Phase.STARTING:
-            return f"older generations are fenced from its disk; starting on {owner.host}"
+            disk = "its disk is ready" if owner.generation == 1 else "older generations are fenced from its disk"
+            return f"{disk}; starting on {owner.host}"
         case Phase.RUNNING if owner.stayed:
             return f"stays on {owner.host}: {owner.stayed}"
         case Phase.RUNNING:

@@ -158,7 +158,8 @@ async def import_file(
     stream, compression = await decompressed(ByteStream(_verified(data, request.sha256)))
     unpacked = msgspec.structs.replace(request, size_bytes=0, sha256="")
     if await is_archive(stream):
-        return await _import_ova(places, unpacked, OvaReader(stream), max_bytes)
+        as_exported = msgspec.structs.replace(unpacked, cloud_init=False)  # Its guest is already set up.
+        return await _import_ova(places, as_exported, OvaReader(stream), max_bytes)
     if non_disk := identify_non_disk(await stream.peek(_HEAD_BYTES)):
         raise ImageRefused(f"this image is {non_disk.name}", hint=non_disk.hint)
     request = unpacked if compression else request

@@ -50,6 +50,7 @@ class NicAnswer(msgspec.Struct, frozen=True, kw_only=True):
     model: str
     address: str | None
     state: DeviceState
+    connected: bool = True
 
 
 async def read_disks(client: "Client", name: str) -> list[DiskAnswer]:
@@ -104,6 +105,7 @@ def list_nics(vm: Vm) -> list[NicAnswer]:
             address=(derived_address(mac) if nic.slot and uses_switch(nic) else "" if nic.slot else ip_address(spec))
             or None,
             state=_state(wanted=nic in wanted, plugged=nic in plugged or not nic.slot),
+            connected=nic.name not in spec.devices.disconnected_nics,
         )
         for nic in sorted({*wanted, *plugged}, key=lambda nic: (nic.slot, nic in wanted))
     ]
@@ -245,6 +247,18 @@ async def remove_nic(client: "Client", vm: str, name: str) -> VmSpec:
         return Configuration(nics=nics)
 
     return await vms.change(client, vm, configuration=removed)
+
+
+async def set_link(client: "Client", vm: str, name: str, *, connected: bool) -> VmSpec:
+    """Take a NIC's link up or down."""
+
+    def changed(spec: VmSpec) -> Configuration:
+        if all(nic.name != name for nic in nics_of(spec)):
+            raise NoSuchDevice(f"{vm} has no NIC {name!r}", hint=f"see `plasma vm nic list {vm}`")
+        others = tuple(each for each in spec.devices.disconnected_nics if each != name)
+        return Configuration(disconnected_nics=others if connected else (*others, name))
+
+    return await vms.change(client, vm, configuration=changed)
 
 
 async def find_vm(client: "Client", name: str) -> Vm:

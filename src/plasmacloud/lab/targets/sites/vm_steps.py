@@ -130,7 +130,7 @@ async def _replicate(rig: VmSitesRig) -> None:
     image = await asyncio.to_thread(linux.ensure_image)
     await run_all(first.start(), second.start())
     await rig.machines.impair([DirectedLink("a1", "b1"), DirectedLink("b1", "a1")], DELAY)
-    await first.plasma("image", "import", image, "--as", "database")
+    await first.plasma("image", "import", image, "--as", "database", "--no-cloud-init")
     disks = "--disk", f"{DATA_OFFSET + DATA_BYTES}B", "--disk", f"{VOLUME_BYTES}B,name={VOLUME_NAME}"
     await first.plasma(
         "vm", "create", "database", _VM, "--memory", f"{linux.MEMORY_MIB}MiB", "--network", "lan", *disks

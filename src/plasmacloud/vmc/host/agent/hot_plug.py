@@ -149,6 +149,7 @@ class _Pass:
             ),
             ("the disk limits", self._limits(target)),
             *((f"nic{slot}", self._nic(slot, nics.get(slot))) for slot in NIC_SLOTS),
+            ("the links of the NICs", self._links(target)),
             ("the CD drive", self._cd(CD_DRIVE, "cdrom", target.cdrom)),
             ("the driver CD drive", self._cd(DRIVER_CD_DRIVE, "driver_cdrom", target.driver_cdrom)),
         ]
@@ -210,6 +211,13 @@ class _Pass:
             await self._monitor.execute("device_add", nic_device(wanted, guest.uuid, mode))
             log.info("plugged in a NIC", vm=guest.vm, nic=name, network=wanted.network)
             await self._record(nics=tuple(sorted([*others, wanted], key=lambda nic: nic.slot)))
+
+    async def _links(self, target: Devices) -> None:
+        """Set the links. QEMU starts with all of them up, whatever the record says, and a migration keeps them."""
+        present = self._present | {nic.name for nic in self._devices.nics}
+        for name in sorted(present & {*target.disconnected_nics, *self._devices.disconnected_nics}):
+            await self._monitor.execute("set_link", {"name": name, "up": name not in target.disconnected_nics})
+        await self._record(disconnected_nics=target.disconnected_nics)
 
     async def _backend(self, nic: Nic, mode: TapMode) -> dict[str, object]:
         if bridge_of(nic.network):

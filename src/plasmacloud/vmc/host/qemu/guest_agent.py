@@ -6,6 +6,7 @@ The agent runs inside the guest, so every call has a deadline and every answer i
 import asyncio
 import contextlib
 import ipaddress
+import re
 import secrets
 from typing import Any, Final, TypeVar
 
@@ -16,6 +17,7 @@ from plasmacloud.base.errors import PlasmaError
 ANSWER_S: Final = 3.0
 _MAX_ANSWER_BYTES: Final = 1 << 20
 _MAX_ADDRESSES: Final = 16
+_CONTAINER_BRIDGE: Final = re.compile(r"(docker|podman|cni|virbr|lxcbr|lxdbr|incusbr)\d+|br-[0-9a-f]{12}")
 _DELIMITER: Final = b"\xff"
 
 T = TypeVar("T")
@@ -39,7 +41,20 @@ class _Address(msgspec.Struct, frozen=True, rename="kebab"):
 
 
 class _Interface(msgspec.Struct, frozen=True, rename="kebab"):
+    name: str = ""
     ip_addresses: list[_Address] = []
+
+
+class _Process(msgspec.Struct, frozen=True):
+    pid: int
+
+
+class ScriptStatus(msgspec.Struct, frozen=True, rename="kebab"):
+    """The state of a script in the guest. One that a signal has ended has no exit code."""
+
+    exited: bool
+    exitcode: int | None = None
+    err_data: bytes = b""
 
 
 async def call(
@@ -72,12 +87,18 @@ async def _synchronize(reader: asyncio.StreamReader, writer: asyncio.StreamWrite
 
 
 async def addresses(path: str) -> tuple[str, ...]:
-    """Return the guest's IP addresses, except loopback and link-local ones. Raises `GuestAgentError`."""
+    """Return the guest's IP addresses, except loopback, link-local and container ones. Raises `GuestAgentError`."""
     found: dict[str, None] = {}
     for interface in await call(path, "guest-network-get-interfaces", list[_Interface]):
-        for each in interface.ip_addresses:
+        for each in () if _CONTAINER_BRIDGE.fullmatch(interface.name) else interface.ip_addresses:
             with contextlib.suppress(ValueError):
                 address = ipaddress.ip_address(each.ip_address.partition("%")[0])
                 if not (address.is_loopback or address.is_link_local):
                     found[str(address)] = None
     return tuple(found)[:_MAX_ADDRESSES]
+
+
+async def start_script(path: str, script: str) -> int:
+    """Start a shell script as root, and return its PID. The guest's log omits the script. Raises `GuestAgentError`."""
+    arguments = {"path": "/bin/sh", "input-data": script.encode(), "capture-output": True}
+    return (await call(path, "guest-exec", _Process, arguments)).pid

@@ -16,10 +16,9 @@ from plasmacloud.base.units import format_size
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import TaskRecorder, recording
 from plasmacloud.vmc.controller.capacity import host_capacities, where_now
-from plasmacloud.vmc.model.admission import BLANK, hosts_that_count
+from plasmacloud.vmc.model.admission import BLANK
 from plasmacloud.vmc.model.devices import ROOT_DISK, VARIABLES_VOLUMES
 from plasmacloud.vmc.model.inventory import Inventory, Vm
-from plasmacloud.vmc.model.network_warnings import missing_bridge_warnings
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service import vms
@@ -89,7 +88,6 @@ async def import_vm(
     warnings: list[str] = []
     spec = await launch_vm(client, new, warnings.append, dry_run=True)
     inventory = await vms.read_inventory(client)
-    warnings += missing_bridge_warnings(spec, hosts_that_count(inventory))
     if not host_capacities(inventory):
         warnings.append(f"no host is ready, so it is unknown whether {name} can start")
     servers = (await image_servers(client, spec.pool, tls))[spec.pool]

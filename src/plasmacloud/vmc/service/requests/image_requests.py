@@ -35,6 +35,7 @@ class ImageUpload(msgspec.Struct, frozen=True, kw_only=True):
     sha256: str = ""
     replace: bool = False
     data_disk: bool = False
+    no_cloud_init: bool = False
     max_bytes: int = DEFAULT_MAX_BYTES
 
 
@@ -68,6 +69,7 @@ async def upload_image(
         sha256=upload.sha256,
         replace=upload.replace,
         must_boot=not upload.data_disk,
+        cloud_init=not (upload.data_disk or upload.no_cloud_init),
     )
     async with recording(client, "upload", upload.name, "image") as task:
         imported = await import_file(places, request, task.counting(data), upload.max_bytes)

@@ -16,6 +16,7 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.vmc.model.cloud_init import stored_seed
 from plasmacloud.vmc.model.devices import CD_PREFIX, ROOT_DISK, Devices
+from plasmacloud.vmc.model.origins import with_origins
 from plasmacloud.vmc.model.records import VMS, VmSpec, Volume
 from plasmacloud.vmc.model.snapshots import Snapshot, snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -110,7 +111,7 @@ async def clone_vm(
         snapshot_or_now(client, spec, snapshot, f"for the clone {name}", tls, task.tee_bytes(progress)) as source,
     ):
         task.result = f"created {name}" if project_of(name) == spec.project else "created a VM in another project"
-        template = clone_template(spec, source)
+        template = with_origins(clone_template(spec, source), spec)
         if not snapshot:
             template = with_pending_changes(template, spec)
         return await vms.create_like(
@@ -148,7 +149,8 @@ async def save_image(
         snapshot_or_now(client, spec, snapshot, f"for the image {name}", tls, progress) as source,
     ):
         task.result, progress = f"saved in the pool {spec.pool}", task.tee_bytes(progress)
-        request = SaveImage(name=name, id=source.id, volume=volume_named(source.sizes, disk, vm), replace=replace)
+        volume = volume_named(source.sizes, disk, vm)
+        request = SaveImage(name=name, id=source.id, volume=volume, replace=replace, cloud_init=bool(spec.cloud_init))
         async with Connection(await find_holder(client, source, tls)) as server:
             saving = server.ask(request, lambda step: progress(step.done_bytes, step.total_bytes))
             (image,) = (await commit(saving)).images

@@ -1,12 +1,24 @@
 """Starts, stops, pauses, migrates and deletes VMs."""
 
+import time
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from plasmacloud.client import Txn
+from plasmacloud.control.cluster_level import require
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import MAX_SHUTDOWN_TIMEOUT_S, Owner, Phase, VmSpec
+from plasmacloud.vmc.model.hardware import has_hot_plug
+from plasmacloud.vmc.model.records import (
+    MAX_SHUTDOWN_TIMEOUT_S,
+    Owner,
+    Phase,
+    Report,
+    ResetRequest,
+    RunState,
+    VmSpec,
+    next_serial,
+)
 from plasmacloud.vmc.model.site_roles import Role
 from plasmacloud.vmc.service.vms.checks import check_pool_supports
 from plasmacloud.vmc.service.vms.errors import VmError, VmRuns, VmStopped, no_such_host, refuse_if_protected
@@ -56,6 +68,22 @@ async def restart(client: "Client", name: str, *, shutdown_timeout_s: float = 0.
 
     written = await update_spec(client, name, restarted)
     return await record_vm_request(client, "restart", written, "restart requested")
+
+
+async def reset(client: "Client", name: str) -> VmSpec:
+    """Reset a running guest in place, like a computer's reset button. Raises `VmError` or `LevelError`."""
+    await require(client, "vm-reset")
+
+    async def requested(spec: VmSpec, owner: Owner | None) -> tuple[VmSpec, Txn]:
+        report = decode_or_none((await client.get(records.REPORTS + name)).first, Report)
+        if not (owner and owner.phase is Phase.RUNNING and report and report.state is RunState.RUNNING) or spec.paused:
+            raise VmStopped(f"only a running VM can be reset, and {name} is not", hint=f"see `plasma vm show {name}`")
+        if not has_hot_plug(report.hardware):
+            raise VmError(f"the hardware version of {name} has no reset", hint="stop it with --force, and start it")
+        serial = next_serial(max(spec.reset.serial if spec.reset else 0, report.guest.reset_serial), time.time_ns())
+        return msgspec.structs.replace(spec, reset=ResetRequest(started_ns=report.started_ns, serial=serial)), Txn()
+
+    return await write_spec(client, name, requested)
 
 
 async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:

@@ -10,7 +10,7 @@ from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import hosts_that_count
-from plasmacloud.vmc.model.cloud_init import check_size, digest, is_same_text, seed_warnings, stored_seed
+from plasmacloud.vmc.model.cloud_init import check_size, stored_seed
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_files, with_options
 from plasmacloud.vmc.model.configuration import Configuration, configure, grown_size
 from plasmacloud.vmc.model.cpu_models import check_model
@@ -20,6 +20,7 @@ from plasmacloud.vmc.model.hardware_changes import keep_nic_address
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import CloudInit, Owner, VmSpec
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, CHANGEABLE_SETTINGS
+from plasmacloud.vmc.model.user_data import seed_warnings
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.actions import may_run
 from plasmacloud.vmc.service.vms.checks import (
@@ -33,6 +34,7 @@ from plasmacloud.vmc.service.vms.checks import (
     stored_network,
 )
 from plasmacloud.vmc.service.vms.errors import NotAllowedInProject, VmRuns
+from plasmacloud.vmc.service.vms.logins import LoginEdit, with_seed
 from plasmacloud.vmc.service.vms.reads import read_allocator
 from plasmacloud.vmc.service.vms.writes import Also, join_transactions, write_spec
 
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
 
     class _OptionalSettings(Configuration, frozen=True, kw_only=True):
         cloud_init: CloudInit | None = None
+        guest_password: str | None = None
 
 else:
     _OptionalSettings = msgspec.defstruct(
@@ -52,11 +55,22 @@ class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_field
     """Changes to a VM. Omitted settings are unchanged.
 
     ``tags`` replaces all tags, whereas ``add_tags`` and ``remove_tags`` keep the others. ``cloud_init`` keeps the
-    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys.
+    stored SSH keys unless it has keys of its own, and ``ssh_keys`` replaces only the keys. Replaced keys stay
+    in the guest. ``remove_ssh_keys``, which takes keys, fingerprints or comments, also removes them there.
+    ``user_data`` replaces only that file.
     """
 
     add_tags: tuple[str, ...] = ()
     remove_tags: tuple[str, ...] = ()
+    add_ssh_keys: tuple[str, ...] | None = None
+    remove_ssh_keys: tuple[str, ...] | None = None
+    remove_guest_password: bool | None = None
+    user_data: str | None = None
+
+    @property
+    def login_edit(self) -> LoginEdit:
+        keys = self.add_ssh_keys or (), self.remove_ssh_keys or ()
+        return LoginEdit(*keys, bool(self.guest_password), bool(self.remove_guest_password))
 
     def configuration_for(self, spec: VmSpec) -> Configuration:
         """Return the configuration in which the added and removed tags are applied to those of ``spec``."""
@@ -68,9 +82,16 @@ class VmPatch(_OptionalSettings, frozen=True, kw_only=True, forbid_unknown_field
     def seed_edit(self) -> Callable[[CloudInit | None], CloudInit | None] | None:
         """Return the function that changes the stored cloud-init data, or None if that data is unchanged."""
         files, options = self.cloud_init, CloudInitOptions(**given_values(self, CLOUD_INIT_OPTIONS))
-        if not files and options == CloudInitOptions():
+        if not files and options == CloudInitOptions() and not any(self.login_edit) and self.user_data is None:
             return None
-        return lambda before: with_options(with_files(before, files) if files else before, options)
+
+        def edited(before: CloudInit | None) -> CloudInit | None:
+            seed = with_options(with_files(before, files) if files else before, options)
+            if self.user_data is not None:
+                seed = msgspec.structs.replace(seed or CloudInit(user_data=""), user_data=self.user_data)
+            return self.login_edit.applied_to(seed) if any(self.login_edit) else seed
+
+        return edited
 
 
 async def change(
@@ -92,7 +113,7 @@ async def change(
 
     A running guest gets new disk sizes and hot-pluggable devices at once, and other hardware at its next start.
     """
-    project = project_of(name)
+    project, say = project_of(name), warn or (lambda _: None)
     patch = msgspec.structs.replace(patch or VmPatch(), **fields)
     cloud_init, configuration = cloud_init or patch.seed_edit(), configuration or patch.configuration_for
     wanted = given_values(msgspec.structs.replace(patch, cloud_init=None), BASIC_SETTINGS)
@@ -125,18 +146,20 @@ async def change(
         for refusal in image_refusals(before, spec, await snapshot_projects(client, before, spec)):
             raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
         spec = now.sized(before, spec)
-        seed = cloud_init(await stored_seed(client, before)) if callable(cloud_init) else cloud_init
-        spec, seed = _with_managed_network(name, before, spec, seed, warn)
-        if seed is not None and digest(check_size(seed)) != before.cloud_init:
+        old = await stored_seed(client, before) if cloud_init else None
+        spec, seed = _with_managed_network(before, spec, cloud_init(old) if callable(cloud_init) else cloud_init)
+        if seed is not None:
             if not before.cloud_init and owner is not None and may_run(owner):
                 raise VmRuns(f"{name} runs without a cloud-init disk", hint=f"stop {name} first")
+            spec = await with_seed(client, spec, old, check_size(seed), patch.login_edit, say)
             for warning in seed_warnings(seed, name):
-                if warn is not None:
-                    warn(warning)
-            is_new = not is_same_text(seed, await stored_seed(client, before))
-            instance_id = f"{spec.uuid}-{digest(seed)}" if is_new else spec.instance_id
-            spec = msgspec.structs.replace(spec, cloud_init=digest(seed), instance_id=instance_id)
+                say(warning)
             txn = txn.then(put(records.SEEDS + name, rewrite((await client.get(records.SEEDS + name)).first, seed)))
+        if spec.instance_id != before.instance_id:
+            say(
+                f"cloud-init will repeat the first boot of {name} at its next start, which can be a failover; "
+                "that runs the user data again, and by default renews the SSH host keys"
+            )
         await admit(client, now, before, spec, warn)
         if seed is not None or spec.managed_network:
             check_cloud_init(now, before, spec, seed or await stored_seed(client, before))
@@ -146,14 +169,10 @@ async def change(
         return await write_spec(client, name, changed, dry_run=dry_run)
 
 
-def _with_managed_network(
-    name: str, before: VmSpec, spec: VmSpec, seed: CloudInit | None, warn: Warn
-) -> tuple[VmSpec, CloudInit | None]:
+def _with_managed_network(before: VmSpec, spec: VmSpec, seed: CloudInit | None) -> tuple[VmSpec, CloudInit | None]:
     """Return the spec and the new cloud-init data, adjusted if the VM gets its first network settings."""
     if has_network_settings(spec) and not before.managed_network:
         # Until the guest has the new vendor data, it reads a network-config only as a new instance.
         spec = msgspec.structs.replace(spec, managed_network=True, instance_id=f"{spec.uuid}-network")
-        if warn is not None and before.cloud_init:
-            warn(f"cloud-init will repeat the first boot of {name} once, which by default renews its SSH host keys")
         seed = seed or (None if before.cloud_init else CloudInit(user_data=""))
     return spec, seed

@@ -104,7 +104,7 @@ async def admit(
             raise TooLarge(refusal.problem, hint=refusal.hint)
         if warn is not None and not spec.running:
             warn(f"{spec.name} cannot start yet: {refusal.problem}; {refusal.hint}")
-    if is_strict:
+    if not exempt:
         for refusal in disk_refusals(before, spec, now.inventory.pools.get(spec.pool)):
             raise VmError(refusal.problem, hint=refusal.hint)
     try:

@@ -15,7 +15,7 @@ from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.admission import BLANK, hosts_that_count, usable_images
-from plasmacloud.vmc.model.cloud_init import check_size, digest, seed_warnings
+from plasmacloud.vmc.model.cloud_init import check_size, digest
 from plasmacloud.vmc.model.configuration import Configuration, configure
 from plasmacloud.vmc.model.cpu_models import check_model, default_model
 from plasmacloud.vmc.model.devices import for_clone
@@ -24,13 +24,15 @@ from plasmacloud.vmc.model.guest_network import has_network_settings
 from plasmacloud.vmc.model.hardware import FIRST_FOR_SERVERS, default_version
 from plasmacloud.vmc.model.hardware_changes import WINDOWS_MEMORY_MIB, with_guest_defaults
 from plasmacloud.vmc.model.health_check import parse_check
+from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.inventory import Inventory
-from plasmacloud.vmc.model.network_names import network_of, new_uuid
+from plasmacloud.vmc.model.network_names import network_of, new_uuid, nics_of
 from plasmacloud.vmc.model.quotas import image_refusals
 from plasmacloud.vmc.model.records import DEFAULT_MEMORY_MIB, CloudInit, PoolRecord, VmSpec, Volume
 from plasmacloud.vmc.model.references import full_image, moved_to
 from plasmacloud.vmc.model.settings import BASIC_SETTINGS, Memory, VmSettings
 from plasmacloud.vmc.model.site_roles import SiteLink
+from plasmacloud.vmc.model.user_data import seed_warnings
 from plasmacloud.vmc.service.projects.allocation import in_turn, snapshot_projects
 from plasmacloud.vmc.service.vms.checks import (
     UNCHANGED,
@@ -70,7 +72,7 @@ _NOT_COPIED: Final = (
         "original_name",
         "created_ns",
         "local_disk",
-        "origin",
+        "reset",
         "former_pools",
         "deletion_protection",
     ),
@@ -151,8 +153,18 @@ async def launch_vm(
     wanted = configure(wanted, configuration, images=record.images)
     for refusal in image_refusals(None, wanted, await snapshot_projects(client, None, wanted)):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
+    seed, usual_mib, say = new.cloud_init, record.default_memory_mib.get(image, 0), warn or (lambda _: None)
+    if memory_mib <= DEFAULT_MEMORY_MIB < usual_mib:
+        say(f"{name} gets only {memory_mib}MiB of memory; the image {image!r} usually needs {usual_mib}MiB")
+    if seed is None and configuration.guest_type != "windows" and image not in record.isos:
+        entry = decode_entry((await client.get(f"{IMAGES}{pool}/{image}")).first)
+        seed = CloudInit(user_data="") if entry is not None and entry.cloud_init else None
+    if usual_mib and seed == CloudInit(user_data=""):
+        say(f"{name} has no SSH key or password, which a cloud image needs for a login; see `plasma vm key add`")
+    if usual_mib and seed is not None and not nics_of(wanted):
+        say(f"{name} has no NIC; to give it one, set its network")
     return await create(
-        client, wanted, new.cloud_init, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
+        client, wanted, seed, warn=warn, dry_run=dry_run, also=also, preferred_address=preferred_address
     )
 
 

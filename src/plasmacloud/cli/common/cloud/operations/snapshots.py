@@ -53,4 +53,5 @@ class SnapshotOperations(CloudAccess):
 
         check_image_name(upload.name)
         query = {field: getattr(upload, field) for field in ("pool", "sha256", "replace", "data_disk", "max_bytes")}
+        query |= {"no_cloud_init": True} if upload.no_cloud_init else {}
         return await self._api.upload(at("images", upload.name), UploadedImages, data, upload.size_bytes, query)

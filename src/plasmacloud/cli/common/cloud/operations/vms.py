@@ -54,6 +54,13 @@ class VmOperations(CloudAccess):
         query = {"to": to, "with_disk": with_disk}
         return await self._stored(await self._api.call("POST", at("vms", vm, "migrate"), VmResponse, query=query))
 
+    async def reset(self, vm: str) -> VmSpec:
+        return await self._stored(await self._api.call("POST", at("vms", vm, "reset"), VmResponse))
+
+    async def set_link(self, vm: str, nic: str, *, connected: bool) -> VmSpec:
+        path, body = at("vms", vm, "nics", nic), {"connected": connected}
+        return await self._stored(await self._api.call("PATCH", path, VmResponse, body, repeatable=True))
+
     async def cancel_migration(self, vm: str) -> VmSpec:
         return await self._stored(await self._api.call("POST", at("vms", vm, "cancel-migration"), VmResponse))
 

@@ -54,7 +54,7 @@ class DeploymentRig:
         try:
             await deployment.start()
             await self._configure(*self._cluster)
-            await deployment.set_up("image", "import", image, "--as", IMAGE)
+            await deployment.set_up("image", "import", image, "--as", IMAGE, "--no-cloud-init")
         except CloudError as error:
             raise WaitTimeout(str(error)) from error
 

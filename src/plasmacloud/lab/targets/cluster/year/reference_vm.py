@@ -54,7 +54,9 @@ class ReferenceVm:
     async def launch(self, tag: str) -> None:
         """Create the VM, and wait for its first transaction."""
         storm, key, network = self._storm, f"vm/{NAME}", f"lan@{PROJECT}"
-        await follow_manual(storm, "image", "import", await asyncio.to_thread(linux.ensure_image), "--as", "database")
+        await follow_manual(
+            storm, "image", "import", await asyncio.to_thread(linux.ensure_image), "--as", "database", "--no-cloud-init"
+        )
         subnet = {"subnet": "10.20.0.0/24", "backend": "socket"}
         await change(storm, f"PUT /v1/networks/{network}", subnet, {f"network/{network}": True})
         settings: dict[str, Value] = {"memory_mib": linux.MEMORY_MIB, "network": "lan", "replicas": 2}

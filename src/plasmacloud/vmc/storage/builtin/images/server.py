@@ -87,12 +87,27 @@ class ImageRequestHandler:
             allowance, counts = await catalog.allowance(name), not request.temporary
             with catalog.draft(name, VOLUME_ENDING if request.raw else "") as draft:
                 image, version = await receive_file(draft, allowance, self._qemu, request, session)
-                await catalog.add(name, draft, image.ending, version, replace=request.replace, counts=counts)
+                await catalog.add(
+                    name,
+                    draft,
+                    image.ending,
+                    version,
+                    replace=request.replace,
+                    counts=counts,
+                    cloud_init=request.cloud_init,
+                )
         else:
             source, progress = SnapshotFiles(self._directory.parent).path(request.id, request.volume), CopyProgress()
             with catalog.draft(name) as draft:
                 await session.reporting(clone_file(source, draft, progress, catalog.verifier), progress)
-                await catalog.add(name, draft, VOLUME_ENDING, secrets.token_hex(16), replace=request.replace)
+                await catalog.add(
+                    name,
+                    draft,
+                    VOLUME_ENDING,
+                    secrets.token_hex(16),
+                    replace=request.replace,
+                    cloud_init=request.cloud_init,
+                )
         deleted = ImageInfo(name=name, problem=f"there is no image {name!r}")
         info = next((each for each in await self._list() if each.name == name), deleted)
         log.info("imported an image", image=name, format=info.format, bytes=info.file_bytes)

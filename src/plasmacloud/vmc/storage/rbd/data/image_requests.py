@@ -178,7 +178,8 @@ class ImageRequests:
             record = record.without_draft(draft_id, discard=False).without_image(request.name)
             return replace(record, images=record.images | {request.name: image})
 
-        await publish_entry(self._pool.client, self._library.catalog_prefix + request.name, image.content)
+        content = image.content._replace(cloud_init=request.cloud_init)
+        await publish_entry(self._pool.client, self._library.catalog_prefix + request.name, content)
         await self._library.update(add)
 
 

@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.client import Client, KeyValue, Txn
@@ -12,7 +11,7 @@ from plasmacloud.common.authorization.projects import short_name
 from plasmacloud.control.record_rewrite import swap_record
 from plasmacloud.guests import linux
 from plasmacloud.guests.linux import recipes
-from plasmacloud.vmc.model.image_catalog import CatalogEntry, next_entry
+from plasmacloud.vmc.model.image_catalog import decode_entry, next_entry
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.storage.shared.images.allowance import read_allowance
 from plasmacloud.vmc.storage.shared.images.boot_check import UnbootableImageError, check_image_head
@@ -85,6 +84,7 @@ class Content(NamedTuple):
     version: str = ""
     file: str = ""
     size_bytes: int = 0
+    cloud_init: bool | None = None  # None keeps the entry's value
 
 
 async def publish_entry(client: Client, key: str, content: Content) -> None:
@@ -105,12 +105,5 @@ async def swap_entry(
 ) -> bool:
     """Give an entry this content if it is still as ``stored``, and return whether it was. Raises `PlasmaError`."""
     before = decode_entry(stored)
-    entry = next_entry(before, *content, time.time())
+    entry = next_entry(before, content.version, content.file, content.size_bytes, time.time(), content.cloud_init)
     return entry == before or await swap_record(client, key, stored, entry, txn)
-
-
-def decode_entry(stored: KeyValue | None) -> CatalogEntry | None:
-    try:
-        return None if stored is None else msgspec.json.decode(stored.value, type=CatalogEntry)
-    except msgspec.MsgspecError:
-        return None

@@ -58,6 +58,8 @@ class ImportImage(msgspec.Struct, frozen=True, kw_only=True, tag="import"):
     """The data is a VM's volume, so its format must not be detected."""
     temporary: bool = False
     """The image only carries a restored volume, which counts against its project's quota in place of the image."""
+    cloud_init: bool | None = None
+    """The `CatalogEntry.cloud_init`. None keeps it, as a restore must."""
 
 
 class DeleteImage(msgspec.Struct, frozen=True, kw_only=True, tag="delete"):
@@ -163,6 +165,7 @@ class SaveImage(msgspec.Struct, frozen=True, kw_only=True, tag="save-image"):
     id: str
     volume: str = ""
     replace: bool = False
+    cloud_init: bool | None = None
 
 
 class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):

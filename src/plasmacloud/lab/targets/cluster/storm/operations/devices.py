@@ -95,6 +95,14 @@ async def add_or_remove_nic(storm: Storm, step: Step) -> None:
         await change(storm, step.pick(f"POST {path}", f"PUT {path}/nic1?{WAIT}"), {"network": "backend"}, {key: True})
 
 
+@operation("PATCH /v1/vms/{name}/nics/{nic}")
+async def flap_link(storm: Storm, step: Step) -> None:
+    if f"vm/{step.vm}/nic/nic1" not in storm.facts:
+        await add_or_remove_nic(storm, step)
+    for connected in (False, True):
+        await change(storm, f"PATCH /v1/vms/{step.vm}/nics/nic1?{WAIT}", {"connected": connected})
+
+
 @operation("PUT /v1/vms/{name}/cdrom", "DELETE /v1/vms/{name}/cdrom", "PUT /v1/images/{name}")
 async def insert_or_eject_cd(storm: Storm, step: Step) -> None:
     key, path = f"vm/{step.vm}/cdrom", f"/v1/vms/{step.vm}/cdrom?{WAIT}"

@@ -148,14 +148,23 @@ async def pause_or_resume(storm: Storm, step: Step) -> None:
         await ensure_running(storm, step.vm)
 
 
+@operation("POST /v1/vms/{name}/reset")
+async def reset(storm: Storm, step: Step) -> None:
+    await _boot_again(storm, step, "reset?")
+
+
 @operation("POST /v1/vms/{name}/restart")
 async def restart(storm: Storm, step: Step) -> None:
+    await _boot_again(storm, step, "restart?")
+
+
+async def _boot_again(storm: Storm, step: Step, action: str) -> None:
     await ensure_running(storm, step.vm)
     uuid = storm.disks[step.vm].uuid
     storm.causes.started.add(uuid)
     guest = storm.consoles.guest(uuid)
     boots = len(guest.boots)
-    if (await _set_state(storm, step.vm, "restart?", RUNNING)).is_complete:
+    if (await _set_state(storm, step.vm, action, RUNNING)).is_complete:
         if len(guest.boots) == boots:
             await heal(storm)
         storm.journal.check("truth/restart", f"{step.vm} has not booted again" if len(guest.boots) == boots else "")
