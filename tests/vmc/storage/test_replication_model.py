@@ -1,11 +1,10 @@
 """Every order of events in a small world of copies: no acknowledged write is lost, and each rule is needed."""
 
-from collections import deque
+from collections import defaultdict, deque
 
 import pytest
 
-from plasmacloud.sim.vms import replication
-from plasmacloud.sim.vms.network_verdicts import Verdict
+from plasmacloud.sim.vms import replication, verdicts
 from plasmacloud.sim.vms.pool_mutants import (
     MUTANTS,
     NETWORK_MUTANTS,
@@ -13,8 +12,9 @@ from plasmacloud.sim.vms.pool_mutants import (
     relies_on_a_copy_after_a_power_cut,
     takes_over_with_an_old_owner,
 )
-from plasmacloud.sim.vms.replication import Decide, World, first_world, with_histories
+from plasmacloud.sim.vms.replication import ROLLBACK, VOLUME, Decide, World, first_world
 from plasmacloud.sim.vms.restored_store import RestoredStore
+from plasmacloud.sim.vms.verdicts import Verdict
 from plasmacloud.sim.vms.walks import walk_with_restore, walk_with_verdicts
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
@@ -65,9 +65,10 @@ def way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> li
         (3, 2, 0, 0, 1),
     ],
 )
-def test_no_acknowledged_write_is_lost_and_the_disk_recovers(servers, replicas, faults, moves, drains):
+@pytest.mark.parametrize("saves_at_once", [True, pytest.param(False, marks=pytest.mark.release("scenarios"))])
+def test_no_acknowledged_write_is_lost_and_the_disk_recovers(servers, replicas, faults, moves, drains, saves_at_once):
     first = first_world(faults=faults, moves=moves, drains=drains, servers=servers, replicas=replicas)
-    worlds, problem, way = search(first)
+    worlds, problem, way = search(first._replace(saves_at_once=saves_at_once))
     assert not problem, f"{problem}: {' > '.join(way)}"
     assert worlds > 1000
 
@@ -78,7 +79,8 @@ def test_the_model_search_fails_without_any_one_of_the_rules(mutant, problem):
     moves = int(mutant is takes_over_with_an_old_owner)
     forwards = mutant is not relies_on_a_copy_after_a_power_cut  # a mistake only behind a primary of release 0.2.0
     faults = 2 if mutant.__name__ in NEED_TWO_FAULTS else 1
-    assert problem in search(first_world(faults=faults, moves=moves, forwards_flushes=forwards), mutant)[1]
+    first = first_world(faults=faults, moves=moves, forwards_flushes=forwards)._replace(saves_at_once=True)
+    assert problem in search(first, mutant)[1]
 
 
 @pytest.mark.release("scenarios")
@@ -92,7 +94,7 @@ def test_a_primary_must_forward_flushes_before_it_calls_the_secondary_durable():
 
 
 def test_the_newest_replica_is_served_whenever_the_store_is_restored():
-    first = with_histories(first_world(faults=1, moves=0))._replace(written=1)  # One write is left.
+    first = first_world(faults=1, moves=0)._replace(written=1)  # One write is left.
     worlds, problem, steps = search(first, next_step, RestoredStore(first, awaits_peers=True))
     assert not problem, f"{problem}: {' > '.join(steps)}"
     assert worlds > 1000
@@ -112,17 +114,49 @@ def test_a_world_can_be_read_like_a_named_tuple():
     assert len(world) == 1 + len(rest)
 
 
-def test_no_verdict_about_the_network_loses_a_write():
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "extension",
+    [{"verdicts": 1}, {"requests": frozenset({VOLUME})}, {"requests": frozenset({ROLLBACK}), "moves": 1}],
+    ids=["verdict", "volume", "rollback"],
+)
+def test_no_order_of_a_fault_and_a_verdict_or_a_task_loses_data(extension):
+    first = first_world(faults=1, moves=0)._replace(written=1, saves_at_once=True, **extension)
+    worlds, problem, steps = search(first, next_step, verdicts)
+    assert not problem, f"{problem}: {' > '.join(steps)}"
+    assert worlds > 1000
+
+
+def test_the_walks_vary_every_input_of_the_decisions():
+    values = defaultdict(list)
+
+    def recording(vm, disk, replica, server):
+        for record in (replica, server):
+            for name in record.__struct_fields__:
+                if len(values[name]) < 2 and getattr(record, name) not in values[name]:
+                    values[name].append(getattr(record, name))
+        return next_step(vm, disk, replica, server)
+
+    for seed in range(200):
+        assert not walk_with_verdicts(seed, recording).problem
+        assert not walk_with_restore(seed, recording).problem
+        # The model has one pool, and no decision depends on TLS.
+        if not (constant := {name for name, seen in values.items() if len(seen) < 2} - {"pool", "tls"}):
+            break
+    assert not constant
+
+
+def test_no_combination_of_verdicts_loses_a_write():
     steps = set()
     for seed in range(60):
         walk = walk_with_verdicts(seed)
         assert not walk.problem, f"seed {seed}: {walk.problem}: {' > '.join(walk.steps)}"
-        steps.update(step.partition(", because ")[2] for step in walk.steps)
-    assert steps >= {verdict.value for verdict in Verdict if verdict is not Verdict.INTERRUPTED}
+        steps.update(each for step in walk.steps for each in step.partition(", because ")[2].split(" and "))
+    assert steps >= {verdict.value for verdict in Verdict}
 
 
-@pytest.mark.parametrize(("bug", "first_seed"), list(zip(NETWORK_MUTANTS, (645, 99, 2), strict=True)))
-def test_each_rule_for_network_faults_is_needed(bug, first_seed):
+@pytest.mark.parametrize(("bug", "first_seed"), list(zip(NETWORK_MUTANTS, (885, 39, 6, 7, 7), strict=True)))
+def test_each_rule_for_verdicts_and_tasks_is_needed(bug, first_seed):
     mutant, problem = bug
     seed = next(seed for seed in range(first_seed, 20_000) if problem in walk_with_verdicts(seed, mutant).problem)
     assert not walk_with_verdicts(seed).problem

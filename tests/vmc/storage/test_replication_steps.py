@@ -12,6 +12,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     MirrorView,
     PoolView,
     ReplicaState,
+    SaveHistory,
     Step,
     StepDown,
 )
@@ -28,11 +29,24 @@ DISK = DiskState(exists=True, generation=3)
 ME, OTHER = "s2", "s1"
 
 
+def after_history(vm, disk, replica, server):
+    """Execute the steps that only commit or save a mark in the history, and return the next one."""
+    for _ in range(3):
+        match chosen := next_step(vm, disk, replica, server):
+            case SaveHistory(record):
+                replica = replace(replica, history=record.history, record=record)
+            case Commit(new) if vm.copies and replace(vm.copies, history=new.history, store_id=new.store_id) == new:
+                vm = replace(vm, copies=new)
+            case _:
+                break
+    return chosen
+
+
 def step(
     copies: Copies | None, copy: ReplicaState, *, vm: Vm | None = None, disk: DiskState = DISK, **view: object
 ) -> Step:
     server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
-    found = next_step(replace(vm or Vm(name="web", spec=SPEC, owner=OWNER), copies=copies), disk, copy, server)
+    found = after_history(replace(vm or Vm(name="web", spec=SPEC, owner=OWNER), copies=copies), disk, copy, server)
     assert found is not None
     return found
 
@@ -40,7 +54,7 @@ def step(
 def nothing(copies: Copies | None, copy: ReplicaState, *, disk: DiskState = DISK, **view: object) -> bool:
     server = PoolView(**{"name": ME, "pool": "default", "address": "b:1", **view})  # type: ignore[arg-type]
     vm = Vm(name="web", spec=SPEC, owner=OWNER, copies=copies)
-    return next_step(vm, disk, copy, server) is None
+    return after_history(vm, disk, copy, server) is None
 
 
 def test_servers_that_start_together_wait_for_each_other():
@@ -57,17 +71,18 @@ def test_a_secondary_that_lost_power_takes_over_if_flushes_reached_it_and_has_th
     assert nothing(COPIES, rebooted), "its primary was of release 0.2.0"
     taken = step(replace(COPIES, durable=True), rebooted)
     assert (taken.copies.server, taken.takes_over) == (ME, True)
-    assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3)
-    assert step(taken.copies, ReplicaState(epoch=5, was_secondary=True)) == Adopt(frozenset(), 6)
+    assert step(taken.copies, rebooted) == Adopt(frozenset(), 6, lost_generation=3, record=taken.copies)
+    assert step(taken.copies, ReplicaState(epoch=5, was_secondary=True)) == Adopt(frozenset(), 6, record=taken.copies)
     not_started = Vm(name="web", spec=SPEC, owner=replace(OWNER, phase=Phase.FENCING))
-    assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6)
+    assert step(taken.copies, rebooted, vm=not_started) == Adopt(frozenset(), 6, record=taken.copies)
 
 
 def test_the_last_primary_reclaims_its_disk_after_a_store_restore():
     again = step(COPIES, ReplicaState(epoch=8))
     assert isinstance(again, Commit)
     assert (again.copies.server, again.copies.epoch) == (ME, 9)
-    assert nothing(replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, was_secondary=True)), "it had not"
+    replaced = step(replace(COPIES, server=ME, epoch=4), ReplicaState(epoch=8, was_secondary=True))
+    assert "may be outdated" in replaced.export.problem
 
 
 def test_a_primary_that_lost_its_file_hands_over_to_the_secondary():
@@ -86,7 +101,7 @@ def test_a_disk_that_another_server_has_is_not_recreated():
     """This also holds if the other server runs a release that keeps no replica record."""
     told = Export(uuid="u", generation=3, name="web-u.g3", address="a:1")
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=told)
-    assert next_step(vm, DiskState(), ReplicaState(), PoolView(name=ME, pool="default", address="b:1")) is None
+    assert after_history(vm, DiskState(), ReplicaState(), PoolView(name=ME, pool="default", address="b:1")) is None
     first = step(None, ReplicaState(), vm=vm, address="a:1")
     assert isinstance(first, Commit)
 
@@ -182,7 +197,7 @@ def serving(copies, copy, **view):
     view = {"alive": {OTHER: "a:1", "s3": "c:1"}, "linked": frozenset({OTHER, "s3"}), **view}
     vm = Vm(name="web", spec=SPEC, owner=OWNER, export=export, copies=copies)
     disk = replace(DISK, open=frozenset({3}))
-    return next_step(vm, disk, copy, PoolView(name=ME, pool="default", address="b:1", **view))
+    return after_history(vm, disk, copy, PoolView(name=ME, pool="default", address="b:1", **view))
 
 
 def test_a_primary_waits_out_an_interruption_and_then_reconnects():
@@ -309,5 +324,5 @@ def test_a_surplus_replica_is_kept_during_a_takeover_or_a_resync(change):
 def test_a_move_neither_overwrites_a_diverged_replica_nor_begins_before_the_comparison_has_ended():
     copies, copy = as_primary()
     assert serving(copies, copy, order=(ME, "s3"), may_move=True).copies.joining == "s3"
-    assert serving(replace(copies, diverged={"s3": ()}), copy, order=(ME, "s3"), may_move=True) is None
+    assert serving(replace(copies, diverged={"s3": (("other", 4),)}), copy, order=(ME, "s3"), may_move=True) is None
     assert serving(*as_primary(mirror=MirrorState.COPYING), order=(OTHER, ME), may_move=True) is None

@@ -14,7 +14,7 @@ from plasmacloud.vmc.storage.builtin.decisions.state import (
     Step,
     StepDown,
 )
-from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
+from plasmacloud.vmc.storage.builtin.decisions.steps import follow_record, next_step
 from plasmacloud.vmc.storage.shared.disks import membership
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Remove, Vm
 
@@ -41,7 +41,7 @@ def takes_an_unfinished_copy(vm: Vm, disk: DiskState, replica: ReplicaState, ser
 def starts_again_without_a_commit(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     if vm.copies is not None and vm.copies.server == server.name and not replica.mirrors:
         vm = replace(vm, copies=membership.without(vm.copies, membership.secondaries(vm.copies)))
-        replica = replace(replica, shared=False)
+        return follow_record(vm, disk, replace(replica, shared=False), server)  # A new mark would be a commit.
     return next_step(vm, disk, replica, server)
 
 
@@ -100,7 +100,7 @@ def takes_over_with_an_old_owner(vm: Vm, disk: DiskState, replica: ReplicaState,
 
 
 def trusts_a_restored_record(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
-    return next_step(vm, disk, replace(replica, history=()), replace(server, incarnation=""))
+    return follow_record(vm, disk, replace(replica, history=()), server)
 
 
 def acknowledges_before_it_saves_its_history(
@@ -136,6 +136,20 @@ def opens_during_an_interruption(vm: Vm, disk: DiskState, replica: ReplicaState,
 def yields_to_an_unfinished_copy(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     if server.poorly_connected and vm.copies is not None and vm.copies.joining:
         vm = replace(vm, copies=membership.with_joining_in_sync(vm.copies))
+    return next_step(vm, disk, replica, server)
+
+
+def records_a_volume_before_it_is_replicated(
+    vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView
+) -> Step | None:
+    if replica.made and vm.copies is not None and not vm.copies.joining:
+        replica = _mistaking(replica, MirrorState.COPYING, MirrorState.READY)
+    return next_step(vm, disk, replica, server)
+
+
+def skips_a_rollback_that_has_failed(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    if replica.task_problem and vm.spec is not None:
+        vm = replace(vm, spec=replace(vm.spec, rollback=""))
     return next_step(vm, disk, replica, server)
 
 
@@ -175,5 +189,7 @@ NETWORK_MUTANTS = [
     (reconnects_under_its_guest, "without the write"),
     (opens_during_an_interruption, "beside a broken mirror"),
     (yields_to_an_unfinished_copy, "without the write"),
+    (records_a_volume_before_it_is_replicated, "without the recorded volume"),
+    (skips_a_rollback_that_has_failed, "before the rollback"),
 ]
-"""These bugs show only in the model of `network_verdicts`."""
+"""These bugs show only in the model of `verdicts`."""

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
-from plasmacloud.vmc.model.disk_history import History
-from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, export_name
+from plasmacloud.vmc.model.invariants import Violation
+from plasmacloud.vmc.model.records import Copies, Export, Owner, Phase, VmSpec, Volume, export_name
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     Adopt,
@@ -37,10 +37,14 @@ from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 from plasmacloud.vmc.storage.shared.disks import steps
 from plasmacloud.vmc.storage.shared.disks.membership import secondaries
 from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Vm
+from plasmacloud.vmc.storage.shared.disks.volume_changes import MakeVolume, Restore
 
 NAMES = ("s1", "s2", "s3")
 SPEC = VmSpec(name="web", uuid="u", image="ticker")
 NOTHING: frozenset[int] = frozenset()
+VOLUME, ROLLBACK = 101, 102
+"""The tasks of `volume_tasks`, and their results in `Server.data`."""
+_VOLUME, _ROLLBACK = Volume(name="data", size_bytes=1), "1:snapshot"
 _MOST_WRITES = 2
 _NOWHERE = -1
 
@@ -74,8 +78,9 @@ class Store(_State, frozen=True):
     generation: int
     export: tuple[int, int]  # the generation, and the server that opened it
     drained: str = ""  # the server that the disk must leave
-    cluster_id: int = 0  # 0: the servers keep no histories
+    cluster_id: int = 1
     awaits_peers: bool = True  # whether the servers wait for each other after a restore
+    requested: frozenset[int] = NOTHING  # the tasks that the spec asks for
 
     @property
     def copies(self) -> Copies:
@@ -120,6 +125,9 @@ class Server(_State, frozen=True):
     mirrors: tuple[Mirror, ...] = ()
     record: bytes = b""  # stored on disk: the record that has this replica's history
     suspect: bool = False  # stored on disk
+    incarnation: int = 0
+    task: int = 0
+    done: frozenset[int] = NOTHING  # the tasks that this process has finished as the primary
 
 
 class World(_State, frozen=True):
@@ -137,13 +145,19 @@ class World(_State, frozen=True):
     drains: int = 0  # how often the primary may still be drained
     forwards_flushes: bool = True  # a primary of release 0.2.0 does not
     claims_durable: bool = True  # nor does it set `durable` in the record
-    verdicts: int = 0  # how many steps may still follow from `network_verdicts`
+    verdicts: int = 0  # how many steps may still follow from `verdicts`
+    requests: frozenset[int] = NOTHING  # the tasks that the user may ask for
+    saves_at_once: bool = False  # nothing interrupts a server that is about to save its history; this shrinks a search
+    refused: str = ""  # the step that production's invariants have refused
 
 
 def first_world(
     *, faults: int, moves: int, drains: int = 0, forwards_flushes: bool = True, servers: int = 2, replicas: int = 2
 ) -> World:
-    """Return the world in which a guest runs and its disk is in sync on the first ``replicas`` servers."""
+    """Return the world in which a guest runs and its disk is in sync on the first ``replicas`` servers.
+
+    Without ``forwards_flushes``, it begins with a record of release 0.2.0, which has no history yet.
+    """
     copies = Copies(
         vm="web",
         uuid="u",
@@ -166,20 +180,15 @@ def first_world(
     secondary = holder._replace(epoch=1, copied=True, incoming=frozenset({1}))
     everyone = (primary, *[secondary] * (replicas - 1), *[Server(store)] * (servers - replicas))
     world = World(store, everyone, replicas, faults=faults, moves=moves, drains=drains)
-    return world._replace(forwards_flushes=forwards_flushes, claims_durable=forwards_flushes)
+    return with_histories(world) if forwards_flushes else world._replace(forwards_flushes=False, claims_durable=False)
 
 
 def with_histories(world: World) -> World:
-    """Return a first world whose servers keep histories."""
-    history: History = (("", 0), ("first", 1))
-    record = msgspec.json.encode(msgspec.structs.replace(world.store.copies, history=history, store_id=1))
-    store = world.store._replace(record=record, cluster_id=1)
-    servers = tuple(each._replace(seen=store, record=record if each.exists else b"") for each in world.servers)
-    world = world._replace(store=store, servers=servers)
-    while True:  # Let the primary begin its own branch.
+    """Return a first world in which the primary has begun a history, and the secondaries have saved it."""
+    while True:
         acts = (
             after
-            for number in range(len(servers))
+            for number in range(len(world.servers))
             for _, after in _server_acts(world._replace(faults=0), number, next_step)
         )
         if (following := next(acts, None)) is None:
@@ -199,13 +208,17 @@ def killed(server: Server) -> Server:
         fresh=(),
         ailing=False,
         staged=False,
+        incarnation=server.incarnation + 1,
+        task=0,
+        done=NOTHING,
     )
 
 
 def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, World]]:
     """Yield every possible next step with the resulting world."""
     for number in range(len(world.servers)):
-        yield from _server_acts(world, number, decide)
+        for name, after in _server_acts(world, number, decide):
+            yield name, _with_saved_history(after, number, decide) if world.saves_at_once else after
         yield from _fate(world, number)
         yield from _guest(world, number)
     if world.isolated != _NOWHERE:
@@ -224,12 +237,17 @@ def successors(world: World, decide: Decide = next_step) -> Iterator[tuple[str, 
         )
 
 
+def _with_saved_history(world: World, number: int, decide: Decide) -> World:
+    step = chosen(world, number, decide)
+    return next(apply_step(world, number, step))[1] if isinstance(step, SaveHistory) else world
+
+
 def _server_acts(world: World, number: int, decide: Decide) -> Iterator[tuple[str, World]]:
     server = world.servers[number]
     if not server.up:
         return
     if server.seen != world.store:
-        yield f"{NAMES[number]} reads the store", _with(world, number, seen=world.store)
+        yield f"{NAMES[number]} reads the store", with_server(world, number, seen=world.store)
     step = chosen(world, number, decide)
     if step is not None:
         yield from apply_step(world, number, step)
@@ -243,11 +261,11 @@ def _mirror_acts(world: World, number: int, mirror: Mirror) -> Iterator[tuple[st
     if mirror.state is MirrorState.CONNECTING and connected:
         after = _with_mirror(world, number, mirror._replace(state=MirrorState.COPYING))
         if not peer.staged:  # A resync in place spoils the old replica.
-            after = _with(after, mirror.peer, data=NOTHING, unflushed=NOTHING, usable=False)
+            after = with_server(after, mirror.peer, data=NOTHING, unflushed=NOTHING, usable=False)
         yield f"{name} connects", after
     if mirror.state is MirrorState.COPYING and connected and not (server.failed or peer.failed):
         unflushed = NOTHING if world.forwards_flushes else server.data
-        copied = _with(
+        copied = with_server(
             world,
             mirror.peer,
             data=server.data,
@@ -275,7 +293,9 @@ def chosen(world: World, number: int, decide: Decide) -> Step | None:
             if _reaches(world, number, other):
                 linked.append(NAMES[other])
     # The server cannot know which writes its disk holds.
-    local = msgspec.structs.replace(world.servers[number], data=NOTHING, unflushed=NOTHING)
+    local = msgspec.structs.replace(
+        world.servers[number], data=world.servers[number].data & {VOLUME}, unflushed=NOTHING
+    )
     step: Step | None = _decided(decide, NAMES[number], local, alive, frozenset(linked), world.wanted)
     return step
 
@@ -287,11 +307,21 @@ def _decided(
     seen, copies = server.seen, server.seen.copies
     generation, at = seen.export
     export_of = export_name("web", "u", generation)
-    export = Export(uuid="u", generation=generation, name=export_of, address=NAMES[at], volumes={ROOT: 1})
-    owner = Owner(uuid="u", generation=seen.generation, phase=Phase.RUNNING, host=f"h{seen.generation}")
+    export = Export(
+        uuid="u", generation=generation, name=export_of, address=NAMES[at], volumes={ROOT: 1, **copies.volumes}
+    )
+    spec = msgspec.structs.replace(
+        SPEC, volumes=(_VOLUME,) * (VOLUME in seen.requested), rollback=_ROLLBACK * (ROLLBACK in seen.requested)
+    )
+    phase = Phase.FENCING if generation < seen.generation else Phase.RUNNING
+    owner = Owner(uuid="u", generation=seen.generation, phase=phase, host=f"h{seen.generation}")
     record = _decoded(server.record) if server.record else None
     copy = ReplicaState(
-        sizes={ROOT: 1} if server.exists else {},
+        sizes=dict.fromkeys([ROOT] * server.exists + [_VOLUME.name] * (VOLUME in server.data), 1),
+        has_unavailable_volumes=server.failed and bool(copies.volumes),
+        task="working" if server.task else "",
+        made=frozenset([_VOLUME.name] * (VOLUME in server.done)),
+        restored=_ROLLBACK * (ROLLBACK in server.done),
         incoming=server.incoming,
         epoch=server.epoch,
         was_secondary=server.copied,
@@ -305,12 +335,12 @@ def _decided(
         record=record,
         suspect=server.suspect,
         history=record.history if record else (),
-        partial=bool(record) and not server.usable,
+        partial=server.exists and not server.usable,
     )
     members = (*copies.complete, copies.joining, *NAMES)
     order = sorted((name, *alive), key=lambda each: (each == seen.drained, members.index(each)))
     return decide(
-        Vm(name="web", spec=SPEC, owner=owner, export=export, copies=copies),
+        Vm(name="web", spec=spec, owner=owner, export=export, copies=copies),
         DiskState(exists=server.exists, generation=server.generation, open=server.open),
         copy,
         PoolView(
@@ -323,7 +353,7 @@ def _decided(
             order=tuple(order),
             may_move=True,
             may_discard=True,
-            incarnation=f"{name}/{seen.cluster_id}" if seen.cluster_id else "",
+            incarnation=f"{name}/{server.incarnation}",
             store_id=seen.cluster_id,
             awaits_peers=seen.awaits_peers,
         ),
@@ -341,42 +371,59 @@ def apply_step(world: World, number: int, step: Step) -> Iterator[tuple[str, Wor
             if world.store.version == server.seen.version and export.name:
                 told = (export.generation, number)
                 after = world._replace(store=world.store._replace(export=told))
-                yield f"{name} {export.generation}", _with(after, number, seen=server.seen._replace(export=told))
+                yield f"{name} {export.generation}", with_server(after, number, seen=server.seen._replace(export=told))
         case steps.Note(generation):
-            yield name, _with(world, number, generation=generation)
+            yield name, with_server(world, number, generation=generation)
         case steps.Open(generation):
-            yield f"{name} {generation}", _with(world, number, open=server.open | {generation})
+            yield f"{name} {generation}", with_server(world, number, open=server.open | {generation})
         case steps.Close(generations):
-            yield name, _with(_hung_up(world, number), number, open=server.open - generations)
+            yield name, with_server(_hung_up(world, number), number, open=server.open - generations)
         case steps.Remove():
-            yield name, _with(world, number, **Server(server.seen, lease=server.lease)._asdict())
+            yield (
+                name,
+                with_server(
+                    world, number, **Server(server.seen, lease=server.lease, incarnation=server.incarnation)._asdict()
+                ),
+            )
         case StepDown(generations):
             left = server.open - generations
-            yield name, _with(_hung_up(world, number), number, open=left, mirrors=(), term=None, fresh=())
+            idle = with_server(_hung_up(world, number), number, task=0, done=NOTHING)
+            yield name, with_server(idle, number, open=left, mirrors=(), term=None, fresh=())
         case Detach(replica):
-            yield name, _with(world, number, mirrors=tuple(it for it in server.mirrors if NAMES[it.peer] != replica))
+            yield (
+                name,
+                with_server(world, number, mirrors=tuple(it for it in server.mirrors if NAMES[it.peer] != replica)),
+            )
         case Share(shared):
-            yield name, _with(world, number, shared=shared)
+            yield name, with_server(world, number, shared=shared)
         case CloseIncoming(epochs):
-            yield name, _with(world, number, incoming=server.incoming - epochs, staged=False)
+            yield name, with_server(world, number, incoming=server.incoming - epochs, staged=False)
         case SaveHistory(record):
-            yield name, _with(world, number, record=msgspec.json.encode(record))
+            yield name, with_server(world, number, record=msgspec.json.encode(record))
         case Adopt(epochs, epoch):
             if step.record is not None:
-                world = _with(world, number, record=msgspec.json.encode(step.record))
-            flushed = _with(world, number, unflushed=NOTHING, copied=False, intact=True, epoch=epoch, ailing=False)
-            yield name, _with(flushed, number, incoming=server.incoming - epochs)
+                world = with_server(world, number, record=msgspec.json.encode(step.record))
+            flushed = with_server(
+                world, number, unflushed=NOTHING, copied=False, intact=True, epoch=epoch, ailing=False
+            )
+            yield name, with_server(flushed, number, incoming=server.incoming - epochs, done=NOTHING)
         case OpenIncoming(epoch, _, in_sync, keep_usable):
-            noted = _with(world, number, epoch=epoch, copied=True, failed=False, ailing=False, exists=True, shared=True)
+            noted = with_server(
+                world, number, epoch=epoch, copied=True, failed=False, ailing=False, exists=True, shared=True
+            )
             staged = in_sync or (keep_usable and server.usable)
-            suspect = bool(server.record) and (server.suspect or server.failed)
-            noted = _with(noted, number, intact=server.intact or not in_sync, staged=staged, suspect=suspect)
-            yield f"{name} {epoch}", _with(noted, number, incoming=server.incoming | {epoch}, term=None, fresh=())
+            suspect = server.suspect or server.failed
+            noted = with_server(noted, number, intact=server.intact or not in_sync, staged=staged, suspect=suspect)
+            yield f"{name} {epoch}", with_server(noted, number, incoming=server.incoming | {epoch}, term=None, fresh=())
         case Attach(epoch, replica, _, in_sync):
             fresh = tuple(each for each in server.fresh if each[0] != replica)
-            begun = _with(world, number, fresh=fresh, ailing=server.ailing and bool(server.mirrors))
+            begun = with_server(world, number, fresh=fresh, ailing=server.ailing and bool(server.mirrors))
             mirror = Mirror(NAMES.index(replica), epoch, MirrorState.CONNECTING, in_sync)
             yield f"{name} {epoch}", _with_mirror(begun, number, mirror)
+        case MakeVolume() | Restore():
+            yield name, with_server(world, number, task=VOLUME if isinstance(step, MakeVolume) else ROLLBACK)
+        case Violation():
+            yield name, world._replace(refused=f"{NAMES[number]} has chosen {step}")
         case _:
             raise AssertionError(f"unexpected here: {step}")
 
@@ -389,12 +436,12 @@ def _commit(world: World, number: int, copies: Copies, takes_over: bool) -> Iter
         return
     record = msgspec.json.encode(copies if world.claims_durable else msgspec.structs.replace(copies, durable=False))
     after = world._replace(store=store._replace(record=record, version=store.version + 1))
-    known = _with(after, number, seen=server.seen._replace(record=record, version=after.store.version))
+    known = with_server(after, number, seen=server.seen._replace(record=record, version=after.store.version))
     if copies.server == NAMES[number]:
         is_new_term = copies.term != store.copies.term
         links = {each: copies.link_epoch(each) for each in secondaries(copies)}
         fresh = dict(() if is_new_term else server.fresh) | {n: e for n, e in links.items() if e > store.copies.epoch}
-        known = _with(known, number, term=copies.term if is_new_term else server.term, fresh=tuple(fresh.items()))
+        known = with_server(known, number, term=copies.term if is_new_term else server.term, fresh=tuple(fresh.items()))
     yield name, known
     if world.faults:
         yield f"{name}, and does not hear of it", after._replace(faults=world.faults - 1)
@@ -408,22 +455,22 @@ def _fate(world: World, number: int) -> Iterator[tuple[str, World]]:
     less = world._replace(faults=world.faults - 1)
     if server.up and world.faults:
         dead = killed(server)
-        yield f"{name} is killed", _with(_hung_up(less, number), number, **dead._asdict())
+        yield f"{name} is killed", with_server(_hung_up(less, number), number, **dead._asdict())
         lost = server.data - server.unflushed
         cut = dead._replace(data=lost, unflushed=NOTHING, intact=not server.copied, lease=False)
-        yield f"{name} loses its power", _with(_hung_up(less, number), number, **cut._asdict())
+        yield f"{name} loses its power", with_server(_hung_up(less, number), number, **cut._asdict())
         is_redundant = copies.in_sync and name in copies.complete and world.forwards_flushes
         if is_redundant and not any(each.failed for each in world.servers):
-            yield f"the disk of {name} fails", _with(less, number, failed=True, data=NOTHING)
+            yield f"the disk of {name} fails", with_server(less, number, failed=True, data=NOTHING)
         if name == copies.server and not server.ailing:
-            yield f"the disk of {name} hangs or fills up", _with(less, number, ailing=True)
+            yield f"the disk of {name} hangs or fills up", with_server(less, number, ailing=True)
     if server.lease and (world.faults or not server.up):
-        yield f"{name} loses its lease", _with(less if server.up else world, number, lease=False)
+        yield f"{name} loses its lease", with_server(less if server.up else world, number, lease=False)
     if not server.up:  # A disk that no other server can have taken over is reopened without asking the store.
         again = frozenset({server.generation} if server.exists and server.generation and not server.shared else ())
-        yield f"{name} starts", _with(world, number, up=True, lease=True, seen=world.store, open=again)
+        yield f"{name} starts", with_server(world, number, up=True, lease=True, seen=world.store, open=again)
     elif not server.lease:
-        yield f"{name} has a lease again", _with(world, number, lease=True)
+        yield f"{name} has a lease again", with_server(world, number, lease=True)
 
 
 def _guest(world: World, number: int) -> Iterator[tuple[str, World]]:
@@ -436,14 +483,17 @@ def _guest(world: World, number: int) -> Iterator[tuple[str, World]]:
         if (write == 0 and world.written < _MOST_WRITES) or (write and at != number):
             new = write or world.written + 1  # A host that reconnects to another server repeats its pending write.
             began = _pending(world, generation, (new, number))._replace(written=max(world.written, new))
-            yield f"guest {generation} writes {new} on {NAMES[number]}", _with(began, number, data=server.data | {new})
+            yield (
+                f"guest {generation} writes {new} on {NAMES[number]}",
+                with_server(began, number, data=server.data | {new}),
+            )
         strict = [mirror for mirror in server.mirrors if mirror.strict and mirror.state is not MirrorState.CONNECTING]
-        if write and at == number and not server.failed and all(_confirms(world, number, each) for each in strict):
+        if write and at == number and not server.failed and all(confirms(world, number, each) for each in strict):
             done = _pending(world, generation, (0, 0))
             for mirror in strict:
                 peer = world.servers[mirror.peer]
                 unflushed = peer.unflushed if world.forwards_flushes else peer.unflushed | {write}
-                done = _with(done, mirror.peer, data=peer.data | {write}, unflushed=unflushed)
+                done = with_server(done, mirror.peer, data=peer.data | {write}, unflushed=unflushed)
             name = f"guest {generation}'s write {write} is acknowledged by {NAMES[number]}"
             yield name, done._replace(acknowledged=world.acknowledged | {write})
 
@@ -472,12 +522,12 @@ def _connected(world: World, number: int, mirror: Mirror) -> bool:
     return _reaches(world, number, mirror.peer) and mirror.epoch in world.servers[mirror.peer].incoming
 
 
-def _confirms(world: World, number: int, mirror: Mirror) -> bool:
+def confirms(world: World, number: int, mirror: Mirror) -> bool:
     is_working = mirror.state is not MirrorState.BROKEN and not world.servers[mirror.peer].failed
     return is_working and _connected(world, number, mirror)
 
 
-def _with(world: World, number: int, **changes: object) -> World:
+def with_server(world: World, number: int, **changes: object) -> World:
     servers = list(world.servers)
     servers[number] = msgspec.structs.replace(servers[number], **changes)
     return msgspec.structs.replace(world, servers=tuple(servers))
@@ -485,7 +535,7 @@ def _with(world: World, number: int, **changes: object) -> World:
 
 def _with_mirror(world: World, number: int, mirror: Mirror) -> World:
     others = (each for each in world.servers[number].mirrors if each.peer != mirror.peer)
-    return _with(world, number, mirrors=tuple(sorted((*others, mirror), key=lambda each: each.peer)))
+    return with_server(world, number, mirrors=tuple(sorted((*others, mirror), key=lambda each: each.peer)))
 
 
 def wrong(before: World, name: str, world: World) -> str:
@@ -496,6 +546,8 @@ def wrong(before: World, name: str, world: World) -> str:
 def wrong_state(world: World) -> str:
     """Check the invariants that do not depend on the last step, and so need only one check for each world."""
     copies = world.store.copies
+    if world.refused:
+        return world.refused
     if copies.diverged or copies.awaited:
         return "a server contradicts a record that was not restored"
     for each, server in zip(NAMES, world.servers, strict=False):
@@ -530,7 +582,7 @@ def is_at_rest(world: World, decide: Decide = next_step) -> bool:
     """Return whether all faults are over, and no server has a step left."""
     if world.isolated != _NOWHERE or world.faults:
         return False
-    if not all(it.up and it.lease and it.seen == world.store for it in world.servers):
+    if not all(it.up and it.lease and it.seen == world.store and not it.task for it in world.servers):
         return False
     return not any(True for number in range(len(world.servers)) for _ in _server_acts(world, number, decide))
 

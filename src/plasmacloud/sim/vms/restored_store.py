@@ -12,7 +12,7 @@ from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
 
 
 class RestoredStore:
-    """The functions of `replication` for worlds that begin with ``first``, which must have histories."""
+    """The functions of `replication` for worlds that begin with ``first``."""
 
     def __init__(self, first: World, *, awaits_peers: bool) -> None:
         self._backup = first.store._replace(cluster_id=first.store.cluster_id + 1, awaits_peers=awaits_peers)
@@ -27,7 +27,7 @@ class RestoredStore:
             yield "the store is restored", restored
 
     def wrong_state(self, world: World) -> str:
-        if not self.is_restored(world):
+        if world.refused or not self.is_restored(world):
             return replication.wrong_state(world)
         if lost := world.acknowledged.difference(*(server.data for server in world.servers)):
             return f"the last replica with the write {min(lost)} was overwritten"

@@ -14,10 +14,10 @@ from plasmacloud.sim.vms import (
     controllers,
     grant_mutants,
     grants,
-    network_verdicts,
     ownership,
     pool_mutants,
     replication,
+    verdicts,
 )
 from plasmacloud.sim.vms.layouts import LayoutWalk
 from plasmacloud.sim.vms.restored_store import RestoredStore
@@ -122,11 +122,10 @@ def _of_replication(rng: random.Random, decide: replication.Decide, forwards_flu
 
 
 def walk_with_restore(seed: int, decide: replication.Decide = next_step) -> Walk:
-    """Walk through the model in which the replicas keep histories and the store is restored."""
+    """Walk through the model in which the store is restored."""
     rng = random.Random(seed)
     servers, replicas = rng.choice(((2, 2), (3, 2), (3, 3)))
-    first = replication.first_world(faults=rng.randint(1, 4), moves=0, servers=servers, replicas=replicas)
-    world = replication.with_histories(first)
+    world = replication.first_world(faults=rng.randint(1, 4), moves=0, servers=servers, replicas=replicas)
     # With three servers, a replica that has missed a change of members may not know for which peer to wait.
     model, scheduler = RestoredStore(world, awaits_peers=servers == 2 and rng.random() < 0.5), _Scheduler(rng)
     restore_at, writes_from = rng.randrange(1, 60), rng.randrange(20)
@@ -144,20 +143,24 @@ def walk_with_restore(seed: int, decide: replication.Decide = next_step) -> Walk
 
 
 def walk_with_verdicts(seed: int, decide: replication.Decide = next_step) -> Walk:
-    """Walk through the model in which primaries act on arbitrary verdicts about the network."""
+    """Walk through the model in which the user changes volumes, and servers act on arbitrary verdicts."""
     rng = random.Random(seed)
     servers, replicas = rng.choice(((2, 2), (3, 2), (3, 3)))
-    first = replication.first_world(faults=rng.randint(2, 6), moves=1, servers=servers, replicas=replicas)
-    world, scheduler = replication.with_histories(first)._replace(verdicts=4), _Scheduler(rng)
+    first = replication.first_world(
+        faults=rng.randint(2, 6), moves=1, drains=rng.randrange(2), servers=servers, replicas=replicas
+    )
+    requests = frozenset(rng.sample((replication.VOLUME, replication.ROLLBACK), rng.randrange(3)))
+    combinations = [tuple(rng.sample(list(verdicts.Verdict), size)) for size in (1, 2, 3, 5)]
+    world, scheduler = first._replace(verdicts=4, requests=requests), _Scheduler(rng)
     writes_from = rng.randrange(60)  # Early writes would reach every replica.
     for step in range(_CALM_STEPS):
-        before, options = world, list(network_verdicts.successors(world, decide))
+        before, options = world, list(verdicts.successors(world, decide, combinations))
         allowed = [each for each in options if step >= writes_from or each[1].written == world.written]
         if step % 8:  # A handover is nearly always possible, and would use up the verdicts before any fault.
             allowed = [(name, it) for name, it in allowed if it.verdicts == world.verdicts or it.store == world.store]
         world = scheduler.choose(world, allowed or options)
         if world is before:
-            return Walk(scheduler.steps, replication.missing_at_rest(world, decide))
-        if problem := replication.wrong_state(world) or network_verdicts.wrong_step(before, scheduler.steps[-1], world):
+            return Walk(scheduler.steps, verdicts.missing_at_rest(world, decide))
+        if problem := verdicts.wrong_state(world) or verdicts.wrong_step(before, scheduler.steps[-1], world):
             return Walk(scheduler.steps, problem)
     return Walk(scheduler.steps, "the replicas never converge")

@@ -9,6 +9,8 @@ from plasmacloud.client import Client, ClientError, Mirror, RequestRefused, Stat
 from plasmacloud.control.cluster_level import MAINTENANCE
 from plasmacloud.control.loop import Companion, ElectedLoop
 from plasmacloud.vmc.controller.reconciler import Controller
+from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
+from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.records import CONTROLLER_ELECTION, PREFIX
 
 _RETRY_S = 1.0
@@ -26,7 +28,7 @@ async def run_controller(
 
     See `Controller` for the three clocks, and `ElectedLoop` for ``companion``.
     """
-    maintenance = _MaintenanceLock()
+    maintenance, alerts = _MaintenanceLock(), _Alerts()
     loop = ElectedLoop(
         client,
         election=CONTROLLER_ELECTION,
@@ -39,13 +41,34 @@ async def run_controller(
             since_outage_s=since_outage_s,
             since_quorum_loss_s=since_quorum_loss_s,
             in_maintenance=maintenance.is_held,
+            on_violation=alerts.add,
         ),
     )
-    watching = asyncio.create_task(maintenance.watch(client))
+    tasks = [asyncio.create_task(job) for job in (maintenance.watch(client), alerts.publish(client))]
     try:
         await loop.run()
     finally:
-        await cancel_all(watching)
+        await cancel_all(*tasks)
+
+
+class _Alerts:
+    """Raises the alerts of the controller, which does no I/O itself."""
+
+    def __init__(self) -> None:
+        self._pending: dict[str, Violation] = {}  # by VM
+        self._added = asyncio.Event()
+
+    def add(self, violation: Violation) -> None:
+        self._pending[violation.vm] = violation
+        self._added.set()
+
+    async def publish(self, client: Client) -> None:
+        while await self._added.wait():
+            self._added.clear()
+            pending, self._pending = self._pending, {}
+            for violation in pending.values():
+                await raise_alert(client, violation)
+            await asyncio.sleep(RETRY_REFUSED_S)
 
 
 class _MaintenanceLock:

@@ -12,6 +12,8 @@ from plasmacloud.client import Txn, put
 from plasmacloud.client.ops import mod_revision
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.disk_history import merged
+from plasmacloud.vmc.model.invariant_alerts import refuse
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import (
     COPIES,
     EXPORTS,
@@ -45,6 +47,8 @@ async def promote_replica(client: "Client", vm: str, server: str = "", *, dry_ru
     export = None if exported is None else decode_record(exported.value, Export)
     is_unusable, rollback_fails = (export.data_missing, export.rollback_fails) if export else (False, False)
     server, promoted = plan_promotion(copies, set(live), server, is_unusable=is_unusable, rollback_fails=rollback_fails)
+    if violation := judge(vm, copies, promoted, Grounds(has_consent=True)):
+        await refuse(client, violation)
     commit = Txn().when(mod_revision(key) == stored.mod_revision).then(put(key, rewrite(stored, promoted)))
     if not dry_run and not (await client.txn(commit)).succeeded:
         raise VmError(

@@ -11,6 +11,8 @@ from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all, run_until_first_ends
 from plasmacloud.base.waiting import wait_for_event
 from plasmacloud.vmc.model.grants import Instance
+from plasmacloud.vmc.model.invariant_alerts import refuse
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import COPIES, EXPORTS, OWNERS, VMS
 from plasmacloud.vmc.storage.rbd import steps
 from plasmacloud.vmc.storage.rbd.contents import PoolContents
@@ -145,6 +147,8 @@ class RbdServer:
         key = f"{COPIES}{vm.disk}"
         seen = map(self._records.as_seen, (key, OWNERS + vm.name))
         if isinstance(step, steps.Commit):
+            if violation := judge(vm.name, vm.copies, step.copies, Grounds(may_delete=vm.may_be_removed)):
+                await refuse(self._pool.client, violation)
             await self._records.put(key, step.copies, *seen)
         elif isinstance(step, AmendSpec):
             await self._records.put(VMS + vm.name, step.spec, self._records.as_seen(VMS + vm.name), *seen)

@@ -101,7 +101,7 @@ def delete(now: Situation) -> Step | None:
 
 def await_real_primary(now: Situation) -> Step | None:
     problem = f"the replica on {now.server.name} may be outdated; start the other servers, or run: {_promote(now)}"
-    return _report_loss(now, problem) if now.server.incarnation else None
+    return _report_loss(now, problem)
 
 
 def _export(now: Situation, move: Commit | None) -> Step | None:

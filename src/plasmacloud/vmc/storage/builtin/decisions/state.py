@@ -6,6 +6,7 @@ from enum import Enum
 import msgspec
 
 from plasmacloud.vmc.model.disk_history import History
+from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.storage_records import DEFAULT_REPLICAS, Copies
 from plasmacloud.vmc.storage.shared.disks import steps
 from plasmacloud.vmc.storage.shared.disks.volume_changes import AmendSpec, Grow, MakeVolume, RemoveVolume, Restore
@@ -110,7 +111,7 @@ class PoolView(msgspec.Struct, frozen=True, kw_only=True):
     guest_is_idle: bool = True
     """Whether the guest is paused, or the wait for that has timed out. Safety does not depend on it."""
     incarnation: str = ""
-    """The `DiskHandle.incarnation`. Models that leave it out check the steps without histories."""
+    """The `DiskHandle.incarnation`, from which the marks in the history are derived."""
     store_id: int = 0
     awaits_peers: bool = True
     """Whether this server still waits for the servers in `Copies.awaited`."""
@@ -219,4 +220,4 @@ class StepDown(msgspec.Struct, frozen=True):
 
 ReplicaStep = OpenIncoming | CloseIncoming | Adopt | SaveHistory | Share | Attach | Detach
 VolumeStep = MakeVolume | Grow | RemoveVolume | Restore
-Step = steps.Step | Commit | AmendSpec | StepDown | ReplicaStep | VolumeStep
+Step = steps.Step | Commit | AmendSpec | StepDown | ReplicaStep | VolumeStep | Violation

@@ -34,6 +34,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import Copies
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.storage.builtin.decisions import primary_steps, recovery_steps
@@ -42,6 +43,7 @@ from plasmacloud.vmc.storage.builtin.decisions.phases import TABLE, Health, Phas
 from plasmacloud.vmc.storage.builtin.decisions.state import (
     CloseIncoming,
     Commit,
+    MirrorState,
     OpenIncoming,
     PoolView,
     ReplicaState,
@@ -54,9 +56,25 @@ from plasmacloud.vmc.storage.shared.disks.steps import DiskState, Remove, Vm
 
 def next_step(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     """Return the next step, or None if there is nothing to do."""
+    return judged(_choose(vm, disk, replica, server), vm, replica, server)
+
+
+def judged(step: Step | None, vm: Vm, replica: ReplicaState, server: PoolView) -> Step | None:
+    """Return the step or, for a commit that the invariants forbid, its `Violation`."""
+    if not isinstance(step, Commit):
+        return step
+    grounds = Grounds(
+        may_delete=vm.may_be_removed,
+        server=server.name,
+        epoch=replica.epoch,
+        history=replica.history,
+        resynced=replica.mirrors_in(MirrorState.READY),
+    )
+    return judge(vm.name, vm.copies, step.copies if step.copies.holders else None, grounds) or step
+
+
+def _choose(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
     copies = vm.copies
-    if not server.incarnation:
-        return _follow_record(vm, disk, replica, server)
     if (copies is not None and copies.deleted) or (vm.spec is not None and vm.spec.deleted):
         if copies is not None and recovery_steps.is_another_disk(copies, replica):
             return _delete_predecessor(vm, copies, server)
@@ -67,19 +85,20 @@ def next_step(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) 
             return recovery_steps.suspend(vm, copies, disk, replica, server)
     elif copies is not None and not recovery_steps.agrees(copies, replica):
         return None
-    return with_history(_follow_record(vm, disk, replica, server), vm, disk, replica, server)
+    return with_history(follow_record(vm, disk, replica, server), vm, disk, replica, server)
 
 
 def _delete_predecessor(vm: Vm, copies: Copies, server: PoolView) -> Step | None:
     """Finish the deletion of an earlier disk with this name, and keep the local files, which can then be adopted."""
     if copies.deleted:
-        return _follow_record(vm, DiskState(), ReplicaState(), server)
+        return follow_record(vm, DiskState(), ReplicaState(), server)
     if vm.owner is None or vm.owner.host:
         return None
     return Commit(membership.deleted(replace(copies, server=server.name)), takes_over=True)
 
 
-def _follow_record(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+def follow_record(vm: Vm, disk: DiskState, replica: ReplicaState, server: PoolView) -> Step | None:
+    """Return the step that the record asks for, without regard to the histories."""
     copies = vm.copies
     if copies is not None and copies.deleted and (vm.owner is None or copies.server != server.name):
         return _remove(copies, disk, replica, server)

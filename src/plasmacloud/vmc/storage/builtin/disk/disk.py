@@ -14,6 +14,7 @@ from plasmacloud.base.boot_id import boot_id
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.tasks import cancel_all
+from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.records import Copies, export_name
 from plasmacloud.vmc.model.scrubs import DataDamage, ScrubSubject
 from plasmacloud.vmc.model.storage_records import ROOT
@@ -210,7 +211,7 @@ class Disk:
                     await self._tasks.abandon()
                     await self.replica.do(step)
                     self._closed, self._closed_ns = step.generation, time.time_ns()
-                case steps.Write() | Commit() | AmendSpec():
+                case steps.Write() | Commit() | AmendSpec() | Violation():
                     raise AssertionError("records are written by the server")
                 case _:
                     await self.replica.do(step)

@@ -22,6 +22,8 @@ from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model.drives import DRIVE_DRAINS
 from plasmacloud.vmc.model.failover_settings import FAILOVER, failover_settings_in
 from plasmacloud.vmc.model.grants import GRANT_OPTION
+from plasmacloud.vmc.model.invariant_alerts import RETRY_REFUSED_S, raise_alert
+from plasmacloud.vmc.model.invariants import Violation
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.records import (
     ALIVE,
@@ -41,7 +43,7 @@ from plasmacloud.vmc.model.storage_records import REPLICA_HOLD, STORAGE_STOPS
 from plasmacloud.vmc.qemu_programs import Qemu
 from plasmacloud.vmc.storage.builtin.decisions.primary_steps import hand_over_unloaded
 from plasmacloud.vmc.storage.builtin.decisions.state import Commit, PoolView, Step, StepDown
-from plasmacloud.vmc.storage.builtin.decisions.steps import is_surplus, next_step
+from plasmacloud.vmc.storage.builtin.decisions.steps import is_surplus, judged, next_step
 from plasmacloud.vmc.storage.builtin.disk.disk import Disk
 from plasmacloud.vmc.storage.builtin.disk.disk_handle import DiskHandle, read_states
 from plasmacloud.vmc.storage.builtin.disk.pool import Pool
@@ -487,6 +489,9 @@ class PoolServer:
 
     async def _execute(self, vm: Vm, disk: DiskHandle, step: Step, began: float) -> None:
         """Execute a step that has just been chosen. A record is written only if the disk confirms its state."""
+        if isinstance(step, Violation):
+            await self._refuse(step)
+            return
         if not isinstance(step, Write | Commit | AmendSpec):
             await disk.do(step, vm.owner.generation if vm.owner is not None else 0)
             return
@@ -499,6 +504,10 @@ class PoolServer:
             await self._commit(vm, disk, step, seen, incarnation)
         else:
             await self._records.put(VMS + vm.name, step.spec, *seen)
+
+    async def _refuse(self, violation: Violation) -> None:
+        await raise_alert(self._client, violation)
+        await asyncio.sleep(RETRY_REFUSED_S)
 
     def _give_up_if_hung(self, name: str) -> None:
         """Give up a replica whose current step waits for a hung disk, or that no worker can load.
@@ -513,8 +522,13 @@ class PoolServer:
                 continue
             if not (disk.replica_state().ailing or self._health.problem or self._drives.failing_servers(disk)):
                 continue
-            step = self._choose_step(vm, disk) if disk.incarnation else hand_over_unloaded(vm.copies, self._pool_view)
-            if isinstance(step, StepDown):
+            if disk.incarnation:
+                step = self._choose_step(vm, disk)
+            else:
+                step = judged(hand_over_unloaded(vm.copies, self._pool_view), vm, disk.replica_state(), self._pool_view)
+            if isinstance(step, Violation):
+                self._start(self._giving_up, name, self._refuse(step))
+            elif isinstance(step, StepDown):
                 disk.post(Disk.disconnect_hosts)
             elif isinstance(step, Commit) and self._server not in step.copies.complete and not vm.copies.deleted:
                 commit = self._commit(vm, disk, step, self._conditions(vm, step), disk.incarnation)
