@@ -51,17 +51,10 @@ class ScriptedVm:
         async with self._assigning:
             if self._process is not None:
                 asyncio.get_running_loop().call_later(self._rng.choice((0.0, 2.0, 15.0)), self._process.kill)
-            generation, is_quiet = max(self.guest.generation, self.oracle.generation) + 1, self.guest.is_quiet
+            generation = max(self.guest.generation, self.oracle.generation) + 1
             self.guest = Guest(self.oracle, generation, random.Random(self._rng.random()))
-            if is_quiet:
-                self.quieten()
             host = self._hosts[generation % len(self._hosts)]
             self._process, self.is_stopped = host.spawn(self.spec.name, self.guest.run), stopped
             phase, host_name = (Phase.STOPPED, "") if stopped else (Phase.FENCING, host.name)
             owner = Owner(uuid=self.spec.uuid, generation=generation, phase=phase, host=host_name)
             await self._client.put(OWNERS + self.spec.name, encode_record(owner))
-
-    def quieten(self) -> None:
-        """Let the guest read its whole disk, and do nothing else."""
-        self.guest.is_quiet = True
-        self.guest.read_all()

@@ -70,7 +70,7 @@ class Kernel:
 
     def hash_in_order(self, kind: type) -> None:
         """Make the order of a set of these objects independent of their addresses."""
-        self.patch(kind, "__hash__", lambda it: vars(it).setdefault("_serial", next(self.serials)))
+        self.patch(kind, "__hash__", lambda it: it.__dict__.setdefault("_serial", next(self.serials)))
 
     def enter(self, process: Process) -> None:
         """Switch to the global state of a process."""

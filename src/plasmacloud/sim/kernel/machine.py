@@ -70,6 +70,9 @@ class Machine:
 class Process:
     """A process. Once it is killed, none of its code runs again until the simulation has ended."""
 
+    machine: Machine
+    pid: int
+
     def __init__(self, machine: Machine, name: str, main: Callable[[], Awaitable[object]]) -> None:
         self.kernel, self.machine, self.name = machine.kernel, machine, name
         self.pid, self.boot_id = next(self.kernel.pids), machine.boot_id

@@ -135,7 +135,7 @@ class Socket(Descriptor):
             if target is None:
                 raise os_error(errno.EHOSTUNREACH)
             Flow(self._network, self._machine, target).send(lambda: self._request_arrived(target, address[1]))
-            self._network.world.after(_CONNECT_NS, lambda: self._peer or self._fail(errno.ETIMEDOUT))
+            self._network.world.after(_CONNECT_NS, lambda: None if self._peer else self._fail(errno.ETIMEDOUT))
         self._wait_for(self.is_writable)
 
     def _request_arrived(self, target: "Machine", port: int) -> None:

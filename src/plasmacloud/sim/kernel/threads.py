@@ -24,7 +24,7 @@ _WAKE_NS = 50_000
 _STARVED_SHARE, _STARVED_NS = 0.02, 5_000_000
 
 
-class Thread(greenlet):
+class Thread(greenlet):  # type: ignore[misc]  # greenlet has no type hints
     """A thread of a simulated process, which starts soon after it is created."""
 
     def __init__(self, process: "Process", job: Callable[[], object]) -> None:

@@ -14,7 +14,14 @@ class KnownFailure(NamedTuple):
     cause: str  # a state of `Cloud.note`, or empty if the rule alone identifies the defect
 
 
-KNOWN_FAILURES: dict[str, KnownFailure] = {}
+KNOWN_FAILURES: dict[str, KnownFailure] = {
+    # A volume that is made from an image computes its checksums later, from the drive.
+    "new-volume-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-in-new-volume"),
+    # After a crash, a damaged block passes for an interrupted write, and is copied over the intact one.
+    "crash-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-and-crash"),
+    # An outdated replica's intact block is refused if its chunk was written, and the bad block then stops the resync.
+    "intact-copy-refused": KnownFailure(("redundancy-returns",), "damage-on-last-replica"),
+}
 
 
 def known_failure(rule: str, states: Collection[str]) -> str:
