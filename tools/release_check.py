@@ -28,7 +28,7 @@ from plasmacloud.lab.registry.suites import SUITES
 PARTS = {
     "versions": "the lowest allowed versions of the dependencies, and the newest Python",
     "compiled": "the complete mypyc build, and clusters that run it",
-    "mutation": "a test fails without each sync call and each permission check (python -m tools.mutation --help)",
+    "mutation": "tests notice each removed sync and permission check, and the simulator finds planted storage bugs",
     "scenarios": "the end-to-end tests and model searches that do not fit into CI",
     "third-party": "long runs with other systems, OpenTofu and Ansible",
     "nested-kvm": "KVM, vhost-net, VLANs and OVN's kernel datapath, on Debian's kernel in an emulated machine",
@@ -51,6 +51,7 @@ def all_steps() -> Steps:
         "versions": (*tests, "versions"),
         "compiled": (*tests, "compiled"),
         **{f"mutation/{kind}": (sys.executable, "-m", "tools.mutation", kind) for kind in KINDS},
+        "mutation/storage": (sys.executable, "-m", "tools.mutation.planted"),
         "scenarios": (*tests, "scenarios"),
         "third-party/tests": (*tests, "third-party"),
         "third-party/opentofu": (*client, "opentofu", _OUT),
