@@ -112,7 +112,7 @@ def test_a_crashed_primary_reads_for_no_backup_scrub_or_checksum_before_its_seco
         async with DiskServer(tmp_path) as server:
             server.disk.pool = Mock(term_of=AsyncMock(return_value=1))
             with pytest.raises(PlasmaError, match="is not served by this server now"):
-                await server.disk.capture()
+                (await server.disk.capture()).record()
             with pytest.raises(OSError, match="have not been compared"):
                 await anext(scrub_volume(server.disk, ScrubSubject("disk", DISK), 0))
             assert not list(checksum_volume(server.files.group.volumes[""], server.disk))

@@ -131,7 +131,7 @@ async def test_no_copy_is_taken_from_a_replica_that_is_not_a_trusted_primary(tmp
     async with server_with(tmp_path, **{doubt: True}) as server:
         server.pool.term_of = AsyncMock(return_value=1)
         with pytest.raises(PlasmaError, match="not served by this server"):
-            await server.disk.capture()
+            (await server.disk.capture()).record()
 
 
 @asynchronous

@@ -24,6 +24,8 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.login": 6,
     "Devices.disconnected_nics": 6,
     "vm-reset": 6,
+    "VmSpec.freeze": 6,
+    "VmSpec.freeze_timeout_s": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -58,7 +58,7 @@ from plasmacloud.vmc.service.adoption import adopt_disk
 from plasmacloud.vmc.service.ceph_pools import remove_pool
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
 from plasmacloud.vmc.service.disk_reader import open_disk
-from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.freeze import frozen, while_frozen
 from plasmacloud.vmc.service.moving import plan
 from plasmacloud.vmc.service.moving.operation import move_vm
 from plasmacloud.vmc.service.moving.staging import cancel_move
@@ -480,6 +480,23 @@ async def test_a_copy_counts_as_quiesced_only_if_the_guest_has_confirmed_this_re
         request = cloud.read(records.FREEZES + "web")
         async with frozen(cloud, "web") as is_second_quiesced:
             assert (is_second_quiesced, cloud.read(records.FREEZES + "web")) == (False, request)
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [({}, (True, True)), ({"freeze": False}, (False, False)), ({"freeze_timeout_s": 3}, (True, False))],
+)
+@in_virtual_time
+async def test_a_vm_chooses_whether_and_for_how_long_it_is_frozen(settings, expected):
+    cloud = VirtualCloud(write(REPORTS + "web", replace(REPORT, guest=GuestStatus(agent=True))))
+
+    def respond():
+        if request := cloud.read(records.FREEZES + "web"):
+            assert request["timeout_s"] == settings.get("freeze_timeout_s", 0)
+            cloud.edit(REPORTS + "web", guest={"agent": True, "frozen": request["id"]})
+
+    asyncio.get_running_loop().call_later(1, respond)
+    assert await while_frozen(cloud, replace(cloud.spec, **settings), lambda it: asyncio.sleep(5, it)) == expected
 
 
 @in_virtual_time

@@ -217,3 +217,28 @@ def test_a_full_backlog_waits_for_the_running_sync_but_not_for_another(tmp_path,
     syncs = spy(monkeypatch, os, "fdatasync")
     assert not write(group, 0, b"y")
     assert (running.__enter__.call_count, syncs.call_count) == (1, 0)
+
+
+@pytest.mark.parametrize(("length", "data"), [(1, b"y"), (8 << 20, None)])
+def test_a_write_during_a_backup_does_not_search_for_holes_on_zfs(tmp_path, monkeypatch, length, data):
+    group, volume = opened(tmp_path, 8 << 20)
+    write(group, 0, b"x")
+    monkeypatch.setattr("plasmacloud.vmc.storage.builtin.engine.moment.is_on_zfs", lambda _: data is None)
+    with contextlib.closing(group.capture([""], "", 0)) as moment:
+        seeks = spy(monkeypatch, os, "lseek")
+        group.write(OPEN, volume, 0, length, data, lambda _: None)
+        assert not seeks.called
+        assert (moment.read("", 0, 2), list(moment.extents(""))) == (b"x\0", [(0, CHUNK_BYTES)])
+
+
+def test_fixing_a_moment_neither_reads_nor_syncs_the_changes(tmp_path, monkeypatch):
+    group, volume = opened(tmp_path, 1 << 40)
+    with contextlib.closing(group.capture([""], "", 0)) as first:
+        for offset in (0, 1 << 39):
+            write(group, offset, b"x")
+    calls = [spy(monkeypatch, os, name) for name in ("pread", "pwrite", "fdatasync")]
+    with contextlib.closing(group.capture([""], "", int(first.checkpoint, 16))) as moment:
+        assert not any(each.called for each in calls)
+        assert list(moment.changed("", (1 << 38, 1 << 40))) == [(1 << 39, CHUNK_BYTES)]
+        assert list(moment.extents("", (0, 1 << 39))) == [(0, CHUNK_BYTES)]
+        assert int(moment.checkpoint, 16) in volume.checkpoints()

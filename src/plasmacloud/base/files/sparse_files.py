@@ -16,6 +16,7 @@ _FIEMAP: Final = 0xC020660B
 _FIEMAP_HEADER: Final = struct.Struct("QQIII4x")  # start, length, flags, extents returned, extents wanted
 _FIEMAP_EXTENT: Final = struct.Struct("Q8xQ16xI12x")  # start, length, flags
 _EXTENT_SHARED: Final = 0x2000
+_ZFS_MAGIC: Final = 0x2FC12FC1
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -32,6 +33,12 @@ def clone_range(source: int, target: int, offset: int, length: int) -> bool:
     except OSError:
         return False
     return True
+
+
+def is_on_zfs(path: Path) -> bool:
+    """Return whether a file is on ZFS, where ``SEEK_DATA`` and reflinks wait for its transaction group to be synced."""
+    status = (ctypes.c_long * 32)()  # A ``struct statfs`` begins with the type.
+    return bool(_libc.statfs(os.fsencode(path), status) == 0 and status[0] == _ZFS_MAGIC)
 
 
 def write_allocates(descriptor: int, offset: int, length: int) -> bool:

@@ -201,6 +201,8 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("firmware", devices.firmware if devices.firmware != "bios" else ""),
         ("devices", ", ".join(name for name, present in extras.items() if present)),
         ("shutdown", f"within {format_duration(spec.guest_timeout_s())}" if spec.guest_timeout_s() else ""),
+        ("freeze", "" if spec.freeze else "never"),
+        ("freeze limit", format_duration(spec.freeze_timeout_s) if spec.freeze_timeout_s else ""),
         ("only on", ", ".join(spec.hosts)),
         ("prefers", ", ".join(spec.prefer_hosts)),
         ("on drain", "live migration only" if spec.require_live_migration else ""),

@@ -276,6 +276,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The time that the latest stop or restart request gives the guest. It can only extend the usual timeout."""
     stop_timeout_s: float = 0.0
     """The time that the guest gets whenever it is asked to shut down. 0 selects the default."""
+    freeze: bool = True
+    """Whether backups and snapshots freeze the guest's file systems."""
+    freeze_timeout_s: float = 0.0
+    """The longest freeze, including the time that the guest takes to freeze. 0 selects the default."""
     require_live_migration: bool = False
     """Whether a drain leaves the VM on its host rather than restart it."""
     paused: bool = False
@@ -412,6 +416,15 @@ class Freeze(msgspec.Struct, frozen=True, kw_only=True):
 
     uuid: str
     id: str
+    timeout_s: float = 0.0
+
+    @property
+    def begins_within_s(self) -> float:
+        return self.timeout_s or 20.0
+
+    @property
+    def ends_within_s(self) -> float:
+        return self.timeout_s or 60.0
 
 
 class Owner(msgspec.Struct, frozen=True, kw_only=True):

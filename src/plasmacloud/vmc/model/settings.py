@@ -137,6 +137,23 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             see="../vms/manage.md#limit-iops-and-bandwidth",
         ),
     ] = None
+    freeze: Annotated[
+        bool | None,
+        Setting(
+            "Freeze file systems",
+            "Freeze the guest's file systems through its guest agent when a backup or a snapshot begins.",
+            Group.DISKS,
+        ),
+    ] = None
+    freeze_timeout_s: Annotated[
+        Annotated[float, Meta(ge=0, le=3600)] | None,
+        Setting(
+            "Freeze timeout",
+            "The longest freeze, such as 5s. After it, the copy is only crash-consistent. 0s selects the default.",
+            Group.DISKS,
+            default_text="20s to freeze, and 1m in all",
+        ),
+    ] = None
     cdrom: Annotated[
         str | None,
         Setting(

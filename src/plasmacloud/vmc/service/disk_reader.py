@@ -11,7 +11,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import ClientError
 from plasmacloud.vmc.model.records import COPIES, SERVERS, Copies, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import Snapshot, is_rollback_pending
-from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.freeze import while_frozen
 from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.storage.shared.images.connection import (
     Connection,
@@ -60,9 +60,9 @@ async def open_disk(
     async with contextlib.AsyncExitStack() as stack:
 
         async def attempt(place: ImageEndpoint, disk: str) -> OpenDisk:
+            request = ReadDisk(disk=disk, since=since, keep_checkpoint=keep_checkpoint)
             connection = await stack.enter_async_context(Connection(place))
-            async with frozen(client, spec.name) as quiesced:
-                opened = await connection.ask(ReadDisk(disk=disk, since=since, keep_checkpoint=keep_checkpoint))
+            opened, quiesced = await while_frozen(client, spec, lambda _: connection.ask_first(request))
             return OpenDisk(connection, opened, quiesced=quiesced)
 
         yield await on_primary(client, spec, tls, attempt)

@@ -1,28 +1,44 @@
 """Freezes a guest's file systems through its guest agent, so that a snapshot or a backup finds them clean.
 
 The request is a record on a lease. If the caller dies, the lease ends and the host thaws the guest; it also does so
-after a minute in any case.
+after the VM's freeze timeout in any case.
 """
 
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from plasmacloud.client import Txn, missing, put
 from plasmacloud.vmc.model import records
-from plasmacloud.vmc.model.records import Freeze, Report, RunState
+from plasmacloud.vmc.model.records import Freeze, Report, RunState, VmSpec
 
 if TYPE_CHECKING:
     from plasmacloud.client import Client
 
 _LEASE_S: Final = 5
-_FROZEN_WITHIN_S: Final = 25.0
+_REPORT_S: Final = 5.0
+_WINDOWS_HOLDS_S: Final = 10.0
+"""Windows resumes its writes after this time, whether or not it has been thawed."""
+
+T = TypeVar("T")
+
+
+async def while_frozen(client: "Client", spec: VmSpec, fix: Callable[[bool], Awaitable[T]]) -> tuple[T, bool]:
+    """Call ``fix`` with the result of `frozen`, as the VM's settings allow. Also return whether the freeze lasted."""
+    if not spec.freeze:
+        return await fix(False), False
+    now = asyncio.get_running_loop().time
+    ends_s = now() + Freeze(uuid="", id="", timeout_s=spec.freeze_timeout_s).ends_within_s
+    async with frozen(client, spec.name, spec.freeze_timeout_s) as is_frozen:
+        if spec.devices.guest_type == "windows":
+            ends_s = min(ends_s, now() + _WINDOWS_HOLDS_S)
+        return await fix(is_frozen), is_frozen and now() < ends_s
 
 
 @contextlib.asynccontextmanager
-async def frozen(client: "Client", vm: str) -> AsyncIterator[bool]:
+async def frozen(client: "Client", vm: str, timeout_s: float = 0.0) -> AsyncIterator[bool]:
     """Keep the VM's file systems frozen inside the block, if possible, and yield whether they are.
 
     This yields False for a VM that does not run, has no guest agent, fails to freeze, or is being frozen by another
@@ -32,23 +48,26 @@ async def frozen(client: "Client", vm: str) -> AsyncIterator[bool]:
     if report is None or not _can_freeze(report):
         yield False
         return
-    key, request = records.FREEZES + vm, Freeze(uuid=report.uuid, id=secrets.token_hex(8))
+    key, request = records.FREEZES + vm, Freeze(uuid=report.uuid, id=secrets.token_hex(8), timeout_s=timeout_s)
     async with client.lease(_LEASE_S) as lease:
         write = put(key, records.encode_record(request), lease=lease.id)
         requested = (await client.txn(Txn().when(missing(key)).then(write))).succeeded
-        yield requested and await _becomes_frozen(client, vm, request.id)
+        yield requested and await _becomes_frozen(client, vm, request)
 
 
 def _can_freeze(report: Report) -> bool:
     return report.state is RunState.RUNNING and report.guest.agent
 
 
-async def _becomes_frozen(client: "Client", vm: str, request: str) -> bool:
+async def _becomes_frozen(client: "Client", vm: str, request: Freeze) -> bool:
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_FROZEN_WITHIN_S), client.mirror([key := records.REPORTS + vm]) as mirror:
+        async with (
+            asyncio.timeout(request.begins_within_s + _REPORT_S),
+            client.mirror([key := records.REPORTS + vm]) as mirror,
+        ):
             while key in mirror.view and _can_freeze(report := records.decode_record(mirror.view[key].value, Report)):
-                if request in (report.guest.frozen, report.guest.not_frozen):
-                    return report.guest.not_frozen != request
+                if request.id in (report.guest.frozen, report.guest.not_frozen):
+                    return report.guest.not_frozen != request.id
                 await mirror.changed(mirror.revision)
     return False
 

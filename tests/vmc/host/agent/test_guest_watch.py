@@ -9,7 +9,7 @@ import pytest
 from plasmacloud.vmc.host.agent import guest_watch
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.devices import GuestStatus
-from plasmacloud.vmc.model.records import Phase
+from plasmacloud.vmc.model.records import Freeze, Phase
 from support.virtual_time import in_virtual_time, running
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
@@ -29,6 +29,23 @@ async def resets_in_a_minute(events=(), port_answers=True, **settings):
         async with running(watch.run()):
             await asyncio.sleep(60)
     return execute.call_args_list.count(mock.call("system_reset")), watch.status.last_reset
+
+
+@in_virtual_time
+async def test_a_guest_is_thawed_at_its_freeze_timeout_although_the_request_remains():
+    times, now = {}, asyncio.get_running_loop().time
+    publish = guest_watch.GuestWatch._publish
+
+    def note(watch, **changes):
+        times.update({name: now() for name, value in changes.items() if value == "f1"})
+        publish(watch, **changes)
+
+    with (
+        mock.patch.object(guest_watch.guest_agent, "call"),
+        mock.patch.object(guest_watch.GuestWatch, "_publish", note),
+    ):
+        await resets_in_a_minute(freeze=Freeze(uuid="u", id="f1", timeout_s=0.5))
+    assert times["not_frozen"] - times["frozen"] == pytest.approx(0.5, abs=0.001)
 
 
 @in_virtual_time

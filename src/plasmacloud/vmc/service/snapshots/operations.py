@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import re
 import time
 from collections.abc import AsyncIterator, Callable
@@ -13,13 +14,13 @@ from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.client import Txn, mod_revision, put
 from plasmacloud.client.errors import after_commit
 from plasmacloud.common.tasks.recorder import recording
-from plasmacloud.control.record_rewrite import rewrite
+from plasmacloud.control.record_rewrite import rewrite, swap_record
 from plasmacloud.vmc.model.devices import ROOT_DISK
 from plasmacloud.vmc.model.records import COPIES, VMS, VmSpec, decode_record
 from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshots, new_snapshot_id, parse_snapshot_image
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.service.disk_reader import find_copies, on_primary, refuse_during_rollback, wait_for_volume_changes
-from plasmacloud.vmc.service.freeze import frozen
+from plasmacloud.vmc.service.freeze import while_frozen
 from plasmacloud.vmc.service.record_changes import watching
 from plasmacloud.vmc.service.snapshots.quota import check_snapshot_quota
 from plasmacloud.vmc.service.vms import BadName, Busy, NoSuchVm, VmError, check_name, no_such_vm, read_inventory
@@ -210,11 +211,11 @@ async def _take(
             return finished  # Only the response was lost.
         snapshot_id = new_snapshot_id(spec.uuid)
         keys.append(f"{SNAPSHOTS}{spec.uuid}/{snapshot_id}")
+        request = functools.partial(TakeSnapshot, disk=disk, id=snapshot_id, name=name, description=description)
         async with Connection(place) as server:
-            async with frozen(client, spec.name) as quiesced:
-                await server.ask(
-                    TakeSnapshot(disk=disk, id=snapshot_id, name=name, description=description, quiesced=quiesced)
-                )
+            _, quiesced = await while_frozen(client, spec, lambda frozen: server.ask_first(request(quiesced=frozen)))
+            if not quiesced:
+                await _record_thaw(client, keys[-1])
             if counted:
                 await check_snapshot_quota(client, spec, keys[-1])
             await server.follow(await server.send(b""), lambda answer: progress(answer.done_bytes, answer.total_bytes))
@@ -226,6 +227,15 @@ async def _take(
         for key in keys[-1:]:
             await _delete(client, key)
         raise
+
+
+async def _record_thaw(client: "Client", key: str) -> None:
+    """Correct the record of a snapshot whose guest was thawed before the moment was fixed."""
+    for _ in range(_ATTEMPTS):
+        found = decode_snapshots(stored := await client.get(key))
+        if not found or not found[0].quiesced:
+            return
+        await swap_record(client, key, stored.first, msgspec.structs.replace(found[0], quiesced=False))
 
 
 async def _refuse_while_copying(client: "Client", spec: VmSpec) -> None:

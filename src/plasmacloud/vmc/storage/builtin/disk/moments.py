@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -22,7 +22,7 @@ class _Reader:
     """The part of a `MomentSource` that stays in the disk's process. Its methods block."""
 
     def __init__(self, moment: Moment) -> None:
-        self.read, self.narrow, self.close = moment.read, moment.narrow, moment.close
+        self.narrow, self.close = moment.narrow, moment.close
         self._moment = moment
         self._listing: Iterator[Extent] = iter(())
         self._copied: dict[str, tuple[int, int]] = {}  # by volume: the bytes that are saved, and those due
@@ -30,11 +30,14 @@ class _Reader:
     def execute(self, method: str, *arguments: object) -> object:
         return getattr(self, method)(*arguments)
 
-    def incremental(self) -> frozenset[str]:
-        return frozenset(volume for volume in self._moment.sizes if self._moment.changed(volume) is not None)
+    def tracking(self) -> tuple[frozenset[str], frozenset[str]]:
+        return self._moment.tracked, self._moment.damaged
 
-    def begin_listing(self, volume: str, changed: bool) -> None:
-        listing = self._moment.changed(volume) if changed else self._moment.extents(volume)
+    def read(self, volume: str, ranges: Sequence[Extent]) -> bytes:
+        return b"".join([self._moment.read(volume, *each) for each in ranges])
+
+    def begin_listing(self, volume: str, changed: bool, within: Extent | None) -> None:
+        listing = self._moment.changed(volume, within) if changed else self._moment.extents(volume, within)
         assert listing is not None, "the changes of this volume are not known"
         self._listing = listing
 
@@ -55,11 +58,11 @@ class _Reader:
 
 
 class MomentSource:
-    """A `VolumeSource` for one task, which must close it. ``call`` executes a method of `_Reader` by its name."""
+    """A `LiveSource` for one task, which must close it. ``call`` executes a method of `_Reader` by its name."""
 
     def __init__(self, call: Callable[..., Awaitable[Any]], checkpoint: str, sizes: Mapping[str, int]) -> None:
         self.call, self.checkpoint, self.sizes = call, checkpoint, sizes
-        self.incremental = frozenset[str]()
+        self.incremental = self.damaged = frozenset[str]()
 
     @classmethod
     def of(cls, moment: Moment) -> Self:
@@ -67,17 +70,20 @@ class MomentSource:
         return cls(lambda *call: in_thread(reader.execute, *call), moment.checkpoint, moment.sizes)
 
     async def find_changes(self) -> None:
-        self.incremental = await self.call("incremental")
+        self.incremental, self.damaged = await self.call("tracking")
 
-    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
-        await self.call("begin_listing", volume, changed)
+    async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:
+        await self.call("begin_listing", volume, changed, within)
         extents: list[Extent] = []
         while page := await self.call("next_page"):
             extents += page
         return extents
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
-        data: bytes = await self.call("read", volume, offset, length)
+        return await self.read_many(volume, [(offset, length)])
+
+    async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes:
+        data: bytes = await self.call("read", volume, ranges)
         return data
 
     async def narrow(self, request: Narrow) -> None:

@@ -22,6 +22,7 @@ from plasmacloud.vmc.storage.builtin.engine.moment import VolumeView
 from plasmacloud.vmc.storage.builtin.engine.pacing import yield_to_guests
 from plasmacloud.vmc.storage.builtin.sites.parts import PART_BYTES, Pages, Write, hash_chunks, pack, written_since
 from plasmacloud.vmc.storage.shared import reserve
+from plasmacloud.vmc.storage.shared.chunk_mask import ChunkMask
 from plasmacloud.vmc.storage.shared.chunks import (
     CHUNK_BYTES,
     REGION_BYTES,
@@ -179,7 +180,7 @@ class Sender:
             finish = self._group.begin_checkpoint(checkpoint, self._volumes.values()) if checkpoint else []
         ranges = {name: tracker.merged() for name, tracker in written.items()}
         for name in () if call.compare else ranges:
-            self._views[name].changed = ranges[name]
+            self._views[name].changed = ChunkMask(ranges[name])
             self._views[name].narrow(0, changed=True)
         for record in finish:
             record()

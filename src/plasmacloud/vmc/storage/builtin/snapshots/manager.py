@@ -106,9 +106,8 @@ class SnapshotManager:
                     await session.serve_volumes(FileSource(paths, self._verifier))
             case ReadDisk():
                 async with contextlib.aclosing(await self._capture(request.disk, since=request.since)) as source:
-                    if request.since:
-                        await source.find_changes()
-                    await session.serve_volumes(source, source.checkpoint, source.narrow)
+                    await source.find_changes()
+                    await session.serve_volumes(source, source.checkpoint, live=source)
             case CheckRollback(size_bytes=size_bytes):
                 needed = await self._rollback_bytes(request.id) if size_bytes is None else size_bytes
                 if needed > (free := await self._free_bytes(request.id)):

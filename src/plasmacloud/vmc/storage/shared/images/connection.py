@@ -1,6 +1,7 @@
 """The client side of `protocol`, for the service layer and for storage servers that copy from each other."""
 
 import asyncio
+import bisect
 import contextlib
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -9,7 +10,7 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from plasmacloud.base.address import parse_address
-from plasmacloud.vmc.storage.shared.chunks import digest, split_chunks
+from plasmacloud.vmc.storage.shared.chunks import digest, intersection, split_chunks
 from plasmacloud.vmc.storage.shared.images.protocol import (
     LINE_BYTES,
     Answer,
@@ -68,6 +69,13 @@ class Connection:
     async def ask(self, request: msgspec.Struct, each: Callable[[Answer], None] = lambda _: None) -> Answer:
         """Send a request, and return its last response. ``each`` is called with the ones before."""
         return await self.follow(await self.send(msgspec.json.encode(request) + b"\n"), each)
+
+    async def ask_first(self, request: msgspec.Struct) -> Answer:
+        """Send the first request, on a new connection if the server has closed this one because it was idle."""
+        if self._reader.at_eof():
+            self.abort()
+            await self.__aenter__()
+        return await self.ask(request)
 
     async def follow(self, answer: Answer, each: Callable[[Answer], None]) -> Answer:
         """Pass responses to ``each`` for as long as they announce another one, and return the last."""
@@ -147,17 +155,38 @@ class RemoteVolumes:
         self.incremental = frozenset(opened.tracked)
         self.checkpoint = opened.checkpoint
         self.bytes_read = 0
-        self._narrows = opened.narrows
+        self.damaged = frozenset(opened.damaged)
+        self._narrows, self._batches = opened.narrows, opened.batches
+        self._listings: dict[tuple[str, bool], list[Extent]] = {}
         self._connection = connection
         self._lock = asyncio.Lock()
 
-    async def extents(self, volume: str, *, changed: bool = False) -> list[Extent]:
+    async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]:
         """Return the sorted extents that have changed, or by default those that may contain anything but zeros."""
+        if (extents := self._listings.get((volume, changed))) is None:
+            extents = await self._list(ListExtents(volume=volume, changed=changed, within=within))
+        if within is None:
+            return extents
+        if not self._batches:  # This server has listed the whole volume.
+            self._listings[volume, changed] = extents
+        first, stop = bisect.bisect_right(extents, within[0], key=sum), bisect.bisect_left(extents, (sum(within), 0))
+        return list(intersection(extents[first:stop], [within]))
+
+    async def _list(self, request: ListExtents) -> list[Extent]:
         extents: list[Extent] = []
         async with self._lock:
-            request = ListExtents(volume=volume, changed=changed)
             last = await self._connection.ask(request, lambda answer: extents.extend(answer.extents))
         return [*extents, *last.extents]
+
+    async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes:
+        """Return the joined bytes of some ranges, which must not exceed `READ_BYTES` in all."""
+        if not self._batches:
+            return b"".join([await self.read(volume, *each) for each in ranges])
+        (offset, length), total = ranges[0], sum(count for _, count in ranges)
+        self.bytes_read += total
+        async with self._lock:
+            await self._connection.ask(ReadRange(volume=volume, offset=offset, length=length, further=(*ranges[1:],)))
+            return await self._connection.read(total)
 
     async def read(self, volume: str, offset: int, length: int) -> bytes:
         """Read a range that lies within the volume."""

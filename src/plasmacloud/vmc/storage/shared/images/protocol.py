@@ -173,6 +173,8 @@ class ListExtents(msgspec.Struct, frozen=True, kw_only=True, tag="extents"):
 
     volume: str
     changed: bool = False
+    within: Extent | None = None
+    """With `Answer.batches`, the server may leave out the extents outside this range."""
 
 
 class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
@@ -186,6 +188,8 @@ class ReadRange(msgspec.Struct, frozen=True, kw_only=True, tag="read"):
     offset: int
     length: int
     known: tuple[bytes, ...] = ()
+    further: tuple[Extent, ...] = ()
+    """With `Answer.batches`, the bytes of these ranges follow, up to `READ_BYTES` in all."""
 
 
 class Narrow(msgspec.Struct, frozen=True, kw_only=True, tag="narrow"):
@@ -228,6 +232,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     more: bool = False  # another response to the same request follows
     holes: bool = False  # the parts of this import may be holes
     narrows: bool = False  # the server accepts `Narrow` for the open volumes
+    batches: bool = False  # it also accepts `ListExtents.within` and `ReadRange.further`
+    damaged: tuple[str, ...] = ()  # the open volumes that are known to have lost data
     omitted: tuple[int, ...] = ()  # see `ReadRange`
     done_bytes: int = 0
     total_bytes: int = 0

@@ -1,8 +1,9 @@
 """The server side of one connection: responses, progress reports, and reads of open volumes."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeVar
+import functools
+from collections.abc import Coroutine, Sequence
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -13,6 +14,7 @@ from plasmacloud.vmc.storage.shared.images.protocol import (
     PART_BYTES,
     READ_BYTES,
     Answer,
+    Extent,
     ImageRefused,
     ListExtents,
     Narrow,
@@ -28,6 +30,16 @@ _REPORT_S: Final = 0.5
 _EXTENTS_PER_ANSWER: Final = 16384
 
 T = TypeVar("T")
+
+
+class LiveSource(Protocol):
+    """What the view of a disk in a built-in pool offers beyond a `VolumeSource`."""
+
+    damaged: frozenset[str]
+
+    async def extents(self, volume: str, *, changed: bool = False, within: Extent | None = None) -> list[Extent]: ...
+    async def read_many(self, volume: str, ranges: Sequence[Extent]) -> bytes: ...
+    async def narrow(self, request: Narrow) -> None: ...
 
 
 class Session:
@@ -91,40 +103,41 @@ class Session:
             if not task.done():
                 await cancel_all(task)
 
-    async def serve_volumes(
-        self, source: VolumeSource, checkpoint: str = "", narrow: Callable[[Narrow], Awaitable[None]] | None = None
-    ) -> None:
+    async def serve_volumes(self, source: VolumeSource, checkpoint: str = "", live: LiveSource | None = None) -> None:
         """Describe the volumes, and answer reads until the client disconnects. Raises the errors of ``source``."""
-        tracked = tuple(sorted(source.incremental))
-        await self.respond(
-            Answer(sizes=dict(source.sizes), tracked=tracked, checkpoint=checkpoint, narrows=bool(narrow))
-        )
+        opened = Answer(sizes=dict(source.sizes), tracked=tuple(sorted(source.incremental)), checkpoint=checkpoint)
+        if live is not None:
+            opened = msgspec.structs.replace(opened, narrows=True, batches=True, damaged=tuple(sorted(live.damaged)))
+        await self.respond(opened)
         while True:
             request = await self.receive(ListExtents | ReadRange | Narrow, _READER_IDLE_S)
             if request.volume not in source.sizes:
                 raise ImageRefused(f"there is no volume {request.volume!r}")
             if isinstance(request, ListExtents):
-                await self._send_extents(source, request)
+                await self._send_extents(source, live, request)
             elif isinstance(request, ReadRange):
-                await self._send_range(source, request)
+                await self._send_range(source, live, request)
             else:
-                if narrow is not None:
-                    await narrow(request)
+                if live is not None:
+                    await self.reporting(live.narrow(request), CopyProgress())
                 await self.respond(Answer())
 
-    async def _send_range(self, source: VolumeSource, request: ReadRange) -> None:
-        end = request.offset + request.length
-        if not 0 <= request.offset < end <= source.sizes[request.volume] or request.length > READ_BYTES:
-            raise ImageRefused(f"the bytes {request.offset} to {end} cannot be read from this volume")
-        data = await source.read(request.volume, request.offset, request.length)
+    async def _send_range(self, source: VolumeSource, live: LiveSource | None, request: ReadRange) -> None:
+        ranges, total = [(request.offset, request.length), *request.further], 0
+        for offset, length in ranges:
+            total += length
+            if not 0 <= offset < offset + length <= source.sizes[request.volume] or total > READ_BYTES:
+                raise ImageRefused(f"the bytes {offset} to {offset + length} cannot be read from this volume")
+        data = await (live.read_many(request.volume, ranges) if live else source.read(request.volume, *ranges[0]))
         omitted, data = await asyncio.to_thread(_omit_known, data, request.known) if request.known else ((), data)
         await self.respond(Answer(omitted=omitted))
         await self.send(data)
 
-    async def _send_extents(self, source: VolumeSource, request: ListExtents) -> None:
+    async def _send_extents(self, source: VolumeSource, live: LiveSource | None, request: ListExtents) -> None:
         if request.changed and request.volume not in source.incremental:
             raise ImageRefused("the changes of this volume are not known")
-        extents = await self.reporting(source.extents(request.volume, changed=request.changed), CopyProgress())
+        listing = functools.partial(live.extents, within=request.within) if live else source.extents
+        extents = await self.reporting(listing(request.volume, changed=request.changed), CopyProgress())
         for start in range(0, len(extents), _EXTENTS_PER_ANSWER):
             await self.respond(Answer(more=True, extents=tuple(extents[start : start + _EXTENTS_PER_ANSWER])))
         await self.respond(Answer())
