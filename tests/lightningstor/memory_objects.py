@@ -73,10 +73,15 @@ class Gateway:
     def __init__(self, catalog, address):
         self.catalog, self.client, self._address = catalog, catalog.client, address
 
+    def connect(self):
+        if isinstance(self._address, tuple):
+            return asyncio.open_connection(*self._address)
+        return asyncio.open_unix_connection(self._address)
+
     async def send(self, line, body, headers):
         """Send exactly this request."""
         headers = {"host": "s3", "content-length": len(body), "connection": "close", **headers}
-        reader, writer = await asyncio.open_connection(*self._address)
+        reader, writer = await self.connect()
         with contextlib.closing(writer):
             head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             writer.write(f"{line} HTTP/1.1\r\n{head}\r\n".encode() + body)
@@ -130,8 +135,11 @@ class Objects(contextlib.AsyncExitStack):
             await self.s3.ok("PUT /data")
         return self
 
+    def listen(self):
+        return socket.create_server(("127.0.0.1", 0))
+
     async def _serve(self, name):
-        catalog, listener = Catalog(MemoryClient(self.client), name, self.guard), socket.create_server(("127.0.0.1", 0))
+        catalog, listener = Catalog(MemoryClient(self.client), name, self.guard), self.listen()
         backend = S3Backend(
             catalog=catalog,
             blobs=self.blobs,

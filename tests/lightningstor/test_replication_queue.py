@@ -66,6 +66,19 @@ def test_deletions_wait_for_a_refused_upload_and_for_each_other_but_not_for_late
     assert sites.queue.oldest_ms == 4
 
 
+def test_a_full_drive_gets_ever_more_early_deletions_but_only_after_the_last_ones_have_left_its_trash():
+    sites, left = Sites(**dict.fromkeys("abcdefgh", 1)), {}
+    sites.write(new=LARGE, **dict.fromkeys("abcdefgh"))
+    for now_s in range(0, 2000, 60):
+        assert sites.start(now_s) == {"new"}
+        sites.queue.make_space(sites.in_flight.pop("new")[0], now_s, 600)
+        sites.write(later=1)
+        while deletions := sites.start(now_s):
+            sites.deliver(*deletions)
+            left[now_s] = "".join(key for key, size in sites.replica.items() if size)
+    assert left == {600: "bcdefgh", 1200: "defgh", 1800: "h"}
+
+
 def test_a_key_that_always_changes_holds_back_neither_deletions_nor_the_lag():
     sites = Sites(old=1)
     sites.write(hot=1, old=None)
@@ -126,7 +139,7 @@ def test_a_deletion_that_is_ahead_of_the_watch_is_not_sent():
 def test_another_service_that_refuses_a_checksum_gets_the_objects_without_it():
     uploader = mock.AsyncMock(**{"upload.side_effect": [S3Failed("", "NotImplemented"), None, None]})
     sender = ObjectSender(mock.AsyncMock(), None, None, None, uploader)
-    route = mock.Mock(peer=None, source="a", mode="forward")
+    route = mock.Mock(peer=None, source="a", mode="forward", token="", deletions_wait=False)
     for key in "ab":
         asyncio.run(sender.send(route, key, Version(algorithm="SHA512", checksum="sum"), Pending()))
     assert [call.args[0].version.checksum for call in uploader.upload.mock_calls] == ["sum", "", ""]

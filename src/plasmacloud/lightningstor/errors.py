@@ -19,6 +19,7 @@ _STATUS: Final = {
     "NewerAtDestination": 409,
     "OperationAborted": 409,
     "ReplicationFenced": 409,
+    "StaleFencingToken": 409,
     "MissingContentLength": 411,
     "PreconditionFailed": 412,
     "InvalidPartNumber": 416,

@@ -116,6 +116,11 @@ def receipt_key(bucket: str) -> bytes:
     return PREFIX + f"received/{bucket}".encode()
 
 
+def fencing_key(bucket: str, source: str = "") -> bytes:
+    """Return the store key of the token with which a source may replicate to a bucket; see `sites.fencing`."""
+    return PREFIX + f"fencing/{bucket}/{source}".encode()
+
+
 Grants = tuple[tuple[str, str], ...]
 """An ACL as pairs of grantee and permission. An empty one is private."""
 

@@ -48,10 +48,17 @@ class S3Client:
     """An S3 client, used with ``async with``. Requests raise `S3Failed`; ``timeout_s`` is an idle timeout.
 
     ``internal`` is the TLS context for a server of this cluster, which is never reached through a proxy.
+    ``at_most_once`` keeps aiohttp from silently repeating a request whose connection broke, and which may still arrive.
     """
 
     def __init__(
-        self, account: S3Account, *, attempts: int = 0, timeout_s: float = 60.0, internal: ssl.SSLContext | None = None
+        self,
+        account: S3Account,
+        *,
+        attempts: int = 0,
+        timeout_s: float = 60.0,
+        internal: ssl.SSLContext | None = None,
+        at_most_once: bool = False,
     ) -> None:
         url = parse_url(account.endpoint, what="the S3 endpoint")
         try:
@@ -70,6 +77,7 @@ class S3Client:
             timeout=aiohttp.ClientTimeout(sock_connect=10, sock_read=timeout_s),
             auto_decompress=False,
         )
+        self._session._retry_connection = not at_most_once  # aiohttp has no public option for this.
 
     async def __aenter__(self) -> Self:
         return self

@@ -4,7 +4,7 @@ import functools
 from typing import Final
 from urllib.parse import parse_qsl
 
-from plasmacloud.common.authorization.records import DEFAULT_PROJECT
+from plasmacloud.common.authorization.records import DEFAULT_PROJECT, EVERYWHERE
 from plasmacloud.common.authorization.verifier import Caller
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER, BY_SERVER
@@ -71,6 +71,13 @@ def project_for_new(request: S3Request, name: str) -> str | None:
     known = {DEFAULT_PROJECT, *request.backend.identities.directory.projects}
     allowed = [project for project in known if _iam_allows(request, caller, "CreateBucket", project, name)]
     return choose_project(request.backend.identities.directory, caller.user, name, allowed)
+
+
+def is_tenant(request: S3Request) -> bool:
+    """Return whether the caller has neither a key that an operator created, nor an IAM role for all projects."""
+    if (caller := request.caller) is None:
+        return True
+    return caller.iam_since_s is not None and not _iam_allows(request, caller, "PutObject", EVERYWHERE, "")
 
 
 def is_world_readable(bucket: Bucket, key: str) -> bool:

@@ -1,23 +1,28 @@
 """Handlers for buckets and their versioning."""
 
+import secrets
+from typing import Final
+
 import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.common.s3_protocol.documents import Xml, document, escape, fields
 from plasmacloud.lightningstor.api.acls import check_grants
-from plasmacloud.lightningstor.api.authorization import authorize, may, project_for_new
+from plasmacloud.lightningstor.api.authorization import authorize, is_tenant, may, project_for_new
 from plasmacloud.lightningstor.api.bodies import read_document
 from plasmacloud.lightningstor.api.listings import person
 from plasmacloud.lightningstor.api.request import S3Request
 from plasmacloud.lightningstor.errors import S3Error, not_implemented
 from plasmacloud.lightningstor.http.exchange import Response
-from plasmacloud.lightningstor.records import Bucket, now_ms, receipt_key
+from plasmacloud.lightningstor.records import Bucket, SiteRole, fencing_key, now_ms, receipt_key
 from plasmacloud.lightningstor.rules import acl, object_lock
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml, tags_in
 from plasmacloud.lightningstor.sites.precedence import FENCED
-from plasmacloud.lightningstor.sites.roles import PeerState, SourceReport, accepts
-from plasmacloud.lightningstor.sites.status import Receipt
+from plasmacloud.lightningstor.sites.roles import SUBRESOURCE, PeerState, SourceReport, accepts
+from plasmacloud.lightningstor.sites.status import Receipt, read_receipt
+
+_MOST_SOURCES: Final = 256
 
 
 async def list_buckets(request: S3Request) -> Response:
@@ -91,22 +96,42 @@ async def get_site(request: S3Request) -> Response:
     bucket, remote = request.bucket, request.bucket.remote
     if not may(request, "PutObject", bucket, request.query.get("prefix", "") + ".plasma-site"):
         authorize(request, "ListBucket", bucket, "")
-    state = PeerState(bucket.site, remote is not None, remote is not None and remote.deletes)
+    deletes = remote is not None and remote.deletes
+    state = PeerState(bucket.site, remote is not None, deletes, bucket.quota_bytes, bucket.quota_objects)
     return request.reply(200, {"Content-Type": "application/json"}, msgspec.json.encode(state))
 
 
+async def issue_fencing_token(request: S3Request) -> Response:
+    """Give a source a new fencing token, which revokes its last one. A source whose token is dropped asks again."""
+    bucket, client, source = request.bucket, request.catalog.client, request.query[SUBRESOURCE][:32]
+    authorize(request, "PutObject", bucket, request.query.get("prefix", "") + ".plasma-site")
+    if (await client.get(fencing_key(bucket.name), prefix=True, count_only=True)).count > _MOST_SOURCES:
+        await client.delete(fencing_key(bucket.name), prefix=True)
+    await client.put(fencing_key(bucket.name, source), token := secrets.token_hex(8).encode())
+    return request.reply(body=token)
+
+
 async def put_source_report(request: S3Request) -> Response:
-    """Record how current this bucket is, as reported by the site that replicates to it."""
-    bucket = request.bucket
+    """Record how current this bucket is. Operators rely on that, so only one user may report, and no mere tenant."""
+    bucket, client = request.bucket, request.catalog.client
     authorize(request, "PutObject", bucket, ".plasma-site")
+    last = await read_receipt(client, bucket)
+    if request.caller is None or (last is None and bucket.site.role is SiteRole.PRIMARY and is_tenant(request)):
+        raise S3Error("AccessDenied", f"a project's user may report only to a standby; demote {bucket.name} first")
+    if last is not None and last.user not in ("", request.user):
+        command = f"plasma s3 bucket replicate {bucket.name} --stop"
+        raise S3Error("AccessDenied", f"another user reports to {bucket.name}; to forget it, run `{command}` there")
     try:
         report = msgspec.json.decode(await read_document(request), type=SourceReport)
     except ValueError:
         raise S3Error("InvalidArgument", "the replication report is invalid") from None
     if not accepts(bucket.site, report.mode, report.promotion):
         raise S3Error(FENCED, f"{bucket.name} is {bucket.site.role} and accepts no reports from this source")
-    receipt = Receipt(bucket.created_ms, report.complete_ms, report.refused)
-    await request.catalog.client.put(receipt_key(bucket.name), msgspec.json.encode(receipt))
+    if not report.stopped:
+        receipt = Receipt(bucket.created_ms, min(report.complete_ms, now_ms()), report.refused, request.user)
+        await client.put(receipt_key(bucket.name), msgspec.json.encode(receipt))
+    elif bucket.site.role is SiteRole.PRIMARY:  # A standby still has to say how old it is.
+        await client.delete(receipt_key(bucket.name))
     return request.reply()
 
 

@@ -31,6 +31,7 @@ from plasmacloud.lightningstor.metadata.limits import weight
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange
 from plasmacloud.lightningstor.records import Blob, Part, Upload, Version, decode_part, now_ms, pack, part_key
 from plasmacloud.lightningstor.rules.values import integer, iso_time, malformed, read_xml
+from plasmacloud.lightningstor.sites.precedence import MARK
 from plasmacloud.rpc.bulk import Bytes
 
 _MOST_PARTS: Final = 10_000
@@ -81,6 +82,8 @@ async def upload_part(request: S3Request) -> Response:
             change.discard(decode_part(before).blob)
         etag = sse.etag(draft, data_key, digests.md5.hexdigest())
         part = Part(number, blob, digests.checksum.text() if wanted else "", etag, now_ms())
+        if MARK in draft.headers and change.head and not change.keeps_head:  # The source may not have needed parts.
+            change.credit = replace(change.credit, size=min(change.credit.size, -change.head.size))
         change.adopt(blob)
         change.ops.append(put(key, pack(part)))
         return part

@@ -1,6 +1,6 @@
 """The receiving side of replication: the fence of a promoted bucket, read-only roles, and precedence of newer data.
 
-The replication header grants nothing: its request is authorized like any other write.
+A request with the replication header is authorized like any other write.
 """
 
 import re
@@ -12,12 +12,13 @@ import msgspec
 from plasmacloud.lightningstor.encryption import BY_CUSTOMER
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.metadata.object_change import ObjectChange
-from plasmacloud.lightningstor.records import SiteRole, outbox_key
+from plasmacloud.lightningstor.records import BucketUsage, SiteRole, fencing_key, outbox_key
 from plasmacloud.lightningstor.sites.outbox import Cause, decode_pending
 from plasmacloud.lightningstor.sites.precedence import (
     FENCED,
     NEWER,
     REQUEST_HEADER,
+    STALE_TOKEN,
     ReplicatedWrite,
     is_outdated,
     mark_of,
@@ -48,9 +49,13 @@ def check_writable(change: ObjectChange) -> None:
 
 async def admit_replica(change: ObjectChange, write: ReplicatedWrite) -> None:
     """Raise `S3Error` unless a change from another site may be committed."""
-    site = change.bucket.site
+    bucket, site = change.bucket, change.bucket.site
     if not accepts(site, write.mode, write.promotion):
         raise S3Error(FENCED, f"{change.bucket.name} is {site.role} and accepts no changes from this source")
+    if write.token and await change.read(fencing_key(bucket.name, write.mark.source)) != write.token.encode():
+        raise S3Error(STALE_TOKEN, "the source has obtained another fencing token since it sent this request")
+    if write.deletions_wait and not site.is_writable:  # A standby may hold its old state beside the new one.
+        change.credit = BucketUsage(-bucket.quota_bytes, -bucket.quota_objects, metadata=-bucket.quota_bytes)
     if await _has_newer_data(change, write):
         raise S3Error(NEWER, "the object was changed at the destination")
     if site.role is not SiteRole.PRIMARY:  # An ordinary bucket may pass the change on to a third site.

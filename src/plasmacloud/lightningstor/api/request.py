@@ -32,8 +32,8 @@ from plasmacloud.lightningstor.sites.precedence import ReplicatedWrite
 T = TypeVar("T")
 _MOST_KEY_BYTES: Final = 1024
 _HEARTBEAT_S: Final = 10.0
-_VERSION_ID_WAIT_S: Final = 45.0
-"""An early response cannot name the new version, so it is put off until shortly before boto3's timeout of 60 s."""
+_VERSION_ID_WAIT_S: Final = 25.0
+"""An early response cannot name the new version, so it waits until shortly before the Java SDK's timeout of 30 s."""
 _RECENT_S: Final = 1.0
 _ABANDONED_S: Final = 1.0
 """The grace period after a client's EOF: a half-closed client still awaits its response, and looks the same as one that

@@ -44,6 +44,7 @@ _ROUTES: Final = {
     "POST /bucket?delete": S3Route("DeleteObject", object_writes.delete_objects, guarded=False),
     f"GET /bucket?{roles.SUBRESOURCE}": S3Route("ListBucket", buckets.get_site, guarded=False),
     f"PUT /bucket?{roles.SUBRESOURCE}": S3Route("PutObject", buckets.put_source_report, guarded=False),
+    f"POST /bucket?{roles.SUBRESOURCE}": S3Route("PutObject", buckets.issue_fencing_token, guarded=False),
     "GET /bucket?location": S3Route("GetBucketLocation", buckets.get_location),
     "GET /bucket?versioning": S3Route("GetBucketVersioning", buckets.get_versioning),
     "PUT /bucket?versioning": S3Route("PutBucketVersioning", buckets.put_versioning),

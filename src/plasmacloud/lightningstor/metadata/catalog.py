@@ -109,6 +109,9 @@ class Catalog:
     async def delete_bucket(self, name: str) -> None:
         """Delete a bucket that has no versions, aborting its incomplete uploads."""
         (bucket, stored), heads, uploads = await self._bucket(name), records.head_key(name), records.upload_key(name)
+        if bucket.remote is not None or not bucket.site.is_writable:
+            command = f"plasma s3 bucket replicate {name} --stop"
+            raise S3Error("InvalidBucketState", f"{name} is replicated; an operator must first run `{command}`")
         not_empty = S3Error("BucketNotEmpty", f"{name} still has objects or object versions")
         if (await self.client.get(heads, prefix=True, limit=1)).kvs:
             raise not_empty
@@ -116,7 +119,7 @@ class Catalog:
             await self.abort_upload(bucket, *kv.key[len(uploads) :].decode().split("\0"))
         key = BUCKETS + name.encode()
         empty = [mod_revision(prefix, prefix=True) == 0 for prefix in (heads, uploads)]
-        rest = [delete(prefix, prefix=True) for prefix in (records.usage_key(name), records.outbox_key(name))]
+        rest = [delete(of(name), prefix=True) for of in (records.usage_key, records.outbox_key, records.fencing_key)]
         unchanged = [mod_revision(key) == stored.mod_revision, *empty]
         ops = [delete(key), delete(records.receipt_key(name)), *rest, *forget_destination(name)]
         if not await write_settings(self.client, unchanged, ops, self._safeguards):

@@ -210,7 +210,7 @@ class Committer:
             return
         if _has_quota(change.bucket) and not change.restores:
             growth = BucketUsage(change.size, change.versions, b"", change.metadata)
-            check_quota(change.bucket, total_usage([basis.used, together.growth, self._owed]), growth)
+            check_quota(change.bucket, total_usage([basis.used, together.growth, self._owed, change.credit]), growth)
         if any(epoch_of(blob.id) < basis.oldest_epoch for blob in change.adopted):
             raise S3Error("RequestTimeout", "the upload took more than twelve hours")
         if self._safeguards is not None:

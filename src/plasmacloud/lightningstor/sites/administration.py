@@ -48,7 +48,7 @@ async def start_replication(catalog: Catalog, name: str, remote: RemoteBucket) -
 async def stop_replication(catalog: Catalog, name: str) -> None:
     """Remove a bucket's destination, and make the bucket writable."""
     await catalog.update_bucket(name, lambda old: replace(old, remote=None, site=roles.detached(old.site)))
-    ops = forget_destination(name)
+    ops = [*forget_destination(name), delete(records.receipt_key(name))]
     if (await catalog.bucket(name)).site.role is not SiteRole.PROMOTED:
         ops.append(delete(records.outbox_key(name), prefix=True))
     await catalog.client.txn(Txn().then(*ops))

@@ -21,7 +21,7 @@ from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.records import Bucket, RemoteBucket, Site, SiteRole, now_ms
 from plasmacloud.lightningstor.sites import roles
 from plasmacloud.lightningstor.sites.backfill import Backfill
-from plasmacloud.lightningstor.sites.destination import Destination
+from plasmacloud.lightningstor.sites.destination import DENIED, Destination
 from plasmacloud.lightningstor.sites.outbox import count_pending, requeue_outdated
 from plasmacloud.lightningstor.sites.roles import Mode, PeerState, SourceReport
 from plasmacloud.lightningstor.sites.sender import ObjectSender, Route
@@ -45,7 +45,7 @@ class BucketLink:
     ) -> None:
         assert bucket.remote is not None
         self._catalog, self._client, self._bucket, self._remote = catalog, catalog.client, bucket, bucket.remote
-        self._destination = Destination(S3Client(bucket.remote.account, attempts=1), bucket.remote)
+        self._destination = Destination(S3Client(bucket.remote.account, attempts=1, at_most_once=True), bucket.remote)
         self._uploader = Uploader(self._client, bucket.name, self._destination, transfers)
         sender = ObjectSender(catalog, blobs, keys, self._destination, self._uploader)
         self._workers = OutboxWorkers(catalog, bucket.name, sender)
@@ -88,6 +88,9 @@ class BucketLink:
         if abort_uploads:
             with contextlib.suppress(PlasmaError, TimeoutError):  # The destination then has to expire them.
                 await asyncio.wait_for(self._uploader.abort_all(), _ABORT_TIMEOUT_S)
+                if self._report_at_s:
+                    last = SourceReport(Mode.FORWARD, "", 0, 0, stopped=True)
+                    await asyncio.wait_for(self._destination.report(last), _ABORT_TIMEOUT_S)
         await self._destination.s3.close()
 
     def has_destination_of(self, bucket: Bucket | None) -> bool:
@@ -143,13 +146,20 @@ class BucketLink:
 
     async def _report(self, mode: Mode, promotion: str) -> None:
         """Tell the destination how current it is, if that is due."""
-        if time.monotonic() < self._report_at_s or self._workers.queue is None:
+        if time.monotonic() < self._report_at_s:
             return
         began_ms, backlog = now_ms(), await read_backlog(self._client, self._bucket.name)
+        queue = self._workers.queue
+        is_age_known = not backlog.pending or (queue is not None and queue.oldest_ms and not self._workers.undated)
+        if not is_age_known and not self._backfill.scanning:
+            return  # The last report still holds.
         complete_ms = min(filter(None, (began_ms, backlog.behind_ms, self._behind_ms(backlog))))
         report = SourceReport(mode, promotion, 0 if self._backfill.scanning else complete_ms, backlog.refused)
-        with contextlib.suppress(S3Failed):  # Release 0.4.0 takes no reports, and the next check notices an outage.
+        try:
             await self._destination.report(report)
+        except S3Failed as error:  # The next check notices an outage.
+            if error.code in DENIED and not self._report_at_s:
+                log.warning("the destination refuses replication reports", bucket=self._bucket.name, error=str(error))
         self._report_at_s = time.monotonic() + _REPORT_INTERVAL_S
 
     async def _finish_return(self) -> None:

@@ -32,10 +32,11 @@ class Cause(StrEnum):
 
 
 class Pending(msgspec.Struct, frozen=True, array_like=True):
-    """An outbox entry. ``changed_ms`` is 0 in the entries of earlier releases."""
+    """An outbox entry. ``changed_ms`` is 0 in those of early releases. With ``same_data``, only metadata changed."""
 
     cause: Cause = Cause.CHANGE
     changed_ms: int = 0
+    same_data: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True):

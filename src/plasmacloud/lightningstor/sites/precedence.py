@@ -16,6 +16,7 @@ FOREIGN_MARK: Final = "x-amz-meta-plasma-replica"
 """The same as user metadata, for other S3 services."""
 FENCED: Final = "ReplicationFenced"
 NEWER: Final = "NewerAtDestination"
+STALE_TOKEN: Final = "StaleFencingToken"
 _CLOCK_SKEW_MS: Final = 60_000
 
 
@@ -40,7 +41,10 @@ class ReplicaMark(NamedTuple):
 
 
 class ReplicatedWrite(msgspec.Struct, frozen=True):
-    """The origin of a replicated change. A ``backfill`` is an existing object, not a change that a client made."""
+    """The origin of a replicated change. A ``backfill`` is an existing object, not a change that a client made.
+
+    ``token`` is the sender's `FencingToken`. ``deletions_wait`` says that space will be freed after this change.
+    """
 
     mode: Mode
     promotion: str
@@ -48,6 +52,8 @@ class ReplicatedWrite(msgspec.Struct, frozen=True):
     changed_ms: int
     backfill: bool = False
     overwrite: bool = False
+    token: str = ""
+    deletions_wait: bool = False
 
 
 def mark_of(version: Version) -> ReplicaMark:
@@ -62,7 +68,7 @@ def portable_headers(version: Version) -> dict[str, str]:
 def is_outdated(write: ReplicatedWrite, existing: ReplicaMark) -> bool:
     """Return whether the destination's object is newer than the change.
 
-    The changes of one source arrive in order, whatever the clocks of its servers say. Only a change that is far older
+    Fencing keeps the changes of one source in order, whatever its servers' clocks say. Only a change that is far older
     than that source's own replica shows that the source has gone back in time.
     """
     is_in_order = existing.source == write.mark.source and not write.backfill

@@ -7,6 +7,9 @@ after it has written the new one. The outbox keeps only a key's latest state, so
 deleted before it was sent. Its data is then in whatever was written before the second deletion. Each deletion therefore
 has a *span*, from the key's first unsent change to the deletion. Overlapping spans are merged, and their deletions are
 released, in order, once no upload from before the end of the merged span remains.
+
+That rule would deadlock if the oldest upload needs the space that the deletions free. No other upload starts while it
+is refused for space. If the released deletions do not help, the oldest others are released early: one, two, four, ...
 """
 
 import heapq
@@ -19,6 +22,7 @@ from typing import Final, NamedTuple
 from sortedcontainers import SortedList
 
 SMALL_BYTES: Final = 1 << 20
+LONGEST_RETRY_S: Final = 60.0
 _MEDIUM_BYTES: Final = 64 << 20
 
 
@@ -57,7 +61,7 @@ class _Span(NamedTuple):
 
 
 class ReplicationQueue:
-    """The unsent changes of one bucket. Each result of `take` must be passed to `finish`, `move` or `retry`."""
+    """The unsent changes of one bucket. Each result of `take` goes to `finish`, `move`, `retry` or `make_space`."""
 
     def __init__(self) -> None:
         self._entries: dict[str, QueuedKey] = {}
@@ -70,6 +74,8 @@ class ReplicationQueue:
         self._delayed = SortedList()  # pairs of retry time and key
         self._spans: list[_Span] = []
         self._merged_revision = self._released_revision = 0
+        self._starved: QueuedKey | None = None  # the oldest upload, if it was refused for space
+        self._early_count, self._early_at_s = 1, 0.0
 
     def __contains__(self, key: str) -> bool:
         return key in self._entries
@@ -101,9 +107,10 @@ class ReplicationQueue:
             self._remove(entry := self._entries[self._delayed[0][1]])
             entry.retry_at_s = 0.0
             self._insert(entry)
-        chosen = self._next_deletions()
+        chosen, starved = self._next_deletions(), self._starved_key()
         for lane, ready in self._ready.items():
-            chosen += [ready.pop(key) for key in list(islice(ready, _WORKERS[lane] - self._busy[lane]))]
+            keys = ready if starved is None else ready.keys() & {starved}
+            chosen += [ready.pop(key) for key in list(islice(keys, _WORKERS[lane] - self._busy[lane]))]
         for entry in chosen:
             self._taken[entry.key] = None
             self._busy[entry.lane] += 1
@@ -127,7 +134,30 @@ class ReplicationQueue:
         """Offer a key again at a later time, or as soon as it changes."""
         later = self._give_back(entry)
         entry.retry_at_s = at_s
+        if self._starved is not None and self._starved.key == entry.key:
+            self._starved = None
         self._insert(entry if later is None else _combine(entry, later))
+
+    def can_make_space(self, entry: QueuedKey) -> bool:
+        """Return whether an entry is the oldest upload, and there are deletions that the destination may accept."""
+        is_oldest = entry.lane is not Lane.DELETION and entry.first_revision == self._uploads[0]
+        return is_oldest and bool(self._deletions) and not self._entries[self._deletions[0][1]].failures
+
+    def make_space(self, entry: QueuedKey, now_s: float, returns_s: float) -> None:
+        """Retry an upload that `can_make_space`. A deletion takes up to ``returns_s`` to free its space."""
+        if self._starved_key() is None or self._deletions[0][0] <= self._released_revision:
+            self._early_at_s = now_s + returns_s
+        elif now_s >= self._early_at_s:
+            self._released_revision = self._deletions[min(self._early_count, len(self._deletions)) - 1][0]
+            self._early_count, self._early_at_s = 2 * self._early_count, now_s + returns_s
+        self.retry(entry, now_s + min(returns_s, LONGEST_RETRY_S))
+        self._starved = entry
+
+    def _starved_key(self) -> str | None:
+        if self._starved is None or (entry := self._entries.get(self._starved.key)) is None:
+            return None
+        is_same_change = entry.first_revision == self._starved.first_revision
+        return entry.key if is_same_change and self.can_make_space(entry) else None
 
     def _next_deletions(self) -> list[QueuedKey]:
         """Return the oldest deletions if they are released. Those of one transaction have no order."""
@@ -146,8 +176,9 @@ class ReplicationQueue:
                 self._merged_revision = max(self._merged_revision, heapq.heappop(self._spans).last_revision)
             if first_upload is not None and first_upload <= self._merged_revision:
                 return
-            self._released_revision = self._merged_revision
+            self._released_revision = max(self._released_revision, self._merged_revision)
             if not self._spans:
+                self._early_count = 1
                 return
             self._merged_revision = self._spans[0].first_revision
 

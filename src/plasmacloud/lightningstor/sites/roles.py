@@ -44,18 +44,21 @@ class PeerState(msgspec.Struct, frozen=True):
     site: Site
     replicates: bool = False
     deletes: bool = False
+    quota_bytes: int = 0
+    quota_objects: int = 0
 
 
 class SourceReport(msgspec.Struct, frozen=True):
     """What a source tells its destination: every change before ``complete_ms`` has arrived, except ``refused`` keys.
 
-    ``complete_ms`` is 0 while the source is still looking for missing objects.
+    ``complete_ms`` is 0 while the source is still looking for missing objects. ``stopped`` withdraws the last report.
     """
 
     mode: Mode
     promotion: str
     complete_ms: Annotated[int, msgspec.Meta(ge=0, le=10**14)]
     refused: Annotated[int, msgspec.Meta(ge=0, le=10**14)]
+    stopped: bool = False
 
 
 def promoted(own: Site, new_id: str, at_ms: int) -> Site:

@@ -52,6 +52,8 @@ class Route(NamedTuple):
     source: str
     mode: Mode
     peer: PeerState | None
+    token: str = ""
+    deletions_wait: bool = False
 
 
 class ObjectSender:
@@ -79,10 +81,12 @@ class ObjectSender:
             mark.written_ms if is_backfill else pending.changed_ms or now_ms(),
             backfill=is_backfill,
             overwrite=pending.cause is Cause.OVERWRITE,
+            token=route.token,
+            deletions_wait=route.deletions_wait,
         )
         try:
             if await self._is_needed(route, key, version, write, pending):
-                await self._write(route, key, version, write)
+                await self._write(route, key, version, write, same_data=pending.same_data)
         except S3Failed as error:
             if error.code != NEWER:
                 raise
@@ -145,7 +149,9 @@ class ObjectSender:
                 raise
         return Withheld(copy_key, CONFLICT, "both sites changed the object; this key holds the version that lost")
 
-    async def _write(self, route: Route, key: str, version: Version, write: ReplicatedWrite) -> None:
+    async def _write(
+        self, route: Route, key: str, version: Version, write: ReplicatedWrite, *, same_data: bool = False
+    ) -> None:
         origin = {precedence.REQUEST_HEADER: msgspec.json.encode(write).decode()}
         if version.marker:
             await self.destination.s3.ask("DELETE", self.destination.path(key), b"", origin)
@@ -160,6 +166,12 @@ class ObjectSender:
             headers["x-amz-tagging"] = urlencode(version.tags, quote_via=quote)
         if version.sealed_key:
             headers["x-amz-server-side-encryption"] = "AES256"
+        try:
+            if same_data and await self.destination.update_metadata(key, version, headers, origin):
+                return
+        except S3Failed as error:
+            if error.code not in (*DENIED, *_UNSUPPORTED):
+                raise
         manifest = await self._catalog.manifest_of(version)
         read = functools.partial(self._read, version, manifest)
         await self._upload(route, Outgoing(key, version, manifest, read, headers, origin))

@@ -35,11 +35,12 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """The last `SourceReport` to the bucket that was created at ``created_ms``."""
+    """The last `SourceReport` to the bucket that was created at ``created_ms``, and the ``user`` who sent it."""
 
     created_ms: int
     complete_ms: int
     refused: int
+    user: str = ""
 
     def describe(self) -> str:
         if not self.complete_ms:

@@ -19,13 +19,13 @@ from plasmacloud.common.s3_protocol.documents import Xml, document, fields
 from plasmacloud.lightningstor.api import checksums
 from plasmacloud.lightningstor.metadata.manifests import Manifest
 from plasmacloud.lightningstor.records import Version, pack, transfer_key
-from plasmacloud.lightningstor.sites.destination import DENIED, Destination, is_outage
+from plasmacloud.lightningstor.sites.destination import DENIED, SPACE_RETURNS_S, Destination, is_interruption, is_outage
+from plasmacloud.lightningstor.sites.precedence import STALE_TOKEN
 from plasmacloud.lightningstor.sites.queue import SMALL_BYTES
 from plasmacloud.rpc.bulk import Bytes
 
 _PART_BYTES: Final = 16 << 20
 _MOST_PARTS: Final = 10_000
-_INTERRUPTIONS: Final = ("500", "InternalError", "RequestTimeout", "IncompleteBody")
 
 
 class Outgoing(NamedTuple):
@@ -86,7 +86,7 @@ class Uploader:
         try:
             await self._upload_parts(item, await self._begin(item))
         except S3Failed as error:
-            if not is_outage(error) and error.code not in _INTERRUPTIONS:
+            if not is_interruption(error) and error.code not in (STALE_TOKEN, *SPACE_RETURNS_S):
                 await self.abort(item.key)
             raise
         await self._forget(item.key)
