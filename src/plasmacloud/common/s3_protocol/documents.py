@@ -2,7 +2,8 @@
 
 import re
 from typing import Final
-from xml.etree.ElementTree import Element, ParseError, TreeBuilder, XMLParser
+from xml.etree.ElementTree import Element, TreeBuilder
+from xml.parsers import expat
 
 DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
@@ -39,19 +40,22 @@ def document(root: str, *content: Xml) -> bytes:
     return text.encode(errors="replace")
 
 
-class _Builder(TreeBuilder):
-    def doctype(self, *_: object) -> None:
-        raise ParseError("a document type is not allowed")
+def _refuse_doctype(*_: object) -> None:
+    raise ValueError("a document type is not allowed")
 
 
 def parse(data: bytes) -> Element:
-    """Parse XML, stripping namespaces and rejecting a DOCTYPE. Raises `ValueError`."""
-    parser = XMLParser(target=_Builder())
+    """Parse XML, dropping namespace prefixes and attributes, and rejecting a DOCTYPE. Raises `ValueError`.
+
+    Namespaces are not resolved, because that would copy a URI of any length into every name.
+    """
+    parser, builder = expat.ParserCreate(), TreeBuilder()
+    parser.buffer_text, parser.StartDoctypeDeclHandler = True, _refuse_doctype
+    parser.StartElementHandler = lambda name, _: builder.start(name.rpartition(":")[2], {})
+    parser.EndElementHandler = lambda name: builder.end(name.rpartition(":")[2])
+    parser.CharacterDataHandler = builder.data
     try:
-        parser.feed(data.lstrip())
-        root: Element = parser.close()
-    except (ParseError, LookupError) as error:
+        parser.Parse(data.lstrip(), True)
+    except (expat.ExpatError, LookupError) as error:
         raise ValueError(str(error)) from None
-    for element in root.iter():
-        element.tag = element.tag.rpartition("}")[2]
-    return root
+    return builder.close()

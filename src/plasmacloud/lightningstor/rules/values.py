@@ -14,12 +14,17 @@ from plasmacloud.lightningstor.errors import S3Error
 DAY_MS: Final = 86_400_000
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 _LAST_MS: Final = 253_402_300_799_999
+_MOST_MARKUP: Final = 200_000
+"""Enough for the completion of an upload with 10,000 parts."""
 
 
 def read_xml(text: bytes | str, *roots: str) -> Element:
     """Parse an XML document whose root must be one of ``roots``."""
+    data = text.encode() if isinstance(text, str) else text
+    if data.count(b"<") + data.count(b"=") > _MOST_MARKUP:
+        raise malformed(f"it has more than {_MOST_MARKUP} tags and attributes")
     try:
-        root = parse(text.encode() if isinstance(text, str) else text)
+        root = parse(data)
     except ValueError as error:
         raise malformed(str(error)) from None
     if root.tag not in roots:
