@@ -82,10 +82,11 @@ def test_every_command_has_a_route_or_is_audited_or_has_a_reason_for_neither():
     assert [name for name in others if not re.fullmatch("|".join(WITHOUT_ROUTE.values()), name)] == []
 
 
-def test_a_time_is_local_and_names_its_zone(monkeypatch):
+@pytest.mark.parametrize(("zone", "clock"), [("JST-9", "09:00:00+09:00"), ("UTC", "00:00:00Z")])
+def test_a_time_is_local_and_its_zone_adds_no_word(monkeypatch, zone, clock):
     with monkeypatch.context() as patch:
-        patch.setenv("TZ", "JST-9")
+        patch.setenv("TZ", zone)
         time.tzset()
-        text = format_time(0)
+        texts = format_time(0), format_time(0, "T")
     time.tzset()
-    assert text == "1970-01-01 09:00:00 JST"
+    assert texts == (f"1970-01-01 {clock}", f"1970-01-01T{clock}")

@@ -181,7 +181,8 @@ def test_samples_are_imported_exported_and_queried_in_sql(flare, tmp_path):
     assert rows == [["b", 7, "1970-01-01T00:00:20"], ["é", 2.5, "1970-01-01T00:00:20"]]
     for statement in (f"FROM '{table}'", f"COPY samples TO '{tmp_path}/out'", "SET enable_external_access = true"):
         assert flare.get("sql", query=statement, status=400)
-    assert 't{n="b"}' in flare.run("flaredb", "query", "t", "--at", "20", "--tenant", first).output
+    rows = map(str.split, flare.run("flaredb", "query", "t", "--at", "20", "--tenant", first).output.splitlines())
+    assert [len(row) for row in rows if row[0] == 't{n="b"}'] == [3], "scripts read the value as the third word"
 
 
 def test_rollups_outlive_the_retention(flare):

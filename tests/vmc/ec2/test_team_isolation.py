@@ -139,9 +139,9 @@ def test_the_delete_command_says_where_the_name_stays(cloud, vm_store):
     assert f"stays in the security group ssh@{project}" in result.stderr
 
 
-def test_passing_the_default_of_within_equals_omitting_it(cloud, vm_store):
+def test_every_explicit_value_of_within_is_given_to_the_guest(cloud, vm_store):
     name = launch(cloud, f"web@{cloud.add_project()}", running=False).name
-    for flags, timeout_s in (((), 0), (("--within", "5m"), 300), (("--within", "1m"), 0)):
+    for flags, timeout_s in (((), 0), (("--within", "5m"), 300), (("--within", "1m"), 60)):
         Cli(env={"PLASMA_ENDPOINTS": ",".join(vm_store.endpoints)}).ok("vm", "stop", name, *flags)
         assert cloud.do(vms.read_inventory).vms[name].spec.shutdown_timeout_s == timeout_s
 

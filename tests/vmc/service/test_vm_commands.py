@@ -56,7 +56,7 @@ def test_vm_show_reports_the_host_the_reason_and_the_failover_timings(plane: Run
 
     lines = [line.split() for line in plasma("vm", "show", "web1").stdout.splitlines()]
     assert ["placement", "host", "lost;", "h2", "would", "be", "6%", "full;"] in [line[:8] for line in lines]
-    assert [line[4:-6] for line in lines[-2:]] == [
+    assert [line[3:-6] for line in lines[-2:]] == [
         ["host", "lost", "h1", "h2", "export"],
         ["launched", "-", "h1", "export"],
     ]

@@ -12,7 +12,6 @@ from typing import Final, NamedTuple
 SHARED_COMPUTER: Final = "PLASMA_SHARED_COMPUTER"
 """Tests and local clouds set this variable, because a workstation's drive is mostly filled by other programs."""
 _SHARED_CAPACITY_BYTES: Final = 25 << 30
-_MAX_FLOOR_BYTES: Final = 1 << 30
 _HYSTERESIS: Final = 1.1
 
 
@@ -32,6 +31,8 @@ class Fullness(IntEnum):
 
 
 FREE_SHARES: Final = {Fullness.NEARFULL: 0.15, Fullness.BACKFILLFULL: 0.04, Fullness.FULL: 0.02}
+_MAX_MARGIN_BYTES: Final = {Fullness.BACKFILLFULL: 5 << 30, Fullness.FULL: 1 << 30}
+"""The levels that refuse work have a cap, because a few percent of a large drive are hundreds of gigabytes."""
 
 
 class Space(NamedTuple):
@@ -46,7 +47,7 @@ class Space(NamedTuple):
         if os.environ.get(SHARED_COMPUTER):
             capacity = min(capacity, _SHARED_CAPACITY_BYTES)
         margin = int(capacity * FREE_SHARES[level])
-        return min(margin, _MAX_FLOOR_BYTES) if level is Fullness.FULL else margin
+        return min(margin, _MAX_MARGIN_BYTES.get(level, margin))
 
     def until(self, level: Fullness) -> int:
         """Return how many more bytes fit before a level is reached."""

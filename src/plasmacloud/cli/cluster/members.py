@@ -51,5 +51,5 @@ def _cells(machine: "ListedMachine") -> tuple[str, ...]:
     until = datetime.fromtimestamp(status.certificate_until_ns / 1e9, UTC)
     left = (until - datetime.now(UTC)).days
     soon = f" (in {left} days)" if left < _WARN_DAYS else ""
-    certificate = f"{format_time(until.timestamp())}{soon}" if status.certificate_until_ns else "-"
+    certificate = f"{format_time(until.timestamp(), 'T')}{soon}" if status.certificate_until_ns else "-"
     return machine.name, machine.address, machine.state, ", ".join(runs), status.program, certificate

@@ -37,7 +37,7 @@ def replication(settings: CloudSettings, name: str, *, clear_refused: bool) -> N
         emit(status, settings.output)
     else:
         lag = "-" if status.lag_s is None else f"{status.lag_s:.1f} s"
-        backfill = format_time(status.backfill_ms and status.backfill_ms / 1000)
+        backfill = format_time(status.backfill_ms and status.backfill_ms / 1000, "T")
         row = [name, status.role, status.epoch, status.destination or "-", lag, backfill]
         table(["TENANT", "ROLE", "EPOCH", "DESTINATION", "LAG", "BACKFILL AT"], [row])
         if status.error:

@@ -53,8 +53,8 @@ def list_tokens(client: IamClient) -> None:
         {
             "ID": "id",
             "USER": "user",
-            "CREATED": lambda it: format_time(it["created_s"] or None),
-            "EXPIRES": lambda it: format_time(it["expires_s"] or None),
+            "CREATED": lambda it: format_time(it["created_s"] or None, "T"),
+            "EXPIRES": lambda it: format_time(it["expires_s"] or None, "T"),
             "DESCRIPTION": "description",
         },
     )

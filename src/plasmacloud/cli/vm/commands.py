@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
+from click.core import ParameterSource
 
 from plasmacloud.base.errors import ExitCode, PlasmaError
 from plasmacloud.base.units import format_duration
@@ -290,7 +291,8 @@ class _Ambiguous(PlasmaError):
 
 def _shutdown_timeout_s(within_s: float) -> float:
     """Return the time that the user has given the guest, or 0 to leave that to the VM and its host."""
-    return 0.0 if within_s == DEFAULT_WITHIN_S else within_s
+    is_default = click.get_current_context().get_parameter_source("within") is ParameterSource.DEFAULT
+    return 0.0 if is_default else within_s
 
 
 def carry_out(settings: CloudSettings, name: str, order: Order, *, takes_room: bool = False, **waiting: Any) -> None:
@@ -329,7 +331,7 @@ async def _complete(
 
     result: dict[str, object]
     if wait:
-        add_stop_timeout = shuts_down and not _shutdown_timeout_s(within)
+        add_stop_timeout = shuts_down and within == DEFAULT_WITHIN_S  # Scripts also spell out the default.
         inventory, took_s = await follow(cloud, name, order, within, arrived, add_stop_timeout=add_stop_timeout)
         took_s = took_s if began_s is None else time.monotonic() - began_s
         vm = inventory.vms.get(name)

@@ -20,6 +20,6 @@ shutdown_wait_options = options(
     _wait_option,
     _within_option(
         help="Give the guest at least this long to shut down before it is powered off, and fail if the request takes "
-        "longer. The default value leaves the guest its stop timeout, and waits for the VM's own in addition."
+        "longer. Without this flag, its stop timeout applies. With 60s, the wait includes a power-off."
     ),
 )

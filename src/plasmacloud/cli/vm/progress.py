@@ -50,7 +50,7 @@ async def follow(
     """Submit a request, unless it is a stored spec, and wait for it. Return the inventory and the elapsed seconds.
 
     Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
-    ``add_stop_timeout`` extends the wait by the VM's own stop timeout.
+    ``add_stop_timeout`` extends the wait by the time that the guest has to shut down.
     """
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 
@@ -61,7 +61,7 @@ async def follow(
         ordered, spec_before = None, progress.spec
         try:
             ordered = await order(cloud) if callable(order) else order
-            within_s += ordered.guest_timeout_s() if add_stop_timeout else 0.0
+            within_s += max(ordered.guest_timeout_s(), ordered.shutdown_timeout_s) if add_stop_timeout else 0.0
             while True:
                 revision, now = mirror.revision, progress.tell()
                 if has_ended(now.vms.get(name), ordered):
