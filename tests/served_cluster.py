@@ -57,14 +57,20 @@ class ServedCluster:
             print(name, log[-3000:])
             assert failure or "Traceback" not in log, log[log.index("Traceback") - 300 :][:4000]
 
-    def launch(self, name, *flags):
+    def launch(self, name, *flags, program=PLASMA):
         listen, peer = (f"127.0.0.1:{port}" for port in self.ports.setdefault(name, free_ports(2)))
         serve = [self.service, "serve", "--name", name, "--data-dir", str(self.directory / name)]
         serve += ["--listen", listen, "--listen-peer", peer, "--endpoints", self.endpoint, *self.flags, *flags]
         log = self.directory / f"{name}.log"
-        self.servers[name] = ManagedProcess(name, [*PLASMA, *serve], log_path=log, env=self.env)
+        self.servers[name] = ManagedProcess(name, [*program, *serve], log_path=log, env=self.env)
         self.servers[name].start()
         return self.servers[name]
+
+    def start_release(self, python, *names):
+        """Start servers with the interpreter of an earlier release."""
+        for name in names:
+            self.launch(name, program=[*python, *PLASMA[1:]])
+        wait_until(lambda: all(map(self.is_ready, names)), "the servers are ready")
 
     def start(self, *names):
         for name in names:

@@ -10,7 +10,6 @@ from flare_cluster import FlareCluster, SiteTenant
 from msgspec.structs import replace
 from vm_cluster import MemoryStore
 
-from plasmacloud.control.cluster_level import HOLD_KEY
 from plasmacloud.control.silence import SILENT
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.jobs.placement_driver import PlacementDriver
@@ -20,6 +19,7 @@ from plasmacloud.flaredb.operations import write_tenant
 from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import MetricsStore, Region, RegionMap, ReplicaOrigin, ReplicaReport, Tenant
 from plasmacloud.flaredb.restored_placement import correct_record, lacks_region
+from support.releases import released
 from support.wait import wait_until
 
 TENANT = records.TENANTS + "default"
@@ -160,11 +160,16 @@ def test_a_restored_cluster_expires_no_sample_until_it_is_resumed():
     asyncio.run(main())
 
 
-def test_a_restore_below_level_5_undoes_no_split_merge_or_move(tmp_path):
+@pytest.fixture(scope="module")
+def old_release(tmp_path_factory):
+    return released("0.4.0", tmp_path_factory.mktemp("release"))
+
+
+@pytest.mark.parametrize("change", ["split", "merge", "move"])
+def test_a_restore_undoes_no_change_that_release_0_4_made_after_the_backup(tmp_path, old_release, change):
     cluster = FlareCluster(tmp_path, "--no-monitoring", "--copies", "1", long_leases=True)
     with cluster, cluster.store.client() as store:
-        store.put(HOLD_KEY, "")
-        cluster.start("n1")
+        cluster.start_release(old_release, "n1")
         tenant, written = SiteTenant(cluster, "default"), {}
 
         def check_and_write(**counts):
@@ -181,22 +186,24 @@ def test_a_restore_below_level_5_undoes_no_split_merge_or_move(tmp_path):
             written.update(samples)
             assert tenant.samples() == written
 
-        def restore_across(change, **counts):
-            backup = store.get(TENANT).first.value
-            change()
-            check_and_write(**counts)
-            store.put(TENANT, backup)
-            check_and_write(**counts)
-
         check_and_write(n1=1)
-        restore_across(lambda: tenant.run("set", "--regions", "3"), n1=3)
-        restore_across(lambda: tenant.run("set", "--regions", "1"), n1=1)
-        cluster.start("n2")
-        restore_across(lambda: cluster.run("flaredb", "drain", "n1"), n1=0, n2=1)
-        assert not tenant.record()["epoch"]
-        store.delete(HOLD_KEY)
-        wait_until(lambda: tenant.record()["epoch"], "the level has risen")
-        check_and_write(n1=0, n2=1)
+        if change == "merge":
+            tenant.run("set", "--regions", "3")
+            check_and_write(n1=3)
+        backup = store.get(TENANT).first.value
+        counts = {"split": {"n1": 3}, "merge": {"n1": 1}, "move": {"n1": 0, "n2": 1}}[change]
+        if change == "move":
+            cluster.start_release(old_release, "n2")
+            cluster.run("flaredb", "drain", "n1")
+        else:
+            tenant.run("set", "--regions", str(counts["n1"]))
+        check_and_write(**counts)
+
+        cluster.kill_all()
+        store.put(TENANT, backup)
+        cluster.start(*counts)
+        wait_until(lambda: tenant.record()["epoch"], "the tenant has a descriptor")
+        check_and_write(**counts)
 
 
 def test_a_region_whose_stores_return_after_the_first_epoch_is_adopted():

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from memory_flaredb import MemoryStore, region
 from msgspec.structs import replace
 
-from plasmacloud.control.cluster_level import HOLD_KEY
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.errors import RegionUnavailable
 from plasmacloud.flaredb.groups.group_log import GroupState
@@ -22,6 +21,7 @@ from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.labels import make_key
 from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant
 from plasmacloud.flaredb.storage import checkpoints
+from support.releases import released
 from support.wait import wait_until
 
 KEYS = [make_key({"__name__": "price", "item": str(number)}) for number in range(16)]
@@ -182,15 +182,14 @@ def test_a_restore_undoes_no_move_split_merge_creation_or_deletion(tmp_path):
         def wait_for_replicas(**counts):
             wait_until(lambda: {name: len([*tmp_path.glob(f"{name}/regions/*")]) for name in counts} == counts, counts)
 
-        store.put(HOLD_KEY, "")
-        cluster.start("n1")
+        cluster.start_release(released("0.4.0", tmp_path / "release"), "n1")
         tenant, written = SiteTenant(cluster, "default"), {}
         correct_and_add()
-        assert not tenant.record()["epoch"]  # Release 0.4.0 could not read a descriptor.
+        assert not tenant.record()["epoch"]
         backup = back_up()
-        store.delete(HOLD_KEY)
-        cluster.start("n2")
-        wait_until(lambda: tenant.record()["epoch"], "the level has risen")
+        cluster.kill_all()
+        cluster.start("n1", "n2")
+        wait_until(lambda: tenant.record()["epoch"], "the tenant has a descriptor")
         tenant.run("set", "--regions", "2")
         wait_for_replicas(n1=1, n2=1)
         correct_and_add()

@@ -15,9 +15,8 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from s3_cluster import MIB, ROOT, S3Cluster, read, refused, upload_in_parts
 
-from plasmacloud.client import Client, SyncClient
+from plasmacloud.client import SyncClient
 from plasmacloud.common.s3_protocol.documents import fields
-from plasmacloud.control.cluster_level import advance
 from plasmacloud.lightningstor import records
 from plasmacloud.lightningstor.api import object_writes
 from plasmacloud.lightningstor.api.gateway import refuse_head
@@ -33,16 +32,11 @@ from support.wait import DEADLINE_S, wait_until, wait_until_async
 
 @pytest.fixture(scope="module")
 def objects(tmp_path_factory):
-    async def raise_level():
-        async with Client([cluster.endpoint], timeout=DEADLINE_S) as client:
-            await advance(client)
-
     directory = tmp_path_factory.mktemp("s3")
     (directory / "key").write_bytes(base64.b64encode(bytes(32)))
     flags = "--copies", "1", "--encryption-key-file", str(directory / "key"), "--trash-for", "100ms"
     with S3Cluster(directory, *flags, long_leases=True) as cluster:
         cluster.start("n1")
-        asyncio.run(raise_level())
         yield cluster
 
 
@@ -94,11 +88,9 @@ def test_a_copy_onto_itself_applies_a_new_checksum_or_key(s3, bucket):
     assert read(s3, bucket, "a", **customer("b")) == b"data"
 
 
-@pytest.mark.parametrize(("level", "head"), [(4, "source"), (5, "replacement")])
-def test_data_is_not_shared_beside_release_0_4_or_with_a_concurrent_replacement(monkeypatch, level, head):
-    monkeypatch.setattr(object_writes, "read_level", mock.AsyncMock(return_value=level))
+def test_data_is_not_shared_with_a_concurrent_replacement(monkeypatch):
     monkeypatch.setattr(object_writes, "with_grants", mock.AsyncMock())
-    change = mock.Mock(head=Version(etag="e", upload_id=head), keeps_head=True)
+    change = mock.Mock(head=Version(etag="e", upload_id="replacement"), keeps_head=True)
     request = mock.AsyncMock(headers={}, change=lambda _, decide: decide(change))
     assert asyncio.run(object_writes._replace_metadata(request, Version(upload_id="source"), Version())) is None
 

@@ -10,6 +10,7 @@ from plasmacloud import __version__
 from plasmacloud.cluster.supervisor.machine_state import OWN_LOCK, MachineState, write_state
 from plasmacloud.cluster.supervisor.releases import Release
 from plasmacloud.cluster.supervisor.supervisor_locks import hold
+from plasmacloud.control.cluster_level import advance
 from plasmacloud.operations.maintenance import drill
 from plasmacloud.operations.maintenance.machine import NotNow, Site
 from plasmacloud.operations.maintenance.upgrade import Upgrade
@@ -41,6 +42,7 @@ def upgrade(site, *, back=False):
 @pytest.mark.parametrize("danger", ["stale replica", "silent member", "stale view", "no room"])
 @asynchronous
 async def test_a_machine_that_is_needed_stays_up(story, site, danger):
+    await advance(site.client)
     await upgrade(site).check()
     vms = await drill.check_drill(site, 9)
     match danger:

@@ -5,11 +5,6 @@ import contextlib
 import filecmp
 import random
 import re
-import subprocess
-import sys
-import tarfile
-from io import BytesIO
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -24,6 +19,7 @@ from plasmacloud.vmc.service.images import image_servers
 from plasmacloud.vmc.storage.shared.disks.membership import handed_to
 from plasmacloud.vmc.storage.shared.images.connection import ask
 from plasmacloud.vmc.storage.shared.images.protocol import ImageRefused, ReadDisk
+from support.releases import PREVIOUS, released
 from support.wait import DEADLINE_S, wait_until_async
 
 EXPORT = "web-01234567.g1"
@@ -168,23 +164,9 @@ def test_a_replica_that_is_no_longer_wanted_is_deleted(store, tmp_path):
     asyncio.run(main())
 
 
-def released(commit, folder):
-    """Unpack an earlier release, and return the prefix of its command line."""
-    repository = Path(__file__).parents[3]
-    archive = subprocess.run(
-        ["git", "-C", repository, "archive", commit, "src"], capture_output=True, timeout=DEADLINE_S
-    )
-    if archive.returncode:
-        pytest.skip("the Git history with the previous release is not available")
-    with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", lambda member, _: member)
-        files.extractall(folder)
-    return ["/usr/bin/env", f"PYTHONPATH={folder / 'src'}", sys.executable]
-
-
 @pytest.fixture(scope="module")
 def previous_release(tmp_path_factory):
-    return released("3e519a2d", tmp_path_factory.mktemp("released"))
+    return released(PREVIOUS, tmp_path_factory.mktemp("released"))
 
 
 @pytest.mark.extended
