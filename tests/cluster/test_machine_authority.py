@@ -13,8 +13,9 @@ from realm import Installation
 from plasmacloud.base import pki
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.base.files.machine_roster import write_roster
+from plasmacloud.base.release_levels import PREVIOUS_LEVEL
 from plasmacloud.cluster import machine_api, records
-from plasmacloud.cluster.join.admission import PROTOCOL, JoinRequest, Refused
+from plasmacloud.cluster.join.admission import PROTOCOL, JoinAnswer, JoinRequest, Refused
 from plasmacloud.cluster.join.server import JoinService
 from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.leave import forget, give_up_authority
@@ -23,7 +24,9 @@ from plasmacloud.cluster.registration import Machine
 from plasmacloud.common.authorization.records import Role
 from plasmacloud.common.http_api.access import make_access
 from plasmacloud.common.http_api.authentication import CLIENT_CERTIFICATE_SCOPE_KEY, PEER_SCOPE_KEY
+from plasmacloud.control.cluster_level import advance
 from support.memory_store import MemoryClient, asynchronous
+from support.races import each_race
 
 pytestmark = pytest.mark.filterwarnings("ignore::litestar.exceptions.LitestarDeprecationWarning")
 
@@ -42,6 +45,7 @@ def join_request(directory, name, certified_name=None):
         now_s=0,
         request=request,
         can_close=True,
+        release_level=PREVIOUS_LEVEL,
     )
 
 
@@ -57,9 +61,9 @@ def service(client, tmp_path):
     return JoinService(client, tmp_path, insecure=False)
 
 
-@pytest.mark.parametrize("error", ["already used", "has expired", "already exists"])
+@pytest.mark.parametrize("error", ["already used", "has expired", "already exists", "release level"])
 @asynchronous
-async def test_a_join_is_refused_if_its_token_or_its_name_is_taken_just_before_the_commit(
+async def test_a_join_is_refused_if_its_token_its_name_or_the_level_changes_before_the_commit(
     client, service, tmp_path, error
 ):
     namesake = records.encode(records.MachineRecord(name="n2", address="", key="other", roles=()))
@@ -67,10 +71,15 @@ async def test_a_join_is_refused_if_its_token_or_its_name_is_taken_just_before_t
         "already used": lambda: service.admit(join_request(tmp_path, "n3"), 0),
         "has expired": lambda: client.delete(records.TOKENS, prefix=True),
         "already exists": lambda: client.put(records.MACHINES + "n2", namesake),
+        "release level": lambda: advance(client),
     }
-    client.before_write(rivals[error])
-    with pytest.raises(Refused, match=error):
-        await service.admit(join_request(tmp_path, "n2"), 0)
+    for race in each_race():
+        await client.delete("/", prefix=True)
+        await client.put(records.TOKENS + name_of(SECRET), records.encode(records.TokenRecord()))
+        with race.against(client, rivals[error]):
+            (outcome,) = await asyncio.gather(service.admit(join_request(tmp_path, "n2"), 0), return_exceptions=True)
+        assert isinstance(outcome, Refused if race.has_rival_run else JoinAnswer)
+        assert error in str(outcome) or not race.has_rival_run
 
 
 @asynchronous

@@ -1,6 +1,9 @@
 """If the answer is "may die", then killing that machine loses no data, and every protected VM comes back."""
 
+import itertools
+
 import msgspec
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 from stories import Story
@@ -102,6 +105,23 @@ def test_a_host_with_the_only_replica_must_not_die_even_if_the_vm_is_stopped():
     store_disk(story, "v", "a")
     assert story.sentence == "! h2 must not die: it has the only copy of the disk of v"
     assert [what_if(story, host).may_die for host in ("h1", "h2")] == [True, False]
+
+
+@pytest.mark.parametrize("known_by", ["host", "address"])
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_replicas_on_the_servers_of_one_machine_are_one_copy(known_by, count):
+    story, servers = Story(), {"a": "h1", "b": "h1", "c": "h2", "d": "h2", "e": "h2"}
+    story.run(v=1)
+    for name, host in story.snapshot().inventory.hosts.items():
+        story.cluster.put(records.HOSTS + name, msgspec.structs.replace(host.record, console=f"10.0.0.{name[1]}:1"))
+    for name, host in servers.items():
+        serve(story, name, host=host * (known_by == "host"), address=f"10.0.0.{host[1]}:{ord(name)}")
+    for holders in itertools.permutations(servers, count):
+        store_disk(story, "v", holders)
+        for host in ("h1", "h2"):
+            has_all = all(servers[name] == host for name in holders)
+            assert what_if(story, host).may_die != has_all, holders
+            assert (f"{host} must not die: it has the only copy" in story.sentence) == has_all, holders
 
 
 def test_a_partial_replica_is_not_called_the_only_copy():

@@ -1,6 +1,8 @@
 """The cluster's release level on a real store, with the records that the services write."""
 
+import asyncio
 import json
+from unittest import mock
 
 import msgspec
 import pytest
@@ -17,6 +19,7 @@ from plasmacloud.base.release_levels import (
     level_of,
     release_of,
 )
+from plasmacloud.client.calls import refusal
 from plasmacloud.cluster import records as machines
 from plasmacloud.common.http_api import discovery
 from plasmacloud.common.network_model import records as networks
@@ -24,9 +27,11 @@ from plasmacloud.control import cluster_level
 from plasmacloud.control.cluster_level import LEVEL_KEY, advance, check_release, read_level, require_settings, set_hold
 from plasmacloud.flaredb import records as metrics
 from plasmacloud.lightningstor import records as objects
+from plasmacloud.rpc.status import RpcError, StatusCode
 from plasmacloud.vmc.model import records as vms
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
+from support.races import each_race
 
 PREVIOUS = release_of(PREVIOUS_LEVEL)
 HOST = vms.HostRecord(name="n2", incarnation="i", boot_id="b", accelerator="tcg", qemu="7", cpus=1, memory_mib=1)
@@ -155,19 +160,40 @@ def test_the_metrics_store_of_a_removed_machine_counts_until_its_replicas_have_m
     run(scenario)
 
 
-def test_an_old_server_that_registers_during_the_rise_prevents_it(run, monkeypatch):
+@pytest.mark.parametrize("obstacle", [*SERVERS, cluster_level.HOLD_KEY, cluster_level.MAINTENANCE + "/1"])
+def test_an_old_server_a_hold_or_a_lock_that_appears_during_the_rise_prevents_it(run, obstacle):
     async def scenario(client):
-        execute = client.txn
+        def rival():
+            return start(client, obstacle, as_previous_release) if obstacle in SERVERS else client.put(obstacle)
 
-        async def interleaved(txn):
-            if not txn.read_only:
-                await start(client, "objects", as_previous_release)
-            return await execute(txn)
-
-        monkeypatch.setattr(client, "txn", interleaved)
-        assert (await advance(client)).level == await read_level(client) == PREVIOUS_LEVEL
+        for race in each_race():
+            await client.delete("/plasmacloud/", prefix=True)
+            with race.against(client, rival):
+                status = await advance(client)
+            assert status.level == await read_level(client) == (PREVIOUS_LEVEL if race.has_rival_run else LEVEL)
 
     run(scenario)
+
+
+@pytest.mark.parametrize("stored", ["2", "4", "damaged"])
+def test_a_cluster_that_has_skipped_a_release_is_at_the_previous_level_and_rises_from_there(run, stored):
+    async def scenario(client):
+        await client.put(LEVEL_KEY, stored)
+        assert await read_level(client) == PREVIOUS_LEVEL
+        assert (await advance(client)).level == LEVEL
+
+    run(scenario)
+
+
+def test_a_store_user_that_may_not_read_the_level_gets_the_previous_one(monkeypatch):
+    monkeypatch.setitem(FEATURE_LEVELS, "format", LEVEL)
+    denied = mock.AsyncMock(side_effect=refusal(RpcError(StatusCode.PERMISSION_DENIED, "permission denied")))
+    client = mock.Mock(get=denied, txn=denied)
+    assert asyncio.run(read_level(client)) == PREVIOUS_LEVEL
+    asyncio.run(check_release(client))
+    with pytest.raises(LevelError) as refused:
+        asyncio.run(cluster_level.require(client, "format"))
+    assert cluster_level.PREFIX in refused.value.hint
 
 
 def test_a_new_setting_is_refused_with_the_machines_that_lag(run, monkeypatch):
@@ -206,8 +232,8 @@ def test_a_server_refuses_a_running_peer_of_0_4_but_outwaits_a_stopped_one(run, 
         assert not (await client.get(key)).kvs
         await client.put(key, record, lease=(await client.lease_grant(600)).id)
         monkeypatch.setattr(cluster_level, "_EXPIRY_MARGIN_S", -600)
-        with pytest.raises(LevelError, match=r"cannot run beside n2 \(0.4.0 or earlier\)") as refusal:
+        with pytest.raises(LevelError, match=r"cannot run beside n2 \(0.4.0 or earlier\)") as refused:
             await check_release(client)
-        assert f"to {PREVIOUS} first" in refusal.value.hint
+        assert f"to {PREVIOUS} first" in refused.value.hint
 
     run(scenario)

@@ -1,5 +1,7 @@
 """No race, lifecycle rule, failed disk, healing pass or rebuild loses an acknowledged object."""
 
+import contextlib
+import functools
 import hashlib
 import time
 from unittest import mock
@@ -18,9 +20,11 @@ from plasmacloud.lightningstor.data.piece_files import PieceFiles
 from plasmacloud.lightningstor.data.stripes import CODED_FROM_BYTES, STRIPE_BYTES
 from plasmacloud.lightningstor.errors import S3Error
 from plasmacloud.lightningstor.expiry import expire
+from plasmacloud.lightningstor.metadata.catalog import Catalog
 from plasmacloud.lightningstor.recovery.catalog_sync import CatalogSync
 from plasmacloud.lightningstor.rules.values import iso_time
 from support.memory_store import MemoryClient, asynchronous
+from support.races import each_race
 
 DAY_MS = 86_400_000
 
@@ -384,3 +388,15 @@ async def test_records_of_a_store_that_is_restored_during_a_pass_do_not_reach_th
         with pytest.raises(StorageError, match="restored or rebuilt"):
             await sync.push_all(objects.guard.copies.homes())
         assert await disk.read_entries(b"", b"\xff") == before
+
+
+@asynchronous
+async def test_a_bucket_that_gets_an_object_during_its_deletion_stays(tmp_path):
+    async with Objects(tmp_path) as objects:
+        catalog = Catalog(MemoryClient(objects.client), "operator")
+        for race in each_race():
+            await objects.s3.ok(f"PUT /{(bucket := f'bucket-{race.step}')}")
+            rival = functools.partial(objects.s3.ok, f"PUT /{bucket}/key", b"data")
+            with race.against(catalog.client, rival), contextlib.suppress(S3Error):
+                await catalog.delete_bucket(bucket)
+            assert (await objects.s3.ask(f"GET /{bucket}/key")).code == ("ok" if race.has_rival_run else "NoSuchBucket")

@@ -14,6 +14,7 @@ from plasmacloud.operations.backup.destinations import FolderDestination
 from plasmacloud.operations.backup.folder import Folder
 from plasmacloud.operations.backup.inventory import Incarnation, drop_inherited_exclusions, read_names
 from plasmacloud.operations.backup.ownership import CLUSTER
+from plasmacloud.operations.backup.pruning import prune_destination
 from plasmacloud.operations.backup.records import BY_USER, EXCLUDED, Trial, read_report
 from plasmacloud.operations.backup.schedule import Schedule, log_backup
 from support.cli import Cli
@@ -53,14 +54,14 @@ def call(store, work):
     return asyncio.run(main())
 
 
-def back_up(store, folder, *sources, **settings):
+def back_up(store, folder, *sources, last=1, **settings):
     """Return the names of the sources that were backed up, and the errors."""
 
     async def subjects(_client):
         return sources
 
     taken, place = [], FolderDestination(folder)
-    schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, keep={"last": 1}, **settings)
+    schedule = Schedule(place=lambda: place, subjects=subjects, machine="n1", key=None, keep={"last": last}, **settings)
     problems = call(store, lambda client: schedule.take_due(client, lambda _, source, __: taken.append(source.below)))
     return taken, list(map(str, problems))
 
@@ -79,6 +80,22 @@ def test_a_second_cluster_takes_and_reads_its_own_backups(store, tmp_path):
     assert plasma.json("backup", "list", tmp_path)[0]["cluster"] != first[0]["cluster"]
     assert plasma.json("backup", "list", tmp_path / "clusters/first") == first
     assert "backups of 2 clusters" in plasma.fails("backup", "fetch", tmp_path, "--to", tmp_path / "file")
+
+
+@pytest.mark.parametrize("kept", [(1, 3), (3, 1)])
+def test_each_cluster_keeps_and_prunes_backups_by_its_own_rules(store, tmp_path, kept):
+    plasma, identities = Cli("--endpoints", store.address), []
+    with store.client() as client:
+        for last in kept:
+            client.delete(CLUSTER)
+            for _ in range(3):
+                assert back_up(store, tmp_path, last=last) == ([""], [])
+            identities.append(client.get(CLUSTER).first.value)
+        for identity, last in zip(identities, kept, strict=True):
+            client.put(CLUSTER, identity)
+            pruned = call(store, lambda client: prune_destination(client, FolderDestination(tmp_path)))
+            assert (pruned["deleted"], pruned["problems"]) == (0, [])
+            assert len(plasma.json("backup", "list", tmp_path)) == last
 
 
 @pytest.mark.parametrize("own", [True, False])

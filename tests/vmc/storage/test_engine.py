@@ -25,9 +25,11 @@ from plasmacloud.vmc.storage.builtin.replication.hangs import HUNG_S, LOCAL, TIC
 from plasmacloud.vmc.storage.builtin.replication.staged_resync import StagedResync
 from plasmacloud.vmc.storage.shared.chunks import CHUNK_BYTES, REGION_BYTES, REGION_CHUNKS
 from plasmacloud.vmc.storage.shared.nbd import wire
+from support.boundaries import byte_ranges
 
 OPEN = SimpleNamespace(closed=False)
-WRITES = st.lists(st.tuples(st.integers(0, SIZE - 1), st.integers(1, 3 * CHUNK_BYTES), st.integers(0, 3)), max_size=5)
+RANGES = byte_ranges([512, 4096, *range(0, SIZE, CHUNK_BYTES), SIZE], SIZE)
+WRITES = st.lists(st.builds(lambda extent, value: (*extent, value), RANGES, st.integers(0, 3)), max_size=5)
 
 
 def write(group, writes, model=None):

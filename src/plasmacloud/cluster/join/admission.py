@@ -11,7 +11,7 @@ import msgspec
 
 from plasmacloud.base.address import Address
 from plasmacloud.base.errors import PlasmaError
-from plasmacloud.base.release_levels import PREVIOUS_LEVEL, release_of
+from plasmacloud.base.release_levels import release_of
 from plasmacloud.base.units import format_duration
 from plasmacloud.base.zones import crowding
 from plasmacloud.cluster.links.model import addresses_by_network
@@ -92,7 +92,7 @@ def decide(
     now_s: float,
     closed: bool = False,
     zones: Mapping[str, str] | None = None,
-    level: int = PREVIOUS_LEVEL,
+    level: int = UNSTATED_LEVEL,
 ) -> MachineRecord:
     """Return the record for a machine that may join, or raise `Refused`.
 

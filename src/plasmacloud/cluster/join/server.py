@@ -20,7 +20,7 @@ from plasmacloud.cluster.join.admission import STORE, JoinAnswer, JoinRequest, R
 from plasmacloud.cluster.join.token import name_of
 from plasmacloud.cluster.records import MachineRecord, TokenRecord
 from plasmacloud.cluster.store_discovery import contacts_of, endpoints_of
-from plasmacloud.control.cluster_level import read_level
+from plasmacloud.control.cluster_level import LEVEL_KEY, read_level
 from plasmacloud.control.zone_records import ZONES, encode_zone, read_zones
 
 CALL_BACK_S: Final = 3.0
@@ -77,6 +77,7 @@ class JoinService:
             unchanged = (
                 mod_revision(token_key) == token.first.mod_revision,
                 mod_revision(records.MACHINES, prefix=True) < answer.header.revision + 1,
+                mod_revision(LEVEL_KEY) < answer.header.revision + 1,
             )
             used = records.encode(TokenRecord(name=machine.name, key=machine.key))
             written = (
