@@ -1,14 +1,11 @@
 """One short cluster storm with a fixed seed, on real machines and guests."""
 
-import pytest
-
 from support.lab import lab_timeout, require, run_lab
 
 OPERATIONS = "snapshot,rollback,clone,grow-disk,set-quota,set-memory"
 FAULTS = "kill-pool,link-down,disk-error"
 
 
-@pytest.mark.release("scenarios")
 @lab_timeout
 def test_a_fixed_seed_keeps_all_five_properties(tmp_path):
     require("cluster-storm")

@@ -15,15 +15,17 @@ HOST_FAULTS = (
     "vm-drain",
     "vm-control-plane-restart",
 )
+CENTRAL_FAULTS = ("vm-host-freeze", "vm-host-isolated", "vm-control-plane-restart")
 UNFENCED = "vm-second-copy"
 REPLICATED_DISK_FAULTS = ("vm-replica-failover", "vm-migration-faults", "vm-store-lost")
 ONE_VM = ("--clients", 1)
 """For scenarios that have no check of their own for a VM on another host. Each guest costs much CPU time."""
 
 
-def run_together(tmp_path_factory, *scenarios, flags=()):
+def run_together(tmp_path_factory, *scenarios, flags=(), **options):
     require(*scenarios)
-    return run_lab(tmp_path_factory.mktemp("lab") / "evidence", *scenarios, "--trials", 1, *flags, status=None)
+    out = tmp_path_factory.mktemp("lab") / "evidence"
+    return run_lab(out, *scenarios, "--trials", 1, *flags, status=None, **options)
 
 
 @pytest.fixture(scope="module")
@@ -40,26 +42,33 @@ def assert_passed(run, scenario=None):
     assert set(run.verdicts(scenario).values()) == {"PASS"}, run.explain()
 
 
-def test_a_vm_survives_a_frozen_host_and_a_restart_of_the_control_plane(tmp_path):
-    scenarios = ("vm-host-freeze", "vm-control-plane-restart")
-    require(*scenarios)
-    run = run_lab(tmp_path / "evidence", *scenarios, "--trials", 1, *ONE_VM, env=LONG_TIMERS)
-    for scenario in scenarios:
-        assert_passed(run, scenario)
-    assert f"this cluster has already passed {scenarios[0]}" in (run.out / scenarios[1] / "events.jsonl").read_text()
+@pytest.fixture(scope="module")
+def central_faults(tmp_path_factory):
+    """CI's run. With the default lease of 3 s, a host that stalls on a busy machine would lose its VM."""
+    return run_together(tmp_path_factory, *CENTRAL_FAULTS, UNFENCED, flags=ONE_VM, env=LONG_TIMERS)
+
+
+@pytest.mark.parametrize("scenario", CENTRAL_FAULTS)
+def test_a_vm_survives_a_fault_with_one_writer_and_every_write(central_faults, scenario):
+    assert_passed(central_faults, scenario)
+
+
+def test_the_lab_detects_an_unfenced_second_instance(central_faults):
+    assert central_faults.verdicts(UNFENCED)["one-writer"] == "FAIL", central_faults.explain()
+    assert "TWO INSTANCES RAN" in central_faults.text
+    assert central_faults.process.returncode == 1
+    events = (central_faults.out / UNFENCED / "events.jsonl").read_text()
+    assert f"this cluster has already passed {', '.join(CENTRAL_FAULTS)}" in events
+
+
+def test_a_vm_continues_on_the_secondary_replica_when_the_primary_dies(tmp_path_factory):
+    assert_passed(run_together(tmp_path_factory, "vm-replica-failover", flags=ONE_VM, env=LONG_TIMERS))
 
 
 @pytest.mark.release("scenarios")
 @pytest.mark.parametrize("scenario", HOST_FAULTS)
 def test_vms_recover_from_a_host_fault_and_never_run_twice(host_faults, scenario):
     assert_passed(host_faults, scenario)
-
-
-@pytest.mark.release("scenarios")
-def test_the_lab_detects_an_unfenced_second_instance(host_faults):
-    assert host_faults.verdicts(UNFENCED)["one-writer"] == "FAIL", host_faults.explain()
-    assert "TWO INSTANCES RAN" in host_faults.text
-    assert host_faults.process.returncode == 1
 
 
 @pytest.mark.release("scenarios")
