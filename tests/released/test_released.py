@@ -14,6 +14,7 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
+import limited_users
 import pytest
 import surface
 from archives import DATA, unpack
@@ -52,6 +53,11 @@ NEEDS = {
         "drives",
         "jobs",
         "records",
+        "checksums",
+        "level",
+        "standby",
+        "destinations",
+        "settings",
         "program_0_2.py",
         "program_0_4.py",
         "surface",
@@ -126,6 +132,12 @@ def test_a_program_written_for_a_later_release_still_runs(program, monkeypatch):
         runpy.run_path(str(Path(__file__).with_name(program)), run_name="__main__")
     finally:
         signal.signal(signal.SIGTERM, handler)
+
+
+def test_services_need_no_further_permission_in_the_store(tmp_path):
+    require_programs("vms")
+    forget_settings(tmp_path / "home")
+    surface.in_folder(Cloud, limited_users.check)
 
 
 def test_nothing_is_gone_from_the_surface_of_any_release():

@@ -17,4 +17,11 @@ COMPONENTS = (
     "jobs",
     "encryption",
     "records",
+    "checksums",
+    "level",
+    "standby",
+    "destinations",
+    "outbox",
+    "descriptors",
+    "settings",
 )

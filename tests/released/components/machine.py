@@ -12,6 +12,8 @@ import ssl
 from core.keys import b64
 from user_machine import OPEN_S, PLASMA, Wrong, ask, wait_for
 
+from plasmacloud.base.release_levels import LEVEL
+
 from .common import CENTURY_DAYS, WITHIN, call, http, pick, same
 
 ADDRESS, PLACE = "127.92.0.1", "/PLACE"
@@ -161,6 +163,7 @@ def check(cloud, expected):
             call("GET", f"https://{ADDRESS}:7380/v1/hosts/n1", tls=client(cloud, name))
             cloud.run("cluster", "token")
             cloud.run("vm", "start", "t1", "--within", WITHIN)
+            wait_for("the level rises", lambda: cloud.json("cluster", "level")["level"] == LEVEL)
         finally:
             stop(cloud, server)
     return "all roles start from its file, its VM runs, and its authority signs"

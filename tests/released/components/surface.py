@@ -17,6 +17,7 @@ PYTHON = {  # as MODULES of ../surface.py
     "plasmacloud.identity.verifier": ["open_verifier"],
     "plasmacloud.guests.ticker": ["find_flaws"],
     "plasmacloud.guests.linux": ["parse_console", "inspect_disk"],
+    "plasmacloud.guests.linux.data_volume": ["inspect_volume"],
 }
 VMS = '[vm.web1]\nimage = "ticker"\nrunning = false\nnetwork = "office"\nafter = ["clock"]\n'
 TARGET = 'name = "a"\nstart = "sleep 1"\n'

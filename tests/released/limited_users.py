@@ -1,0 +1,64 @@
+"""Services whose store users have only the prefixes that release 0.4.0 needed. An upgrade must not need more."""
+
+import os
+
+from components import catalog, vms
+from components.common import lines, same
+from components.objects import DOCUMENTS
+from user_machine import wait_for
+
+_VM_FOLDERS = (
+    "backup",
+    "cluster",
+    "ec2",
+    "iam",
+    "network-incarnations",
+    "notices",
+    "projects",
+    "servers",
+    "tasks",
+    "vmc",
+    "vnet",
+)
+PREFIXES = {
+    "vms": [*(f"/plasmacloud/{name}/" for name in _VM_FOLDERS), "vmc-controller/"],
+    "objects": [
+        *(f"/plasmacloud/{name}/" for name in ("backup", "cluster", "iam", "projects", "s3", "servers", "vmc")),
+        "/lightningstor/",
+    ],
+}
+
+
+def add_users(cloud):
+    password = cloud.file("password", "amber kettle walks north")
+    for name, prefixes in PREFIXES.items():
+        cloud.run("chainfire", "role", "add", name)
+        for prefix in prefixes:
+            cloud.run("chainfire", "role", "grant", name, "readwrite", prefix, "--prefix")
+        cloud.run("chainfire", "user", "add", name, "--new-password-file", password)
+        cloud.run("chainfire", "user", "grant", name, name)
+    cloud.run("chainfire", "auth", "enable", "--new-password-file", password)
+    os.environ["PLASMA_PASSWORD_FILE"] = str(password)
+
+
+def check(cloud):
+    cloud.store()
+    add_users(cloud)
+
+    os.environ["PLASMA_USER"] = "vms"
+    vms.start_vms(cloud, [cloud.data / "pool"], cloud.data / "h1")
+    vms.launch(cloud, "ticker", "db")
+    vms.boot(cloud, "db", 1)
+    cloud.run("vm", "snapshot", "create", "db", "first")
+    cloud.run("vm", "stop", "db", "--force")
+
+    os.environ["PLASMA_USER"] = "objects"
+    s3 = catalog.start(cloud, cloud.data / "disk")
+    catalog.add_user(cloud)
+    wait_for("a bucket is created", lambda: s3.do("PUT", "/photos"))
+    s3.do("PUT", "/photos", {"versioning": ""}, DOCUMENTS["versions", "versioning"].encode())
+    s3.do("PUT", "/photos/a", body=lines("a", 70_000))
+    s3.do("PUT", "/photos/a", headers={"x-amz-copy-source": "/photos/a", "x-amz-metadata-directive": "REPLACE"})
+
+    logged = (line for server in cloud.started[1:] for line in server.log.read_text().splitlines())
+    same([], [line for line in logged if "permission denied" in line], ("the refusals of the store",))
