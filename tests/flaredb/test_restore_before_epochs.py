@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import subprocess
 
 import memory_flaredb
 import msgspec
@@ -20,7 +21,7 @@ from plasmacloud.flaredb.placement import RegionPlacement
 from plasmacloud.flaredb.records import MetricsStore, Region, RegionMap, ReplicaOrigin, ReplicaReport, Tenant
 from plasmacloud.flaredb.restored_placement import correct_record, lacks_region
 from support.releases import released
-from support.wait import wait_until
+from support.wait import DEADLINE_S, wait_until
 
 TENANT = records.TENANTS + "default"
 REGION = 77
@@ -162,7 +163,10 @@ def test_a_restored_cluster_expires_no_sample_until_it_is_resumed():
 
 @pytest.fixture(scope="module")
 def old_release(tmp_path_factory):
-    return released("0.4.0", tmp_path_factory.mktemp("release"))
+    python = released("0.4.0", tmp_path_factory.mktemp("release"))
+    compile_kernels = "from plasmacloud.flaredb.storage.native import load_kernels; load_kernels()"
+    subprocess.run([*python, "-c", compile_kernels], check=True, timeout=3 * DEADLINE_S)  # Starts have a deadline.
+    return python
 
 
 @pytest.mark.parametrize("change", ["split", "merge", "move"])

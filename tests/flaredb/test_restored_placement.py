@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 
 import msgspec
 import pytest
@@ -21,7 +22,6 @@ from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.labels import make_key
 from plasmacloud.flaredb.records import MetricsStore, RegionMap, ReplicaReport, Tenant
 from plasmacloud.flaredb.storage import checkpoints
-from support.releases import released
 from support.wait import wait_until
 
 KEYS = [make_key({"__name__": "price", "item": str(number)}) for number in range(16)]
@@ -182,14 +182,13 @@ def test_a_restore_undoes_no_move_split_merge_creation_or_deletion(tmp_path):
         def wait_for_replicas(**counts):
             wait_until(lambda: {name: len([*tmp_path.glob(f"{name}/regions/*")]) for name in counts} == counts, counts)
 
-        cluster.start_release(released("0.4.0", tmp_path / "release"), "n1")
+        cluster.start("n1")
         tenant, written = SiteTenant(cluster, "default"), {}
         correct_and_add()
-        assert not tenant.record()["epoch"]
         backup = back_up()
-        cluster.kill_all()
-        cluster.start("n1", "n2")
-        wait_until(lambda: tenant.record()["epoch"], "the tenant has a descriptor")
+        key = f"{records.TENANTS}default".encode()
+        backup[key] = json.dumps(json.loads(backup[key]) | {"epoch": 0})  # as in a backup of release 0.4.0
+        cluster.start("n2")
         tenant.run("set", "--regions", "2")
         wait_for_replicas(n1=1, n2=1)
         correct_and_add()
