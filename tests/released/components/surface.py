@@ -60,6 +60,9 @@ COMMANDS = """
     vm snapshot create clock first | vm snapshot list clock | vm clone clock twin --stopped
     quota set shop --vms=3 --memory=1GiB | quota show shop | quota show | pool rebalance --dry-run
     backup status | cluster failover show | s3 webhook list | iam totp status
+    cluster level | cluster migration show | cluster prompts | host set h1 --tags=ssd | vm list --addresses
+    vm create ticker fresh --stopped --notes=new --hosts=tag:ssd | vm show fresh | vm stop fresh twin
+    --api={api} site status | --api={api} backup destination list
 """
 PROMETHEUS = (
     "query?query=up query_range?query=up&start=0&end=1&step=1 series?match[]=up labels label/job/values rules alerts"
@@ -133,6 +136,7 @@ def collect(cloud, shape, metrics, open_api):
         "vms": cloud.file("vms.toml", VMS),
         "policy": cloud.file("policy", 'forbid(principal, action == Action::"vm.delete", resource);'),
         "place": cloud.folder / "backups",
+        "api": urls["vm"],
     }
     told = found["JSON output since 0.2"] = {}
     for line in filter(None, map(str.strip, re.split(r"[|\n]", COMMANDS))):
