@@ -52,7 +52,7 @@ def test_after_a_cold_start_the_vm_waits_and_the_page_says_why(story):
         story.cluster.boot(host, memory_mib=4096)
     story.cluster.settle(after_s=60)
     assert story.cluster.owner("vault").reason == AWAITS_PEER
-    assert "plasma site promote vault" in page(story)
+    assert "plasma site resume vault" in page(story)
 
 
 def test_neither_the_page_nor_the_api_names_a_vm_that_a_policy_hides(story, monkeypatch):

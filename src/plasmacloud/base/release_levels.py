@@ -26,6 +26,8 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "vm-reset": 6,
     "VmSpec.freeze": 6,
     "VmSpec.freeze_timeout_s": 6,
+    "retired-standbys": 6,
+    "SiteSettings.adopted_ns": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -21,7 +21,7 @@ from plasmacloud.vmc.model.site_roles import Role, SiteLink, after_report, with_
 from plasmacloud.vmc.service.visibility import _visible_value
 from plasmacloud.vmc.service.vms import VmError
 from plasmacloud.vmc.sites import operations, records, rehearsal, standbys
-from plasmacloud.vmc.sites.coordinator import unplaceable
+from plasmacloud.vmc.sites.capacity import unplaceable
 from plasmacloud.vmc.sites.peer import SiteAddress
 from plasmacloud.vmc.sites.promotion import in_start_order
 from plasmacloud.vmc.sites.status import site_status

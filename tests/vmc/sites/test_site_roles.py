@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from plasmacloud.sim.vms.sites import Violation, explore
 from plasmacloud.vmc.model import site_roles
 from plasmacloud.vmc.model.site_roles import Role, SiteLink
+from plasmacloud.vmc.sites import advice
 
 
 def test_no_order_of_two_events_breaks_a_property():
@@ -48,14 +49,14 @@ def test_a_standby_takes_over_only_in_the_term_that_the_switchover_names(success
     assert site_roles.after_report(link(Role.STANDBY, term="current"), peer, "", 1, ()).role is expected
 
 
-after_seeing = site_roles._after_seeing
+after_seeing, confirms, advise = site_roles._after_seeing, site_roles._confirms, advice.advise
 
 
 @pytest.mark.parametrize(
     ("rule", "mutant", "problem"),
     [
         ("_after_seeing", lambda own, peer, _: after_seeing(own, peer, own.term), "switchover has lost|overwritten"),
-        ("_after_seeing", lambda own, peer, _: replace(own, role=Role.STANDBY), "overwritten"),
+        ("_after_seeing", lambda own, peer, _: replace(own, role=Role.STANDBY, withdraws_to=()), "overwritten"),
         ("after_restore", lambda own: replace(own, store_id="2"), "overwritten|returning"),
         ("after_report", lambda own, _peer, _drained, *here: site_roles.confirmed(own, *here), "returning|overwritten"),
     ],
@@ -64,3 +65,27 @@ def test_the_model_finds_a_broken_rule(monkeypatch, rule, mutant, problem):
     monkeypatch.setattr(site_roles, rule, mutant)
     with pytest.raises(Violation, match=problem):
         explore(2)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "problem"),
+    [({advice.Advice.COMPARE: advice.Advice.RELEASE}, "newer data"), ({advice.Advice.TWO_VMS: None}, "two writers")],
+)
+def test_the_model_finds_wrong_advice(monkeypatch, wrong, problem):
+    monkeypatch.setattr(advice, "advise", lambda *links, **more: wrong.get(right := advise(*links, **more), right))
+    with pytest.raises(Violation, match=problem):
+        explore(2)
+
+
+@pytest.mark.release("scenarios")
+@pytest.mark.parametrize(
+    ("rule", "mutant"),
+    [
+        ("may_create_standby", lambda _, source: source.role is Role.PRIMARY),
+        ("_confirms", lambda own, peer: peer is None or confirms(own, peer)),
+    ],
+)
+def test_the_model_finds_a_start_that_a_missing_record_permits(monkeypatch, rule, mutant):
+    monkeypatch.setattr(site_roles, rule, mutant)
+    with pytest.raises(Violation, match="returning"):
+        explore(3)

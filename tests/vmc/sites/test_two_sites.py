@@ -214,13 +214,12 @@ def test_a_promotion_fences_the_running_primary_until_it_is_demoted(sites):
     a.wait_until_equal()
 
 
-def test_a_source_with_a_new_history_overwrites_its_standby_only_after_a_demotion(sites):
+def test_a_source_that_is_added_again_continues_its_history(sites):
     a, b = sites
     assert "selected by its tag" in a.run("site", "remove", "db", "--yes").output
     a.ok("site", "remove", "--tag", "prod", "--yes")
     a.ok("site", "add", "db")
-    b.wait("the standby refuses", lambda: "earlier source" in b.item().get("problem", ""))
-    b.ok("site", "demote", "db", "--yes")
+    b.wait("the standby has learnt of it", lambda: b.spec()["site"]["promotions"] == a.spec()["site"]["promotions"])
     b.wait_until_equal()
 
 
@@ -240,7 +239,7 @@ def test_a_vm_that_stopped_with_its_cluster_runs_after_a_promotion_and_stays_off
 def test_deleting_the_source_leaves_a_standby_that_can_be_promoted_without_a_pair(sites):
     b, a = sites
     a.ok("vm", "delete", "db", "--force")
-    b.wait_for(role="standby", other_role="")
+    b.wait_for(role="retired", other_role="deleted", problem="")
     b.ok("site", "unpair", "--yes")
     earlier = b.boots()
     b.ok("site", "promote", "db", "--yes", "--within", "60s")

@@ -86,7 +86,7 @@ def pair(settings: CloudSettings, token: str, **fields: Any) -> None:
     """Pair this cluster with the one that has printed TOKEN.
 
     With -, the token is read from standard input. Each site must reach the other's API. Networks and pools that you
-    do not map keep their names. The other site gets the inverse maps.
+    do not map keep their names. The other site gets the inverse of each unambiguous entry.
     """
     request(settings, "POST", "/pair", object, fields | {"token": sys.stdin.read() if token == "-" else token})
     show(settings, {"paired": True}, "the sites are paired; select VMs at either site with `plasma site add`")
@@ -96,7 +96,10 @@ def pair(settings: CloudSettings, token: str, **fields: Any) -> None:
 @YES
 @cloud_command
 def unpair(settings: CloudSettings, *, yes: bool) -> None:
-    """Revoke the other site's token, and stop all replication of VMs. Standbys stay."""
+    """Revoke the other site's token, and stop all replication of VMs.
+
+    Standbys stay. A VM that already waits for the other site still needs `plasma site resume`.
+    """
     if not yes:
         confirm("Stop replicating, and let this site's VMs start without asking the other site?")
     request(settings, "DELETE", "/pair", object)
@@ -152,7 +155,7 @@ def status(settings: CloudSettings) -> None:
 
     This covers VMs, buckets and metrics. The exit code is 1 if there is a problem.
     """
-    from plasmacloud.vmc.sites.status import SiteStatus
+    from plasmacloud.vmc.sites.status import SiteStatus, describe_lacks
 
     report = request(settings, "GET", "", SiteStatus)
     show(settings, report, report.summary, *([""] if report.items else []))
@@ -160,10 +163,18 @@ def status(settings: CloudSettings) -> None:
         if report.items:
             print_items(report.items)
         problems = [report.problem, *(f"{item.name}: {item.problem}" for item in report.items if item.problem)]
-        show(settings, None, *filter(None, problems))
+        show(settings, None, *filter(None, problems), *(f"warning: {it}" for it in describe_lacks(report.items)))
     if not report.is_healthy:
         raise click.exceptions.Exit(ExitCode.FAILED)
 
 
-for _command in (roles.switchover, roles.promote, roles.demote, roles.compare, rehearse.rehearse):
+for _command in (
+    roles.switchover,
+    roles.promote,
+    roles.resume,
+    roles.withdraw,
+    roles.demote,
+    roles.compare,
+    rehearse.rehearse,
+):
     site.add_command(_command)

@@ -1,4 +1,4 @@
-"""`plasma site switchover | promote | demote | compare`. The sites carry these out, and the commands only wait."""
+"""The commands that change roles or compare the sites. The sites carry them out, and the commands only wait."""
 
 import time
 from collections.abc import Callable
@@ -27,19 +27,21 @@ _PROGRESS_S: Final = 3.0
 _CONTINUES: Final = "the operation continues; see `plasma site status`"
 
 _within = partial(duration_option, "--within", "within_s", help="How long to wait.")
+_DRY_RUN: Final = option("--dry-run", is_flag=True, help="Only show the plan.", allow_from_autoenv=False)
 
 
 @click.command(epilog=examples("plasma site switchover --in-project shop"))
 @_within(default="30m")
+@_DRY_RUN
 @YES
 @selecting_command
-def switchover(settings: CloudSettings, selection: object, *, within_s: float, yes: bool) -> None:
+def switchover(settings: CloudSettings, selection: object, *, within_s: float, dry_run: bool, yes: bool) -> None:
     """Hand VMs to the other site without losing a write.
 
     Run this where they are the primary, also to fail back. The guests shut down, and start at the other site once it
-    has their last writes. Until then, `plasma site promote` cancels the switchover.
+    has their last writes. Until then, `plasma site resume` cancels the switchover.
     """
-    names = _names(_change(settings, "switchover", selection, dry_run=True))
+    plan, names = _plan(settings, "switchover", "switched over", selection, dry_run=dry_run)
     if not yes:
         confirm(f"Shut down {', '.join(names)}, and hand them to the other site?")
     _change(settings, "switchover", {"vms": names})
@@ -56,29 +58,60 @@ def switchover(settings: CloudSettings, selection: object, *, within_s: float, y
     show(
         settings, items, *(f"{item.name} {_activity(item)} at the other site, and is a standby here" for item in items)
     )
+    _require_all(plan, "switched over")
 
 
 @click.command(epilog=examples("plasma site promote --all", "plasma site promote db1 --yes"))
 @_within(default="10m")
+@_DRY_RUN
 @YES
 @selecting_command
-def promote(settings: CloudSettings, selection: object, *, within_s: float, yes: bool) -> None:
+def promote(settings: CloudSettings, selection: object, *, within_s: float, dry_run: bool, yes: bool) -> None:
     """Start VMs at this site with the data that it has.
 
-    The other site need not be reachable. It powers its own VMs off as soon as it reaches this site. This command also
-    starts a VM that waits for the other site after an outage.
+    The other site need not be reachable. It powers its own VMs off as soon as it reaches this site; until then,
+    `plasma site withdraw` undoes this. To start only this site's own VMs after an outage, use `plasma site resume`.
     """
-    before = _change(settings, "promote", selection, dry_run=True)
-    for item in before:
-        say(safe(item.problem if item.role == "skipped" else f"{item.name}: {_describe_data(item)}"))
-    names = [item.name for item in before if item.role != "skipped"]
-    if names and not yes:
+    plan, names = _plan(settings, "promote", "promoted", selection, dry_run=dry_run)
+    if not yes:
         confirm(f"Take over {', '.join(names)}? Newer writes at the other site will be missing here.")
     _change(settings, "promote", selection)
-    items = _wait(settings, names, lambda it: it.role == "primary" and it.is_running >= it.should_run, within_s)
-    show(settings, items, *(f"{item.name} {_activity(item)} at this site" for item in items))
-    if len(names) < len(before):
-        raise Incomplete(f"{len(before) - len(names)} of the {len(before)} selected VMs were not promoted")
+    _wait_for_starts(settings, names, within_s)
+    _require_all(plan, "promoted")
+
+
+@click.command(epilog=examples("plasma site resume --all"))
+@_within(default="10m")
+@YES
+@selecting_command
+def resume(settings: CloudSettings, selection: object, *, within_s: float, yes: bool) -> None:
+    """Start this site's own VMs that wait for the other site.
+
+    Use this after an outage, if the other site has not taken them over. It also cancels a switchover that has not
+    handed over yet. Standbys stay as they are.
+    """
+    plan, names = _plan(settings, "resume", "resumed", selection, dry_run=False)
+    if not yes:
+        confirm(f"Let {', '.join(names)} run here? If the other site has taken over, both sites will write.")
+    _change(settings, "resume", {"vms": names})
+    _wait_for_starts(settings, names, within_s)
+    _require_all(plan, "resumed")
+
+
+@click.command(epilog=examples("plasma site withdraw --all"))
+@YES
+@selecting_command
+def withdraw(settings: CloudSettings, selection: object, *, yes: bool) -> None:
+    """Undo a promotion before the other site learns of it.
+
+    The VMs are powered off and fenced here, and keep running there. Once the sites reach each other again,
+    `plasma site demote` makes them standbys.
+    """
+    names = _names(_change(settings, "withdraw", selection, dry_run=True))
+    if not yes:
+        confirm(f"Power off {', '.join(names)}, and leave them to the other site?")
+    _change(settings, "withdraw", {"vms": names})
+    show(settings, names, *(f"{name} is fenced here, and keeps its data until `plasma site demote`" for name in names))
 
 
 @click.command(epilog=examples("plasma site demote db1"))
@@ -128,6 +161,44 @@ def _change(settings: CloudSettings, verb: str, selection: object, **query: obje
     return request(settings, "POST", f"/{verb}", list[Replicated], selection, **query)
 
 
+def _plan(
+    settings: CloudSettings, verb: str, done: str, selection: object, *, dry_run: bool
+) -> "tuple[list[Replicated], list[str]]":
+    """Print and return the plan of a request, with the VMs that it would change. Exit if nothing is left to do."""
+    from plasmacloud.vmc.sites.status import describe_lacks
+
+    plan = _change(settings, verb, selection, dry_run=True)
+    plan.sort(key=lambda item: (not item.start_order, item.start_order))
+    usable = [item for item in plan if item.role != "skipped"]
+    names, moving = _names(usable), [item for item in usable if verb == "switchover" or item.role != "primary"]
+    lines = [item.problem if item.role == "skipped" else _describe_step(item, verb, names) for item in plan]
+    lines += [f"warning: {text}" for text in describe_lacks(moving) if verb != "resume"]
+    if dry_run or not names:
+        show(settings, plan if dry_run else [], *(lines or ["no selected VM waits for the other site"]))
+        _require_all([] if dry_run else plan, done)
+        raise click.exceptions.Exit
+    for line in lines:
+        say(safe(line))
+    return plan, names
+
+
+def _describe_step(item: "Replicated", verb: str, selected: list[str]) -> str:
+    after = ", ".join(name if name in selected else f"{name} (not selected)" for name in item.after)
+    start = (f"starts after {after}" if after else "starts") if item.should_run else "stays stopped"
+    data = f"; {_describe_data(item)}" if verb == "promote" else ""
+    return f"{f'{item.start_order}.' if item.start_order else '-'} {item.name} {start}{data}"
+
+
+def _require_all(plan: "list[Replicated]", done: str) -> None:
+    if skipped := sum(item.role == "skipped" for item in plan):
+        raise Incomplete(f"{skipped} of the {len(plan)} selected VMs were not {done}")
+
+
+def _wait_for_starts(settings: CloudSettings, names: list[str], within_s: float) -> None:
+    items = _wait(settings, names, lambda it: it.role == "primary" and it.is_running >= it.should_run, within_s)
+    show(settings, items, *(f"{item.name} {_activity(item)} at this site" for item in items))
+
+
 def _names(items: "list[Replicated]") -> list[str]:
     return [item.name for item in items]
 
@@ -149,9 +220,10 @@ def _activity(item: "Replicated") -> str:
 
 
 def _describe_data(item: "Replicated") -> str:
+    obstacle = f"; it may not start: {item.cannot_run}" if item.cannot_run and item.role != "primary" else ""
     if item.role != "standby" or item.lag_s is None:
-        return f"its role is {item.role}, and it continues with this site's own data"
-    return f"its data is {item.lag_text} old" + (item.cannot_run and f"; it may not start: {item.cannot_run}")
+        return f"its role is {item.role}, and it continues with this site's own data{obstacle}"
+    return f"its data is {item.lag_text} old{obstacle or (item.problem and f'; {item.problem}')}"
 
 
 def _wait(

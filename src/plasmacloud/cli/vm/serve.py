@@ -65,6 +65,7 @@ def serve(
     from plasmacloud.common.http_api.access import make_access
     from plasmacloud.common.http_api.http_client import parse_url
     from plasmacloud.operations.api.app import make_app
+    from plasmacloud.operations.api.site_provisions import read_provisions
     from plasmacloud.operations.api.site_services import read_services
     from plasmacloud.vmc.api import server
     from plasmacloud.vmc.sites.coordinator import coordinate
@@ -93,7 +94,9 @@ def serve(
             pool_tls=settings.tls,
             application=application,
             advertise=url,
-            background=lambda: coordinate(client, settings.tls, lambda store: read_services(store, settings.tls)),
+            background=lambda: coordinate(
+                client, settings.tls, lambda store: read_services(store, settings.tls), read_provisions
+            ),
             connect=connector(settings, service=True),
         ),
         service=True,

@@ -6,7 +6,7 @@ from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.sites.records import Replicated
-from plasmacloud.vmc.sites.status import site_status
+from plasmacloud.vmc.sites.status import describe_lacks, site_status
 
 _UNREAD = "The replication of buckets and metrics has not been read yet."
 _NEEDED = {"vm": "vm.read", "bucket": "s3.read", "metrics": "metrics.read"}
@@ -18,6 +18,7 @@ def site_page(scene: PageContext) -> Page:
     status = site_status(now.inventory, now.site, now.now_ns, scene.replicated_services)
     summary = status.summary if status.settings.paired or scene.replicated_services is not None else _UNREAD
     items = [item for item in status.items if scene.may_in(_NEEDED[item.kind], EVERYWHERE)]
+    lacks = describe_lacks(items) if scene.may_in("cluster.admin", EVERYWHERE) else []  # They name users.
 
     def row(item: Replicated) -> list[Child]:
         is_local_vm = item.kind == "vm" and item.name in now.inventory.vms
@@ -39,6 +40,7 @@ def site_page(scene: PageContext) -> Page:
         top={
             "verdict": components.heading("Second site", summary),
             "pair": el("p", el("b", f"! {status.problem}", class_="warn")) if status.problem else Markup(),
+            "lacks": el("div", *(el("p", el("b", "! ", class_="warn"), text) for text in lacks)) if lacks else Markup(),
             "tools": el("div", paging.search_box(scene, "Search replicated data"), class_="tools"),
             "replicated": paging.paged_table(
                 scene,

@@ -38,10 +38,10 @@ async def accept_site(request: _Request, data: pairing.PairingOffer, client: Cli
 
 
 @get(PEER_PATH, opt=OPEN, include_in_schema=False)
-async def report_to_site(request: _Request, client: Client, own_site: OwnSite) -> SiteReport:
+async def report_to_site(request: _Request, client: Client, own_site: OwnSite, starting: str = "") -> SiteReport:
     """Return the roles and the progress of the replicated VMs."""
     await _admit(request, client)
-    return await operations.read_report(client, own_site.reader)
+    return await operations.read_report(client, own_site.reader, set(starting.split("-")) - {""})
 
 
 @get(PEER_PATH + "/disks/{uuid:str}", opt=OPEN, include_in_schema=False)

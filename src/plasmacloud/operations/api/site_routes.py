@@ -114,7 +114,7 @@ class SiteRoutes(Controller):
 
     @delete("/pair", summary="Forget the other site", responses=_REFUSALS, opt=_ADMIN)
     async def unpair_site(self, client: Client) -> None:
-        """Revoke the other site's token. Primaries become ordinary VMs, and standbys stay."""
+        """Revoke the other site's token. Primaries that may start become ordinary VMs, and standbys stay."""
         await pairing.unpair(client)
 
     @post("/add", status_code=200, summary="Replicate VMs", responses=_REFUSALS, opt=_ADMIN)
@@ -136,6 +136,16 @@ class SiteRoutes(Controller):
     async def promote_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
         """Start the VMs here without the other site. Unusable VMs that were not named get the role ``skipped``."""
         return await operations.promote(client, data, dry_run=dry_run)
+
+    @post("/resume", status_code=202, summary="Start this site's waiting VMs", responses=_REFUSALS, opt=_ADMIN)
+    async def resume_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
+        """Let this site's primaries start without the other site, and cancel their switchovers."""
+        return await operations.resume(client, data, dry_run=dry_run)
+
+    @post("/withdraw", status_code=202, summary="Undo a promotion", responses=_REFUSALS, opt=_ADMIN)
+    async def withdraw_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:
+        """Fence the VMs whose promotion the other site has not learnt of, so that it keeps running them."""
+        return await operations.withdraw(client, data, dry_run=dry_run)
 
     @post("/demote", status_code=202, summary="Release the data of fenced VMs", responses=_REFUSALS, opt=_ADMIN)
     async def demote_site(self, data: SiteSelection, client: Client, dry_run: _DryRun = False) -> list[Replicated]:

@@ -7,13 +7,10 @@ from plasmacloud.flaredb.records import HEALTH_TENANT, USAGE_TENANT
 from plasmacloud.operations.backup.records import EXCLUDED, LOST, Defects, Report
 from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.origins import RESTORE_PREFIX
-from plasmacloud.vmc.model.records import VmSpec
-from plasmacloud.vmc.model.site_roles import Role
+from plasmacloud.vmc.model.records import BOOT_CHECK_PREFIX as BOOT_CHECK_PREFIX
 from plasmacloud.vmc.model.snapshots import parse_snapshot_image
 
 DAY_S: Final = 86400
-BOOT_CHECK_PREFIX: Final = "boot-check-"
-"""The name prefix of the temporary VMs in which backups are booted."""
 _UNSCHEDULED_S: Final = 7 * DAY_S
 _FIRST_BACKUP_S: Final = 3600
 _NAMED: Final = 5
@@ -40,7 +37,7 @@ def vms_with_disks(inventory: Inventory) -> dict[str, int]:
         vm.name: vm.spec.created_ns
         for vm in inventory.vms.values()
         if vm.spec is not None and not vm.spec.deleted and vm.highest_generation
-        if not _is_temporary(vm.spec)
+        if not vm.spec.is_temporary
     }
 
 
@@ -51,13 +48,8 @@ def unstarted_copies(inventory: Inventory) -> list[str]:
         for vm in inventory.vms.values()
         if vm.spec is not None and not vm.spec.deleted and not vm.highest_generation
         if parse_snapshot_image(vm.spec.image) or vm.spec.image.startswith(RESTORE_PREFIX)
-        if not _is_temporary(vm.spec)
+        if not vm.spec.is_temporary
     ]
-
-
-def _is_temporary(spec: VmSpec) -> bool:
-    is_rehearsal = spec.site is not None and spec.site.role is Role.REHEARSAL
-    return is_rehearsal or spec.name.startswith(BOOT_CHECK_PREFIX) or bool(spec.staging)
 
 
 def sources_of(inventory: Inventory, buckets: Mapping[str, int], tenants: Iterable[str]) -> dict[str, int]:

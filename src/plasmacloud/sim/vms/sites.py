@@ -1,37 +1,54 @@
-"""Explores every order of promotions, switchovers, demotions, restores, cold starts and lost messages at two sites.
+"""Explores every order of the events of `site_roles` at two sites, with cold starts and lost messages.
 
-The model runs the real rules of `site_roles`. A report may be applied arbitrarily late, which also stands for a cut
-link. A restore returns a site's link to any earlier value, keeps its disk, and outlasts the reports in flight.
-A disk is the set of its guests' writes. Each guest writes once when it starts.
+The model runs the real rules and the real advice. A report may be applied arbitrarily late, which also stands for a
+cut link. A restore returns a site's link to any earlier value or to none, keeps its disk, and outlasts the reports in
+flight. A disk is the set of its guests' writes. Each guest writes once when it starts. Names are left out, because
+a link belongs to a UUID.
 """
 
 from collections import deque
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model import site_roles as rules
-from plasmacloud.vmc.model.site_roles import Role, SiteLink
+from plasmacloud.vmc.model.site_roles import ACTIVE, GONE, PASSIVE, SOURCES, Event, Role, SiteLink
+from plasmacloud.vmc.sites import advice
+
+_CLAIMS: Final = ("promote", "add", "detach", "remove")
+"""The requests by which an operator lets a site run the VM, whatever the other does."""
+_YIELDS: Final = ("demote", "withdraw")
 
 
 class Site(NamedTuple):
-    link: SiteLink
+    link: SiteLink | None
     store_id: int = 1
     host: str = "first"
+    is_paired: bool = True
     runs: bool = False
+    has_disk: bool = True  # false after a deletion, also if a restore brings the record back
     disk: frozenset[str] = frozenset()
     own_writes: frozenset[str] = frozenset()  # those that were made here, and neither handed over nor released
     drained: str = ""
-    report: tuple[SiteLink, str] | None = None  # fetched from the other site, and not applied yet
-    backups: frozenset[SiteLink] = frozenset()
+    report: tuple[SiteLink | None, str] | None = None  # fetched from the other site, and not applied yet
+    backups: frozenset[SiteLink | None] = frozenset()
+    claim: int = 0  # when an operator or a switchover last put this site in charge; 0 once it has given way
     missed_promotion: bool = False  # the other site had taken over before this site's cold start or restore
+
+    @property
+    def reported(self) -> SiteLink | None:
+        return self.link and rules.reported(self.link, self.store_id, (self.host,))
+
+    @property
+    def writes(self) -> bool:
+        return self.runs and self.link is not None and self.link.is_writable
 
 
 class World(NamedTuple):
     sites: tuple[Site, Site]
     events: int = 0
-    is_forced: bool = False  # an operator has promoted or demoted a site
+    is_forced: bool = False  # an operator has overridden the roles
 
 
 class Violation(Exception):
@@ -40,8 +57,9 @@ class Violation(Exception):
 
 def explore(events: int) -> int:
     """Check all states with at most this many faults and operator's requests, and return their number."""
-    link = rules.confirmed(SiteLink(role=Role.PRIMARY, promotions=("start",), term="a"), 1, ("first",))
-    start = World((Site(link), Site(replace(link, role=Role.STANDBY, term="b", hosts=()))))
+    link = rules.added(None, "start", 1, ("first",))
+    standby = replace(link, role=Role.STANDBY, term="b", hosts=())
+    start = World((Site(link, claim=1), Site(standby, backups=frozenset([None]))))
     paths, queue = {start: ""}, deque([start])
     while queue:
         world = queue.popleft()
@@ -62,9 +80,13 @@ def _problem(world: World) -> str:
             return "a returning site has started a promoted VM"
         if own.runs and not world.is_forced and (other.runs or not other.disk <= own.disk):
             return "a switchover has lost a write, or left two writers"
-        are_writers = all(site.runs and site.link.is_writable for site in world.sites)
-        if are_writers and rules.knows(own.link, other.link) and rules.knows(other.link, own.link):
-            return "two writers cannot notice each other"
+        if (link := own.reported) is None:
+            continue
+        advised = advice.advise(link, other.reported, is_waiting=False)
+        if own.writes and other.writes and not advised:
+            return "a site does not report two writers"
+        if advised is advice.Advice.RELEASE and own.claim > other.claim and not own.own_writes <= other.disk:
+            return "the advice discards the newer data"
     return ""
 
 
@@ -76,61 +98,88 @@ def _successors(world: World, events: int) -> Iterator[tuple[str, World]]:
             steps += [(step, site, 1) for step, site in _events(own, other, f"{name}{world.events}")]
         for step, site, cost in steps:
             peer = other._replace(report=None) if step == "restore" else other
-            if step == "demote":  # The promotion has been given up.
+            if step == "pair":
+                peer = peer._replace(is_paired=True)
+            if step in _YIELDS:
                 peer = peer._replace(missed_promotion=False)
             backups = own.backups | {own.link, site.link} if world.events + cost < events else frozenset()
             changed = site._replace(backups=backups)
             sites = (changed, peer) if order == 1 else (peer, changed)
-            yield f"{name}:{step}", World(sites, world.events + cost, world.is_forced or step in ("promote", "demote"))
+            yield f"{name}:{step}", World(sites, world.events + cost, world.is_forced or step in (*_CLAIMS, *_YIELDS))
 
 
-def _automatic_steps(own: Site, other: Site, write: str) -> Iterator[tuple[str, Site]]:
-    link, is_confirmed = own.link, own.link.is_confirmed_in(own.store_id)
+def _automatic_steps(own: Site, other: Site, new_id: str) -> Iterator[tuple[str, Site]]:
+    link, theirs, are_paired = own.link, other.reported, own.is_paired and other.is_paired
+    can_copy = are_paired and other.has_disk
+    if link is None or link.role in GONE:
+        if can_copy and theirs and not own.disk and rules.may_create_standby(link, theirs):
+            standby = SiteLink(role=Role.STANDBY, promotions=theirs.promotions, term=f"new {new_id}")
+            standby = rules.confirmed(standby, own.store_id, ())
+            yield "create", own._replace(link=standby, has_disk=True, disk=other.disk, claim=0)
+        return
     if own.report is not None:
-        following = rules.after_report(link, *own.report, own.store_id, (own.host,))
-        is_handed_over = link.role is Role.DRAINING and following.role is Role.STANDBY
-        yield (
-            "apply",
-            own._replace(
-                link=following,
-                report=None,
-                own_writes=own.own_writes - other.disk if is_handed_over else own.own_writes,
-                missed_promotion=own.missed_promotion and following.role is not Role.STANDBY,
-            ),
-        )
-    report = rules.reported(other.link, other.store_id), other.drained
-    if rules.after_report(link, *report, own.store_id, (own.host,)) != link:
-        yield "fetch", own._replace(report=report)
+        yield "apply", _applied(own, other, link, rules.after_report(link, *own.report, own.store_id, (own.host,)))
+    if are_paired and rules.after_report(link, theirs, other.drained, own.store_id, (own.host,)) != link:
+        yield "fetch", own._replace(report=(theirs, other.drained))
     if own.runs and not link.is_writable:
         yield "stop", own._replace(runs=False)
-    if own.runs or not is_confirmed:
+    is_confirmed = link.is_confirmed_in(own.store_id)
+    if is_confirmed and not own.is_paired and (detached := rules.unpaired(link, (own.host,))) != link:
+        yield "detach", own._replace(link=detached, report=None)
+    if own.runs or not own.has_disk:
         return
-    if link.role is Role.PROMOTING:
-        yield "seal", own._replace(link=replace(link, role=Role.PRIMARY), drained="")
-    if link.is_writable and own.host in link.hosts:
-        yield "start", own._replace(runs=True, disk=own.disk | {write}, own_writes=own.own_writes | {write})
-    if rules.may_follow(link, other.link) and other.link.is_confirmed_in(other.store_id):
-        is_last = other.link.role is Role.DRAINING and not other.runs
-        yield "round", own._replace(disk=other.disk, drained=other.link.term if is_last else "")
+    if link.role is Role.DETACHED or (is_confirmed and link.is_writable and own.host in link.hosts):
+        yield "start", own._replace(runs=True, disk=own.disk | {new_id}, own_writes=own.own_writes | {new_id})
+    if is_confirmed and link.role is Role.PROMOTING:
+        yield "seal", own._replace(link=rules.after(link, Event.SEALED), drained="")
+    if is_confirmed and can_copy and theirs and rules.may_follow(link, theirs) and not theirs.is_restored:
+        is_last = theirs.role is Role.DRAINING and not other.runs
+        yield "round", own._replace(disk=other.disk, drained=theirs.term if is_last else "")
+
+
+def _applied(own: Site, other: Site, link: SiteLink, following: SiteLink) -> Site:
+    own, change = own._replace(link=following, report=None), (link.role, following.role)
+    if change == (Role.DRAINING, Role.STANDBY):
+        return own._replace(own_writes=own.own_writes - other.disk, missed_promotion=False, claim=0)
+    return own._replace(claim=1) if change == (Role.STANDBY, Role.PROMOTING) else own
 
 
 def _events(own: Site, other: Site, new_id: str) -> Iterator[tuple[str, Site]]:
-    link, decided = own.link, own._replace(report=None, missed_promotion=False)
-    is_cancel = link.role is Role.DRAINING and link.is_confirmed_in(own.store_id)
-    for heard in (None, other.link):
-        promoted = rules.promoted(link, heard, new_id, own.store_id, (own.host,))
-        yield "cancel" if is_cancel else "promote", decided._replace(link=promoted)
-    if link.role is Role.PRIMARY:
-        yield "switchover", own._replace(link=rules.draining(link, new_id), report=None)
-    if other.link.role is Role.PRIMARY and link.role is not Role.STANDBY:
-        demoted = rules.demoted(link, other.link, new_id, own.store_id)
-        yield "demote", decided._replace(link=demoted, own_writes=frozenset(), drained="")
     off = own._replace(runs=False, report=None)
+    yield "unpair" if own.is_paired else "pair", own._replace(is_paired=not own.is_paired, report=None)
     yield "cold-start", _returned(off._replace(host=new_id), other)
-    for backup in own.backups | {link}:
+    for backup in own.backups | {own.link}:
         yield "restore", _returned(off._replace(link=backup, store_id=own.store_id + 1), other)
+    if own.link is not None and own.link.role not in GONE:
+        empty = off._replace(has_disk=False, disk=frozenset(), own_writes=frozenset(), drained="")
+        yield "delete", empty._replace(link=rules.deleted(own.link, 0))
+        yield from _requests(own._replace(report=None), other, own.link, new_id)
+
+
+def _requests(own: Site, other: Site, link: SiteLink, new_id: str) -> Iterator[tuple[str, Site]]:
+    here, is_confirmed = (own.store_id, (own.host,)), link.is_confirmed_in(own.store_id)
+    claiming = own._replace(missed_promotion=False, claim=max(1, other.claim) + 1)
+    yielding = own._replace(missed_promotion=False, claim=0)
+    if link.role is Role.DRAINING and is_confirmed:
+        yield "cancel", own._replace(link=rules.promoted(link, None, new_id, *here))
+    elif link.role in (*ACTIVE, *PASSIVE):
+        for heard in (None, other.link):  # The first is also what `plasma site resume` does.
+            yield "promote", claiming._replace(link=rules.promoted(link, heard, new_id, *here))
+    else:
+        yield "add", claiming._replace(link=rules.added(link, new_id, *here))
+    if link.role is Role.PRIMARY:
+        yield "switchover", own._replace(link=rules.draining(link, new_id))
+        if is_confirmed and own.host in link.hosts:
+            yield "remove", own._replace(link=rules.after(link, Event.REMOVED))
+    released = yielding._replace(own_writes=frozenset(), drained="")
+    if link.withdraws_to and is_confirmed:
+        yield "withdraw", yielding._replace(link=rules.withdrawn(link))
+        yield "demote", released._replace(link=rules.demoted(link, rules.withdrawn(link), new_id, own.store_id))
+    if other.link is not None and other.link.role is Role.PRIMARY and link.role is not Role.STANDBY:
+        yield "demote", released._replace(link=rules.demoted(link, other.link, new_id, own.store_id))
 
 
 def _returned(own: Site, other: Site) -> Site:
-    is_replaced = own.link.is_writable and other.runs and not rules.knows(own.link, other.link)
-    return own._replace(missed_promotion=is_replaced)
+    """Note whether the other site is in charge, even if it has since forgotten or deleted the VM."""
+    is_source = own.link is not None and own.link.role in SOURCES
+    return own._replace(missed_promotion=is_source and other.claim > own.claim and own.claim <= 1)

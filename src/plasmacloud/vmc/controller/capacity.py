@@ -8,6 +8,7 @@ from plasmacloud.vmc.controller.placement import Choice, Demand, HostCapacity, p
 from plasmacloud.vmc.model.host_health import affecting
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, VmSpec
+from plasmacloud.vmc.model.site_roles import Role
 
 
 def host_capacities(inventory: Inventory, *, without: Collection[str] = ()) -> tuple[HostCapacity, ...]:
@@ -86,6 +87,14 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
         for name, host in avoid.items()
         if (vm := inventory.vms[name]).spec is not None and vm.spec.pool in inventory.pools
     )
+
+
+def cleared_hosts(inventory: Inventory, name: str) -> frozenset[str] | None:
+    """Return the hosts that may start a VM which a second site could have taken over, or None for any other VM."""
+    spec = inventory.vms[name].spec
+    if spec is None or spec.site is None or spec.site.role is Role.REHEARSAL:
+        return None
+    return frozenset(it.name for it in inventory.hosts.values() if it.lease and it.lease.incarnation in spec.site.hosts)
 
 
 def demand_of_running(inventory: Inventory, vm: Vm) -> Demand:

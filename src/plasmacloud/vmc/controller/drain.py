@@ -12,12 +12,13 @@ from typing import Final
 import msgspec
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
-from plasmacloud.vmc.controller.capacity import demands, host_capacities, reasons_to_leave
+from plasmacloud.vmc.controller.capacity import cleared_hosts, demands, host_capacities, reasons_to_leave
 from plasmacloud.vmc.controller.migration import can_migrate, guest_incompatibility, was_booted
 from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, restarts_in_place
 from plasmacloud.vmc.model.records import MAX_PRIORITY, Phase, RunState
+from plasmacloud.vmc.model.site_roles import NOT_CLEARED
 
 _NAMED_HOSTS: Final = 5
 _STARTING: Final = (Phase.FENCING, Phase.STARTING)
@@ -157,7 +158,11 @@ def _place_elsewhere(
         going |= {vm.name: "" for vm in inventory.vms.values() if _restarts_on_drained_host(vm, inventory)}
     others = [room for room in host_capacities(inventory, without=going) if room.host not in hosts]
     requested = [_prefer_live(each, inventory) if prefer_live else each for each in demands(inventory, going)]
-    choices = dict(place(requested, others)) if others else {}
+    allowed = [_on_cleared_hosts(each, inventory, migrates=prefer_live) for each in requested]
+    choices = dict(place(allowed, others)) if others else {}
+    for demand, restricted in zip(requested, allowed, strict=True) if others else ():
+        if demand != restricted and not choices[demand.vm].host and place([demand], others)[demand.vm].host:
+            choices[demand.vm] = Choice(vm=demand.vm, why=NOT_CLEARED)
     for vm in there:
         if vm.name not in choices:
             why = stuck.get(vm.name) or _why_not_placed(vm, inventory)
@@ -166,6 +171,15 @@ def _place_elsewhere(
             choices[vm.name] = Choice(vm=vm.name, why=_why_not_live(vm, inventory, [room.host for room in others]))
     names = {vm.name for vm in there}
     return {name: choice for name, choice in choices.items() if name in names}
+
+
+def _on_cleared_hosts(demand: Demand, inventory: Inventory, *, migrates: bool) -> Demand:
+    """Exclude the hosts on which a start would wait for a second site. A live migration is no start."""
+    if (cleared := cleared_hosts(inventory, demand.vm)) is None or demand.among is not None:
+        return demand
+    if cleared == (live := {name for name, host in inventory.hosts.items() if host.lease}):
+        return demand
+    return msgspec.structs.replace(demand, among=cleared | (live - demand.needs_restart_on) if migrates else cleared)
 
 
 def _prefer_live(demand: Demand, inventory: Inventory) -> Demand:

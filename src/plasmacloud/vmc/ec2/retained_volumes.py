@@ -67,6 +67,7 @@ async def retire(call: Call, instance: Instance, record: Record) -> None:
         health_check="",
         devices=Devices(),
         site=None,  # Its standby must not lose the other disks and the devices too.
+        former_site=None,
         volumes=tuple(it if it.name in kept else replace(it, deleted=True) for it in instance.spec.volumes),
     )
     txn = join_transactions(

@@ -110,6 +110,16 @@ def restarts_in_place(spec: VmSpec | None, owner: Owner | None) -> bool:
     return bool(owner.host) and owner.next_host == owner.host
 
 
+def has_powered_off(spec: VmSpec, owner: Owner | None) -> bool:
+    """Return whether a VM that should run has shut itself down, and stays off until a user starts it."""
+    is_stopped = owner is not None and (owner.uuid, owner.phase, owner.starts) == (
+        spec.uuid,
+        Phase.STOPPED,
+        spec.starts,
+    )
+    return spec.running and is_stopped
+
+
 def markdown_table() -> str:
     """Render the transitions for the manual, with one row per event and resulting phase."""
     rows: dict[tuple[Event, Phase], list[str]] = {}

@@ -52,7 +52,7 @@ import msgspec
 from plasmacloud.base.release_levels import encode_registration
 from plasmacloud.common.authorization.projects import project_of
 from plasmacloud.vmc.model.devices import CD_PREFIX, Devices, GuestStatus, Plugged
-from plasmacloud.vmc.model.site_roles import SiteLink
+from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.model.storage_records import Copies as Copies
 from plasmacloud.vmc.model.storage_records import DiskServer as DiskServer
 from plasmacloud.vmc.model.storage_records import Export as Export
@@ -95,6 +95,9 @@ DISK_STALL, QEMU_STALL = "disk", "qemu"
 
 NO_IMAGE = "none:"
 """The `Volume.origin` of a restored volume that began blank."""
+
+BOOT_CHECK_PREFIX = "boot-check-"
+"""The name prefix of the temporary VMs in which backups are booted."""
 
 DEFAULT_MEMORY_MIB = 64
 MAX_SHUTDOWN_TIMEOUT_S = 24 * 3600.0
@@ -353,7 +356,23 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """If set, it only holds a copy for the VM with the same UUID, which is moving. See `vmc.service.moving.plan`."""
     site: SiteLink | None = None
     """If the VM is replicated between two sites: its role at this one."""
+    former_site: SiteLink | None = None
+    """If it is no longer replicated: its last link, whose promotions a later pairing must not forget."""
     created_ns: int = 0
+
+    @property
+    def site_link(self) -> SiteLink | None:
+        return self.site or self.former_site
+
+    def with_site_link(self, link: SiteLink | None) -> "VmSpec":
+        is_former = link is not None and link.role is Role.DETACHED
+        return msgspec.structs.replace(self, site=None if is_former else link, former_site=link if is_former else None)
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the platform has created it for a rehearsal, a boot check or a move."""
+        is_rehearsal = self.site is not None and self.site.role is Role.REHEARSAL
+        return is_rehearsal or self.name.startswith(BOOT_CHECK_PREFIX) or bool(self.staging)
 
     @property
     def declared_image(self) -> str:

@@ -115,8 +115,8 @@ def is_rollback_pending(requested: str, restored: str) -> bool:
 
 
 def is_copy(spec: VmSpec) -> bool:
-    """Return whether a VM has data before its first start, from a snapshot, an adopted image or another site."""
-    if spec.image.startswith(ADOPTED) or (spec.site is not None and not spec.site.is_writable):
+    """Return whether a VM needs its disk before its first start: for a snapshot, an adopted image or a second site."""
+    if spec.image.startswith(ADOPTED) or spec.site is not None:
         return True
     return any(map(parse_snapshot_image, (spec.image, *(it.image for it in spec.volumes if not it.deleted))))
 

@@ -62,7 +62,7 @@ async def adopt_disk(client: "Client", disk: str, name: str = "") -> OrphanedDis
         also=lambda it: _disk_records(it, replicas),
         exempt=True,
         groups=definition.groups,
-        site=saved.site and replace(saved.site, store_id=""),  # Its role may be outdated, as after a restore.
+        site=saved.site_link and replace(saved.site_link, store_id=""),  # It may be outdated, as after a restore.
     )
     return replace(_describe(replicas), vm=name, warnings=_network_warnings(saved, created))
 

@@ -172,6 +172,7 @@ def _of_cluster(key: str, value: bytes, actor: Actor) -> bytes:
     peer = observed["peer"]
     peer["vms"] = {uuid: vm for uuid, vm in peer["vms"].items() if sees_vm(actor, vm["name"])}
     for progress in (observed["progress"], peer["progress"]):
+        progress.pop("provisions", None)  # They name users.
         progress["standbys"] = {uuid: each for uuid, each in progress["standbys"].items() if uuid in peer["vms"]}
     return msgspec.json.encode(observed)
 

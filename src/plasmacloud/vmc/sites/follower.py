@@ -20,7 +20,7 @@ from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.sites import standbys
 from plasmacloud.vmc.sites.local_disk import open_disk_channel
 from plasmacloud.vmc.sites.peer import Peer
-from plasmacloud.vmc.sites.records import SiteError, SiteSettings, StandbyProgress
+from plasmacloud.vmc.sites.records import SiteError, SiteReport, SiteSettings, StandbyProgress
 from plasmacloud.vmc.sites.transfer import Throttle, Transfer, call
 from plasmacloud.vmc.storage.shared.images import rounds
 
@@ -42,6 +42,7 @@ class Site:
     fence: Compare
     settings: SiteSettings = field(default_factory=SiteSettings)
     peer: Peer | None = None
+    report: SiteReport = field(default_factory=SiteReport)  # the other site's last
     specs: dict[str, VmSpec] = field(default_factory=dict)  # of the replicated VMs, by UUID
     throttle: Throttle = field(default_factory=Throttle)
     first_copies: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_FIRST_COPIES_AT_ONCE))
@@ -98,7 +99,7 @@ class _Follower:
                     async with contextlib.nullcontext() if transfer.committed.sizes else site.first_copies:
                         await self._round(transfer, site.specs.get(self._uuid, spec))
                     await asyncio.sleep(max(_GAP_S, began_s + _ROUND_S - time.monotonic()))
-                    if self._uuid not in site.specs:  # The rounds of an idle source never reach the standby's disk.
+                    if self._uuid not in site.specs:
                         raise SiteError("the standby has been deleted")
 
     async def _round(self, transfer: Transfer, spec: VmSpec) -> None:
@@ -116,7 +117,7 @@ class _Follower:
 
     async def _apply(self, spec: VmSpec, committed: rounds.Contents) -> None:
         """Update the standby's spec. The data keeps arriving even if that fails."""
-        wanted = committed.definition, self._site.settings
+        wanted = committed.definition, self._site.settings, spec.after  # A rename at this site changes the last.
         if wanted != self._applied or (self._progress.unfit and time.monotonic() >= self._retry_definition_at):
             self._applied, self._retry_definition_at = wanted, time.monotonic() + _LONGEST_RETRY_S
             try:

@@ -3,7 +3,7 @@
 import contextlib
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -14,13 +14,15 @@ from plasmacloud.client import Client, OutcomeUnknown
 from plasmacloud.common.http_api.discovery import read_servers
 from plasmacloud.vmc.model import site_roles
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
-from plasmacloud.vmc.model.records import OWNERS, REPORTS, VMS, VmSpec
-from plasmacloud.vmc.model.site_roles import SOURCES, Role, SiteLink
+from plasmacloud.vmc.model.records import ALIVE, OWNERS, REPORTS, VMS, VmSpec
+from plasmacloud.vmc.model.site_roles import ACTIVE, FORMER, PASSIVE, SOURCES, TOMBSTONES, Event, Role, SiteLink
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.vms.errors import no_such_vm, refuse_if_protected
 from plasmacloud.vmc.service.vms.reads import read_keys
 from plasmacloud.vmc.sites import records, standbys
-from plasmacloud.vmc.sites.pairing import change_settings
+from plasmacloud.vmc.sites.capacity import unplaceable
+from plasmacloud.vmc.sites.pairing import PeerRecord, change_settings
+from plasmacloud.vmc.sites.peer import Peer
 from plasmacloud.vmc.sites.promotion import in_start_order
 from plasmacloud.vmc.sites.records import (
     Replicated,
@@ -39,6 +41,9 @@ _REPORT_S: Final = 10.0
 """A change at the other site reaches this site's records within this time."""
 _POLL_S: Final = 0.5
 
+_Selected = Sequence[tuple[VmSpec, SiteLink]]
+_Change = Callable[[VmSpec, SiteLink], SiteLink]
+
 
 class _NotReady(SiteError):
     """A request was refused because of the other site's last report, which may be outdated. Nothing was changed."""
@@ -53,19 +58,33 @@ class SiteView(NamedTuple):
         return vm_status(self.inventory, self.state, spec, link, time.time_ns())
 
     def other_link(self, spec: VmSpec) -> SiteLink | None:
-        theirs = self.state.observed.peer.vms.get(spec.uuid)
-        return None if theirs is None else theirs.link
+        return self.state.observed.peer.link(spec.uuid)
+
+    def observing(self, **fields: object) -> "SiteView":
+        return self._replace(state=replace(self.state, observed=replace(self.state.observed, **fields)))
+
+    def starting(self, specs: Sequence[VmSpec]) -> "SiteView":
+        """Return the view in which only these standbys compete for the hosts of this site."""
+        cannot_run = unplaceable(self.inventory, specs)
+        return self.observing(progress=replace(self.state.observed.progress, cannot_run=cannot_run))
 
     def select(self, selection: SiteSelection, *roles: Role) -> list[tuple[VmSpec, SiteLink]]:
-        """Return the selected VMs that have these roles, in their start order. A named VM must have one."""
-        specs = [spec for spec, link in linked_vms(self.inventory) if link.role in roles and selection.selects(spec)]
+        """Return the selected VMs that have these roles, in their start order.
+
+        A named VM must have one of the roles, and a VM that is no longer replicated must be named.
+        """
+        specs = [
+            spec
+            for spec, link in (*linked_vms(self.inventory), *records.detached_vms(self.inventory))
+            if link.role in roles and (spec.name in selection.vms if link.role in FORMER else selection.selects(spec))
+        ]
         for name in sorted(set(selection.vms) - {spec.name for spec in specs}):
             spec = self.named(name)
             state = f"has the role {spec.site.role} at this site" if spec.site else "is not replicated"
             raise SiteError(f"{name} {state}", hint=f"this command needs the role {' or '.join(roles)}")
         if not specs:
             raise SiteError(f"no selected VM has the role {' or '.join(roles)} here", hint="see `plasma site status`")
-        return [(spec, spec.site) for spec in in_start_order(specs) if spec.site is not None]
+        return [(spec, spec.site_link) for spec in in_start_order(specs) if spec.site_link is not None]
 
     def named(self, name: str) -> VmSpec:
         vm = self.inventory.vms.get(name)
@@ -80,27 +99,38 @@ async def read_view(client: Client) -> SiteView:
     return SiteView(await vms.read_inventory(client), state, stored.header.cluster_id)
 
 
-async def read_report(client: Client, reader: InventoryReader) -> SiteReport:
-    """Return what the other site may know. The links are read now, because an outdated one could let a VM start."""
+async def read_report(client: Client, reader: InventoryReader, starting: Collection[str] = ()) -> SiteReport:
+    """Return what the other site may know. The links are read now, because an outdated one could let a VM start.
+
+    With ``starting``, capacity is judged only for the standbys whose UUIDs begin with these eight digits.
+    """
     store_id = (await client.get(records.SETTINGS)).header.cluster_id
-    view = await read_keys(client, VMS, OWNERS, REPORTS, records.PREFIX)
+    view = await read_keys(client, VMS, OWNERS, REPORTS, ALIVE, TOMBSTONES, records.PREFIX)
     inventory, state = reader.read(view), SiteState.of(view)
+    live, progress = live_hosts(inventory), state.observed.progress
     reported = {
-        spec.uuid: ReportedVm(spec.name, site_roles.reported(link, store_id), records.is_up(inventory.vms[spec.name]))
-        for spec, link in linked_vms(inventory)
+        uuid: ReportedVm("", site_roles.reported(link, store_id)) for uuid, link in records.tombstones_in(view).items()
     }
+    for spec, link in (*records.detached_vms(inventory), *linked_vms(inventory)):
+        name, is_up = "" if link.role in FORMER else spec.name, records.is_up(inventory.vms[spec.name])
+        reported[spec.uuid] = ReportedVm(name, site_roles.reported(link, store_id, live), is_up)
+    if starting:
+        inventory = await vms.read_inventory(client)
+        specs = [spec for spec, link in linked_vms(inventory) if link.resume and spec.uuid[:8] in starting]
+        progress = replace(progress, cannot_run=unplaceable(inventory, specs))
     return SiteReport(
         now_ns=time.time_ns(),
-        vms=reported,
-        progress=state.observed.progress,
+        vms={uuid: vm for uuid, vm in reported.items() if vm.name},
+        former={uuid: vm for uuid, vm in reported.items() if not vm.name},
+        progress=progress,
         bandwidth=state.settings.bandwidth,
         urls=(await read_servers(client)).api,
+        rules=state.settings.rules if state.settings.shares_settings else (),
     )
 
 
-def first_link(inventory: Inventory, store_id: int) -> SiteLink:
-    link = SiteLink(role=Role.PRIMARY, promotions=(_new_id(),), term=_new_id(), has_run=True)
-    return site_roles.confirmed(link, store_id, live_hosts(inventory))
+def first_link(inventory: Inventory, store_id: int, former: SiteLink | None = None) -> SiteLink:
+    return site_roles.added(former, _new_id(), store_id, live_hosts(inventory))
 
 
 def require_pair(settings: SiteSettings) -> SiteSettings:
@@ -113,20 +143,17 @@ async def add(client: Client, selection: SiteSelection) -> list[str]:
     """Replicate the selected VMs, and from now on every VM with these tags or projects."""
     view = await read_view(client)
     specs = [view.named(name) for name in selection.vms]
-    present = (vm.spec for vm in view.inventory.vms.values() if vm.spec and not (vm.spec.deleted or vm.spec.staging))
+    present = (
+        vm.spec for vm in view.inventory.vms.values() if vm.spec and not (vm.spec.deleted or vm.spec.is_temporary)
+    )
     specs += [spec for spec in present if selection.selects(spec) and spec not in specs]
     for refusal in filter(None, (records.refusal_of_pool(view.inventory, spec.name, spec.pool) for spec in specs)):
         raise SiteError(refusal)
-
-    def with_rules(old: SiteSettings) -> SiteSettings:
-        tags, projects = sorted({*old.tags, *selection.tags}), sorted({*old.projects, *selection.projects})
-        return replace(require_pair(old), tags=tuple(tags), projects=tuple(projects))
-
     require_pair(view.state.settings)
     for spec in specs:
         if spec.site is None:
-            await standbys.set_link(client, spec, first_link(view.inventory, view.store_id))
-    await change_settings(client, with_rules)
+            await standbys.set_link(client, spec, first_link(view.inventory, view.store_id, spec.former_site))
+    await change_settings(client, lambda old: require_pair(old).with_rules(dict.fromkeys(selection.rules, 0)))
     return [spec.name for spec in specs if spec.site is None or spec.site.role is Role.PRIMARY]
 
 
@@ -134,9 +161,7 @@ async def remove(client: Client, selection: SiteSelection) -> list[str]:
     """Stop replicating the selected VMs, and forget these tags and projects. The standbys stay."""
 
     def without_rules(old: SiteSettings) -> SiteSettings:
-        tags = tuple(tag for tag in old.tags if tag not in selection.tags and not selection.all)
-        projects = tuple(name for name in old.projects if name not in selection.projects and not selection.all)
-        return replace(require_pair(old), tags=tags, projects=projects)
+        return require_pair(old).with_rules(dict.fromkeys(old.rules if selection.all else selection.rules))
 
     view = await read_view(client)
     rules = without_rules(view.state.settings)
@@ -145,12 +170,12 @@ async def remove(client: Client, selection: SiteSelection) -> list[str]:
             raise SiteError(f"{spec.name} is selected by its tag or project", hint="remove that tag or project instead")
     primaries = [(spec, link) for spec, link in linked_vms(view.inventory) if link.role is Role.PRIMARY]
     removed = [(spec, link) for spec, link in primaries if selection.selects(spec) and not rules.selects(spec)]
-    for item in (view.status(spec, link) for spec, link in removed):
-        if item.is_urgent:
+    for spec, link in removed:
+        if (item := view.status(spec, link)).is_urgent:
             raise SiteError(f"{item.name} cannot be removed now: {item.problem}")
     await change_settings(client, without_rules)
-    for spec, _ in removed:
-        await standbys.set_link(client, spec, None)
+    for spec, link in removed:
+        await standbys.set_link(client, spec, site_roles.after(link, Event.REMOVED))
     return [spec.name for spec, _ in removed]
 
 
@@ -163,23 +188,44 @@ async def _switch_over(client: Client, view: SiteView, selection: SiteSelection,
     def drain(spec: VmSpec, link: SiteLink) -> SiteLink:
         if link.role is Role.DRAINING:
             return link
-        stalled = view.state.observed.peer.progress.standbys.get(spec.uuid, records.StandbyProgress()).problem
-        if problem := view.status(spec, link).problem or view.state.observed.peer_problem or stalled:
+        if problem := observed.peer_problem:
+            raise _NotReady(f"{spec.name} cannot be switched over: {problem}")
+        if spec.disk not in view.inventory.replicas.copies and view.other_link(spec) is None:
+            raise SiteError(f"{spec.name} cannot be switched over, because it has no disk")
+        stalled = observed.peer.progress.standbys.get(spec.uuid, records.StandbyProgress()).problem
+        if problem := view.status(spec, link).problem or stalled:
             raise _NotReady(f"{spec.name} cannot be switched over: {problem}")
         return site_roles.draining(link, _new_id())
 
-    return await _change(client, view, view.select(selection, *SOURCES)[::-1], drain, dry_run=dry_run)
+    observed, selected = view.state.observed, view.select(selection, *SOURCES)
+    if not observed.peer_problem and any(spec.uuid in observed.peer.progress.cannot_run for spec, _ in selected):
+        cannot_run = await _unplaceable_there(client, selected)
+        view = view.observing(
+            peer=replace(observed.peer, progress=replace(observed.peer.progress, cannot_run=cannot_run))
+        )
+    usable, skipped = _set_aside(view, selection, selected, drain)
+    # A dependency drains first, so that the other site knows to wait for it.
+    return [*_as_plan(view, await _change(client, view, usable, drain, dry_run=dry_run))[::-1], *skipped]
+
+
+async def _unplaceable_there(client: Client, selected: _Selected) -> dict[str, str]:
+    """Ask the other site, which cannot run all its standbys together, whether it can run these."""
+    if (peer := records.decode((await client.get(records.PEER)).first, PeerRecord)) is None:
+        raise SiteError("the sites are not paired")
+    query = "?starting=" + "-".join(spec.uuid[:8] for spec, _ in selected)
+    return (await Peer(peer.address).request("GET", SiteReport, None, query)).progress.cannot_run
 
 
 async def promote(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
-    """Make this site the primary with the data that it has. This also cancels a switchover that is still draining."""
-    view = await read_view(client)
+    """Make this site the primary with the data that it has. This includes what `resume` does."""
 
     def take_over(spec: VmSpec, link: SiteLink) -> SiteLink:
         item, is_confirmed = view.status(spec, link), link.is_confirmed_in(view.store_id)
+        progress = view.state.observed.progress.standbys.get(spec.uuid, records.StandbyProgress())
         if link.role is Role.FENCED and spec.name not in selection.vms:
             raise SiteError(f"{spec.name} is fenced, so its data may be outdated", hint="to promote it anyway, name it")
-        if link.role is Role.STANDBY and item.lag_s is None and not link.has_run:
+        is_complete = link.has_run or (progress.data_ns and progress.term == link.term)
+        if link.role in (Role.STANDBY, Role.RETIRED) and not is_complete:
             raise SiteError(f"{spec.name} cannot be promoted, because its first copy is incomplete")
         if link.role is Role.PRIMARY and item.is_running and spec.name not in selection.vms:
             return link
@@ -187,20 +233,56 @@ async def promote(client: Client, selection: SiteSelection, *, dry_run: bool) ->
             return link
         return site_roles.promoted(link, view.other_link(spec), _new_id(), view.store_id, live_hosts(view.inventory))
 
-    selected = view.select(selection, Role.STANDBY, Role.PROMOTING, Role.FENCED, *SOURCES)
-    usable, skipped = [], []
-    for spec, link in selected:  # In a disaster, one unusable standby must not hold up the others.
-        try:
-            take_over(spec, link)
-            usable.append((spec, link))
-        except SiteError as error:
-            if spec.name in selection.vms:
-                raise
-            skipped.append(replace(view.status(spec, link), role="skipped", problem=str(error)))
-    items = await _change(client, view, usable, take_over, dry_run=dry_run)
-    if not dry_run and not view.state.settings.paired:
-        await change_settings(client, lambda settings: settings)  # This starts the coordinator.
-    return [*items, *skipped]
+    view = await read_view(client)
+    usable, skipped = _set_aside(view, selection, view.select(selection, *PASSIVE, *ACTIVE), take_over)
+    view = view.starting([spec for spec, link in usable if link.role not in SOURCES and link.resume])
+    return [*_as_plan(view, await _change(client, view, usable, take_over, dry_run=dry_run)), *skipped]
+
+
+async def resume(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
+    """Let this site's own VMs start without the other site, and cancel their switchovers. This fences nothing."""
+    view = await read_view(client)
+    live = live_hosts(view.inventory)
+
+    def is_held(spec: VmSpec, link: SiteLink) -> bool:
+        is_cleared = link.is_confirmed_in(view.store_id) and set(live) <= set(link.hosts)
+        other = view.other_link(spec)
+        return link.role is Role.DRAINING or not is_cleared or bool(other and site_roles.is_ahead(other, link))
+
+    def release(spec: VmSpec, link: SiteLink) -> SiteLink:
+        other = view.other_link(spec)
+        if other is not None and other.role not in site_roles.GONE and site_roles.is_ahead(other, link):
+            raise SiteError(f"the other site has taken over {spec.name}", hint="see `plasma site status`")
+        if other is not None and site_roles.is_ahead(other, link) and spec.name not in selection.vms:
+            raise SiteError(f"the other site has taken over {spec.name} and deleted it; to keep it, name it")
+        if link.role is Role.DRAINING and link.waits_among(live):
+            link = site_roles.after(link, Event.RESUMED)
+        return site_roles.promoted(link, None, _new_id(), view.store_id, live)
+
+    held = [(spec, link) for spec, link in view.select(selection, *SOURCES) if is_held(spec, link)]
+    usable, skipped = _set_aside(view, selection, held, release)
+    return [*_as_plan(view, await _change(client, view, usable, release, dry_run=dry_run)), *skipped]
+
+
+async def withdraw(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
+    """Undo the takeovers of which the other site has not learnt. The VMs are powered off, and keep their data."""
+
+    def undo(spec: VmSpec, link: SiteLink) -> SiteLink:
+        if not _can_withdraw(view, spec, link):
+            hint = "move it with `plasma site switchover`, or promote it at the other site"
+            raise SiteError(f"{spec.name} has no promotion that is unknown to the other site", hint=hint)
+        return site_roles.withdrawn(link)
+
+    view = await read_view(client)
+    selected = view.select(selection, Role.PRIMARY, Role.PROMOTING)
+    usable, _ = _set_aside(view, selection, selected, undo)
+    return await _change(client, view, usable or selected, undo, dry_run=dry_run)
+
+
+def _can_withdraw(view: SiteView, spec: VmSpec, link: SiteLink) -> bool:
+    other = view.other_link(spec)
+    is_known = other is not None and site_roles.knows(other, link)
+    return bool(link.withdraws_to) and link.is_confirmed_in(view.store_id) and not is_known
 
 
 async def demote(client: Client, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
@@ -211,6 +293,9 @@ async def demote(client: Client, selection: SiteSelection, *, dry_run: bool) -> 
 async def _demote(client: Client, view: SiteView, selection: SiteSelection, *, dry_run: bool) -> list[Replicated]:
     def release(spec: VmSpec, link: SiteLink) -> SiteLink:
         other = view.other_link(spec)
+        if view.state.observed.peer_problem and _can_withdraw(view, spec, link):
+            refuse_if_protected(spec)
+            return site_roles.demoted(link, site_roles.withdrawn(link), _new_id(), view.store_id)
         if other is None or other.role is not Role.PRIMARY or view.state.observed.peer_problem:
             hint = "use `plasma site switchover`, or promote it at one of the sites"
             raise _NotReady(f"the other site has not confirmed that it is the primary of {spec.name}", hint=hint)
@@ -219,7 +304,7 @@ async def _demote(client: Client, view: SiteView, selection: SiteSelection, *, d
         refuse_if_protected(spec)
         return site_roles.demoted(link, other, _new_id(), view.store_id)
 
-    roles = (Role.FENCED, Role.STANDBY, Role.PROMOTING, *SOURCES)
+    roles = (*PASSIVE, *ACTIVE, Role.DETACHED)
     selected = [it for it in view.select(selection, *roles) if it[1].role is Role.FENCED or it[0].name in selection.vms]
     return await _change(client, view, selected, release, dry_run=dry_run)
 
@@ -250,24 +335,42 @@ async def _when_ready(client: Client, request: Callable[[SiteView], Awaitable[li
     return await request(await read_view(client))
 
 
+def _set_aside(
+    view: SiteView, selection: SiteSelection, selected: _Selected, change: _Change
+) -> tuple[_Selected, list[Replicated]]:
+    """Separate the VMs whose change is refused, so that they do not hold up the others. A named VM still does."""
+    usable, skipped = [], []
+    for spec, link in selected:
+        try:
+            change(spec, link)
+            usable.append((spec, link))
+        except SiteError as error:
+            if spec.name in selection.vms or isinstance(error, _NotReady):
+                raise
+            skipped.append(replace(view.status(spec, link), role="skipped", problem=str(error)))
+    return usable, skipped
+
+
+def _as_plan(view: SiteView, items: list[Replicated]) -> list[Replicated]:
+    order = {name: number for number, name in enumerate((item.name for item in items if item.should_run), 1)}
+    return [replace(it, start_order=order.get(it.name, 0), after=view.named(it.name).after) for it in items]
+
+
 async def _change(
-    client: Client,
-    view: SiteView,
-    selected: Sequence[tuple[VmSpec, SiteLink]],
-    change: Callable[[VmSpec, SiteLink], SiteLink],
-    *,
-    dry_run: bool,
+    client: Client, view: SiteView, selected: _Selected, change: _Change, *, dry_run: bool
 ) -> list[Replicated]:
     """Change the links unless one is refused, and return the earlier status of the VMs."""
     changes = [(spec, change(spec, link)) for spec, link in selected]
     for done, (spec, link) in enumerate(() if dry_run else changes):
         try:
             if link != spec.site:
-                await standbys.set_link(client, spec, link)
+                await standbys.set_link(client, spec, link, view.inventory.vms[spec.name].owner)
         except PlasmaError as error:
             if not done:
                 raise
             raise OutcomeUnknown(f"only {done} of the VMs were changed: {error}", hint="repeat the command") from error
+    if not dry_run and not view.state.settings.paired:
+        await change_settings(client, lambda settings: settings)  # This starts the coordinator.
     return [view.status(spec, link) for spec, link in selected]
 
 

@@ -19,8 +19,10 @@ from msgspec.structs import replace
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete, mod_revision, put
 from plasmacloud.common.http_api.http_client import parse_url
+from plasmacloud.control.cluster_level import require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.network_names import stored
+from plasmacloud.vmc.sites.names import inverse
 from plasmacloud.vmc.sites.peer import WILDCARD_HOSTS, Peer, SiteAddress
 from plasmacloud.vmc.sites.records import INVITATION, PEER, SETTINGS, SiteError, SiteSettings, decode
 
@@ -77,8 +79,9 @@ async def pair(client: Client, token: str, own: SiteAddress, networks: dict[str,
     if issued is not None and issued.accepted_hash == _hash(address.secret):
         raise SiteError("this cluster has issued the token", hint="run `plasma site pair` at the other site")
     lasting = replace(address, secret=secrets.token_urlsafe(32))
-    inverse = [{here: there for there, here in names.items()} for names in (networks, pools)]
-    offer = PairingOffer(address=own, accepted_hash=_hash(lasting.secret), networks=inverse[0], pools=inverse[1])
+    offer = PairingOffer(
+        address=own, accepted_hash=_hash(lasting.secret), networks=inverse(networks), pools=inverse(pools)
+    )
     await Peer(address).request("POST", object, offer)
     await _store(client, PeerRecord(lasting, _hash(own.secret)), networks, pools, Txn())
 
@@ -103,9 +106,9 @@ async def check_peer(client: Client, secret: str) -> None:
 
 
 async def unpair(client: Client) -> None:
-    """Revoke the other site's token. The coordinator then turns this site's primaries into ordinary VMs."""
+    """Revoke the other site's token. The coordinator then detaches the primaries that may start here."""
     unpaired = Txn().then(delete(PEER), delete(INVITATION))
-    await change_settings(client, lambda old: replace(old, paired=False, tags=(), projects=()), unpaired)
+    await change_settings(client, lambda old: replace(old, paired=False, tags=(), projects=(), adopted_ns={}), unpaired)
 
 
 async def change_settings(
@@ -113,7 +116,8 @@ async def change_settings(
 ) -> SiteSettings:
     for _ in range(_ATTEMPTS):
         record = (await client.get(SETTINGS)).first
-        settings = change(decode(record, SiteSettings) or SiteSettings())
+        settings = change(old := decode(record, SiteSettings) or SiteSettings())
+        await require_settings(client, old, settings)
         txn = (also or Txn()).when(mod_revision(SETTINGS) == (record.mod_revision if record else 0))
         if (await client.txn(txn.then(put(SETTINGS, rewrite(record, settings))))).succeeded:
             return settings
@@ -128,7 +132,9 @@ def check_networks(networks: dict[str, str]) -> None:
 
 async def _store(client: Client, peer: PeerRecord, networks: dict[str, str], pools: dict[str, str], txn: Txn) -> None:
     def paired(old: SiteSettings) -> SiteSettings:
-        return replace(old, paired=True, networks=old.networks | networks, pools=old.pools | pools)
+        return replace(
+            old, paired=True, shares_settings=True, networks=old.networks | networks, pools=old.pools | pools
+        )
 
     await change_settings(client, paired, txn.then(put(PEER, msgspec.json.encode(peer))))
 

@@ -68,10 +68,10 @@ class Peer:
         except (ssl.SSLError, TypeError) as error:
             raise SiteError(f"the CA certificate of the other site is invalid: {error}") from error
 
-    async def request(self, method: str, kind: type[T], body: object = None) -> T:
+    async def request(self, method: str, kind: type[T], body: object = None, query: str = "") -> T:
         data, problem = None if body is None else msgspec.json.encode(body), ""
         for _ in range(len(self._urls)):
-            url = self._urls[0].below(PEER_PATH)
+            url = self._urls[0].below(PEER_PATH + query)
             try:
                 answer = await fetch(method, url, body=data, headers=self._headers, timeout_s=_ANSWER_S, tls=self._tls)
                 if answer.status == 200:

@@ -1,6 +1,6 @@
 """The records of a pair of sites. The role of each VM is in its spec."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, Literal, Self, TypeVar
 
 import msgspec
@@ -11,7 +11,7 @@ from plasmacloud.client.types import KeyValue
 from plasmacloud.vmc.model import site_roles
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Phase, VmSpec
-from plasmacloud.vmc.model.site_roles import Role, SiteLink
+from plasmacloud.vmc.model.site_roles import TOMBSTONES, Role, SiteLink
 
 PREFIX: Final = site_roles.SITES
 SETTINGS: Final = PREFIX + "settings"
@@ -23,6 +23,9 @@ INVITATION: Final = _PRIVATE + "invitation"
 COORDINATOR: Final = _PRIVATE + "coordinator"
 REHEARSAL: Final = _PRIVATE + "rehearsal"
 """A rehearsal creates copies only while this key is unchanged, so that none appears after its cleanup."""
+
+Provisions = dict[str, tuple[str, ...]]
+"""What a site provides to its replicated VMs and does not replicate, by a VM's UUID or by its project."""
 
 T = TypeVar("T")
 
@@ -43,10 +46,34 @@ class SiteSettings(msgspec.Struct, frozen=True, kw_only=True):
     pools: dict[str, str] = {}
     bandwidth: Annotated[int, msgspec.Meta(ge=0)] = 0  # bytes per second; the lower limit of the two sites applies
     lag_target_s: Annotated[float, msgspec.Meta(ge=1, le=10**7)] = 30.0
+    shares_settings: bool = False  # the sites exchange rules and `Provisions`; a pairing of release 0.5.0 does not
+    adopted_ns: dict[str, int] = {}  # by rule that came with a takeover: it selects only the VMs created since
+
+    @property
+    def rules(self) -> tuple[str, ...]:
+        return _rules(self.tags, self.projects)
 
     def selects(self, spec: VmSpec) -> bool:
-        is_selected = spec.project in self.projects or not set(self.tags).isdisjoint(spec.tags)
-        return is_selected and not spec.staging and not spec.deleted
+        matching = set(self.rules).intersection(_rules(spec.tags, [spec.project]))
+        is_selected = any(spec.created_ns >= self.adopted_ns.get(rule, 0) for rule in matching)
+        return is_selected and not spec.is_temporary and not spec.deleted
+
+    def with_rules(self, since_ns: Mapping[str, int | None]) -> "SiteSettings":
+        """Return the settings with rules that select the VMs created since these times. None removes a rule."""
+        merged = {**{rule: self.adopted_ns.get(rule, 0) for rule in self.rules}, **since_ns}
+        kept = [rule.partition(":") for rule in sorted(merged) if merged[rule] is not None]
+        tags, projects = (tuple(name for kind, _, name in kept if kind == wanted) for wanted in ("tag", "project"))
+        adopted_ns = {rule: at_ns for rule, at_ns in merged.items() if at_ns}
+        return msgspec.structs.replace(self, tags=tags, projects=projects, adopted_ns=adopted_ns)
+
+    def adopting(self, rules: Iterable[str], spec: VmSpec, now_ns: int) -> "SiteSettings":
+        """Add those of the other site's rules that select a VM which this site takes over."""
+        new = set(_rules(spec.tags, [spec.project])).intersection(rules).difference(self.rules)
+        return self.with_rules(dict.fromkeys(sorted(new), now_ns)) if new and self.paired else self
+
+
+def _rules(tags: Iterable[str], projects: Iterable[str]) -> tuple[str, ...]:
+    return (*(f"tag:{tag}" for tag in tags), *(f"project:{project}" for project in projects))
 
 
 class SiteSelection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -56,6 +83,10 @@ class SiteSelection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     tags: tuple[str, ...] = ()
     projects: tuple[str, ...] = ()
     all: bool = False
+
+    @property
+    def rules(self) -> tuple[str, ...]:
+        return _rules(self.tags, self.projects)
 
     def selects(self, spec: VmSpec) -> bool:
         return self.all or spec.name in self.vms or SiteSettings(tags=self.tags, projects=self.projects).selects(spec)
@@ -97,6 +128,9 @@ class Replicated(msgspec.Struct, frozen=True, kw_only=True):
     cannot_run: str = ""  # why the standby could not start now
     received_bytes: int = 0
     differing_bytes: int | None = None  # the result of the last comparison that was requested at this site
+    lacks: tuple[str, ...] = ()  # what the VM has at its primary site, and would not have at the other
+    start_order: int = 0  # in the plan of a takeover: its place among the starts, from 1
+    after: tuple[str, ...] = ()  # in that plan: the VMs that it depends on
 
     @property
     def lag_text(self) -> str:
@@ -104,6 +138,8 @@ class Replicated(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def state_text(self) -> str:
+        if self.role == Role.RETIRED and not self.problem:
+            return "source deleted"
         return self.activity or ("problem" if self.problem else "waiting" if self.lag_s is None else "ok")
 
 
@@ -113,7 +149,9 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True):
     at_ns: int = 0
     standbys: dict[str, StandbyProgress] = {}
     cannot_run: dict[str, str] = {}
+    unavailable: tuple[str, ...] = ()  # the standbys without a working replica
     services: tuple[Replicated, ...] = ()
+    provisions: Provisions = {}
 
 
 class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,6 +162,14 @@ class SiteReport(msgspec.Struct, frozen=True, kw_only=True):
     progress: SiteProgress = SiteProgress()
     bandwidth: int = 0
     urls: tuple[str, ...] = ()
+    former: dict[str, ReportedVm] = {}  # without names: the VMs with a role of `FORMER`, which release 0.5.0 lacks
+    rules: tuple[str, ...] = ()
+
+    def vm(self, uuid: str) -> ReportedVm | None:
+        return self.vms.get(uuid) or self.former.get(uuid)
+
+    def link(self, uuid: str) -> SiteLink | None:
+        return vm.link if (vm := self.vm(uuid)) else None
 
 
 class Observations(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,6 +208,16 @@ def linked_vms(inventory: Inventory, *, rehearsals: bool = False) -> list[tuple[
     """Return the replicated VMs with their links, or else the copies of a rehearsal."""
     specs = (vm.spec for vm in inventory.vms.values() if vm.spec is not None and not vm.spec.deleted)
     return [(spec, spec.site) for spec in specs if spec.site and (spec.site.role is Role.REHEARSAL) == rehearsals]
+
+
+def detached_vms(inventory: Inventory) -> list[tuple[VmSpec, SiteLink]]:
+    specs = (vm.spec for vm in inventory.vms.values() if vm.spec is not None and not vm.spec.deleted)
+    return [(spec, spec.former_site) for spec in specs if spec.former_site and not (spec.site or spec.staging)]
+
+
+def tombstones_in(view: Mapping[str, KeyValue]) -> dict[str, SiteLink]:
+    keys = (key for key in view if key.startswith(TOMBSTONES))
+    return {key.removeprefix(TOMBSTONES): link for key in keys if (link := decode(view[key], SiteLink))}
 
 
 def is_up(vm: Vm) -> bool:

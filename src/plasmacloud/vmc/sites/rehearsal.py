@@ -48,7 +48,9 @@ async def begin(
     view, token = await read_view(client), secrets.token_hex(8)
     if linked_vms(view.inventory, rehearsals=True):
         raise SiteError("the copies of another rehearsal exist", hint="run `plasma site rehearse --clean-up`")
-    selected = [(spec, view.status(spec, link)) for spec, link in view.select(selection, Role.STANDBY)]
+    standbys = view.select(selection, Role.STANDBY)
+    view = view.starting([spec for spec, _ in standbys])
+    selected = [(spec, view.status(spec, link)) for spec, link in standbys]
     for spec, status in selected:
         if status.lag_s is None or status.cannot_run:
             raise SiteError(f"{spec.name} cannot be rehearsed: {status.cannot_run or status.problem}")

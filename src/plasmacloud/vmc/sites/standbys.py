@@ -18,24 +18,26 @@ from plasmacloud.client import Client, Txn, mod_revision, put
 from plasmacloud.client.ops import Compare
 from plasmacloud.common.network_model.changes import change as change_topology
 from plasmacloud.common.network_model.nics import is_on_ovn, parse_nic
-from plasmacloud.common.network_model.state import read_state
+from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import Topology
-from plasmacloud.control.cluster_level import require_settings
+from plasmacloud.control.cluster_level import require, require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.admission import BLANK
-from plasmacloud.vmc.model.network_names import network_of, requested_network, stored
-from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, SEEDS, VMS, Copies, VmSpec, Volume, encode_record
-from plasmacloud.vmc.model.site_roles import JOURNAL, Role, SiteLink
+from plasmacloud.vmc.model.lifecycle import has_powered_off
+from plasmacloud.vmc.model.network_names import network_of, stored
+from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, SEEDS, VMS, Copies, Owner, VmSpec, Volume, encode_record
+from plasmacloud.vmc.model.site_roles import JOURNAL, NicNetworks, Role, SiteLink
 from plasmacloud.vmc.model.storage_records import ROOT
 from plasmacloud.vmc.model.vm_definitions import VmDefinition
 from plasmacloud.vmc.service import vms
 from plasmacloud.vmc.service.snapshots.copies import attached_to
 from plasmacloud.vmc.service.vms.checks import allocate_address
+from plasmacloud.vmc.sites.names import networks_here
 from plasmacloud.vmc.sites.records import SiteError, SiteSettings, decode, refusal_of_pool
 from plasmacloud.vmc.storage.shared.images.rounds import Contents
 
 _OF_THIS_SITE: Final = (
-    *("name", "uuid", "original_name", "created_ns", "site", "deleted", "deletion_protection", "staging"),
+    *("name", "uuid", "original_name", "created_ns", "site", "former_site", "deleted", "staging"),
     *("image", "origin", "disk_bytes", "pool", "former_pools", "replicas", "disk_class", "local_disk"),
     *("running", "force", "paused", "shutdown_timeout_s", "starts", "restarts", "migrations", "migrate_to"),
     *("hosts", "prefer_hosts", "rollback", "last_rollback"),
@@ -53,7 +55,7 @@ async def update(client: Client, seen: VmSpec, change: Callable[[VmSpec], VmSpec
     """Change a spec if it still has the role and the history of ``seen``. Raises `RoleChanged`."""
 
     def basis(spec: VmSpec) -> object:
-        link = spec.site
+        link = spec.site_link
         return spec.uuid, spec.created_ns, spec.deleted, link and (link.role, link.promotions, link.term, link.store_id)
 
     key = VMS + seen.name
@@ -70,15 +72,22 @@ async def update(client: Client, seen: VmSpec, change: Callable[[VmSpec], VmSpec
     raise RoleChanged(f"{seen.name} was changed meanwhile", hint="try again")
 
 
-async def set_link(client: Client, seen: VmSpec, link: SiteLink | None) -> VmSpec:
-    """Replace the link of ``seen``. Fields that this does not change keep any newer value."""
+async def set_link(client: Client, seen: VmSpec, link: SiteLink, owner: Owner | None = None) -> VmSpec:
+    """Replace the link of ``seen``. Fields that this does not change keep any newer value.
+
+    A guest whose ``owner`` shows that it has powered itself off stays off after a switchover.
+    """
 
     def change(spec: VmSpec) -> VmSpec:
-        if link is None or spec.site is None:
+        if spec.site is None:
             return with_link(spec, link)
         changed = {name: value for name, value in asdict(link).items() if value != getattr(seen.site, name)}
+        if link.role is Role.DRAINING and has_powered_off(spec, owner):
+            return with_link(replace(spec, running=False), replace(spec.site, **changed | {"resume": False}))
         return with_link(spec, replace(spec.site, **changed))
 
+    if link.role is Role.RETIRED:
+        await require(client, "retired-standbys")
     return await update(client, seen, change)
 
 
@@ -88,13 +97,14 @@ async def delete_copy(client: Client, copy: VmSpec) -> None:
         await update(client, copy, lambda spec: replace(spec, running=False, force=True, deleted=True))
 
 
-def with_link(spec: VmSpec, link: SiteLink | None) -> VmSpec:
+def with_link(spec: VmSpec, link: SiteLink) -> VmSpec:
     """Return the spec with another link. This also stops a VM that loses its role, and starts one that gains it."""
     was_writable, is_writable = (each is None or each.is_writable for each in (spec.site, link))
-    if link is None or (was_writable and is_writable):
-        return replace(spec, site=link)
+    spec = spec.with_site_link(link)
+    if was_writable and is_writable:
+        return spec
     if is_writable:
-        return replace(spec, site=link, running=link.resume, force=False, paused=False, starts=spec.starts + 1)
+        return replace(spec, running=link.resume, force=False, paused=False, starts=spec.starts + 1)
     link = replace(link, resume=spec.running or link.resume) if was_writable else link
     rollback = "" if link.role is Role.STANDBY else spec.rollback
     return replace(spec, site=link, running=False, force=link.role is not Role.DRAINING, rollback=rollback)
@@ -105,8 +115,10 @@ async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], setti
     assert source.site is not None
     inventory, pool = await vms.read_inventory(client), settings.pools.get(source.pool, source.pool)
     for vm in inventory.vms.values():
-        if vm.name == source.name or (vm.spec is not None and vm.spec.uuid == source.uuid):
-            raise SiteError(f"the VM {vm.name} at the second site has the same name or UUID; rename or delete that VM")
+        if vm.spec is not None and vm.spec.uuid == source.uuid:
+            raise SiteError(f"the second site already has this VM as {vm.name}; see `plasma site status` there")
+    if source.name in inventory.vms:
+        raise SiteError(f"the second site has another VM named {source.name}; rename one of them")
     if pool not in inventory.pools:
         raise SiteError(f"the second site has no pool {pool!r}; map it there with `plasma site set --pool`")
     if refusal := refusal_of_pool(inventory, source.name, pool):
@@ -125,7 +137,8 @@ async def create(client: Client, source: VmSpec, sizes: Mapping[str, int], setti
         raise SiteError(f"the disk of an earlier {spec.name} is still being deleted at the second site")
     store_id, term = f"{earlier.header.cluster_id:x}", secrets.token_hex(8)
     link = SiteLink(role=Role.STANDBY, promotions=source.site.promotions, store_id=store_id, term=term)
-    return await vms.create(client, _with_volumes(spec, sizes), exempt=True, site=link)
+    link = replace(link, inherits_protection=source.deletion_protection)
+    return await vms.create(client, _with_volumes(spec, sizes, {}), exempt=True, site=link)
 
 
 async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
@@ -134,16 +147,22 @@ async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]
     for volume in spec.volumes:
         if volume.deleted and volume.name in sizes and copies is not None and volume.name in copies.volumes:
             raise SiteError(f"an earlier disk {volume.name} of the standby is still being deleted")
-    spec = await update(client, spec, lambda now: _with_volumes(now, sizes))
+    spec = await update(client, spec, lambda now: _with_volumes(now, sizes, _sizes_of(copies)))
     async for _ in Polling(_VOLUMES_S, 0.2):
-        copies = decode((await client.get(COPIES + spec.disk)).first, Copies)
-        existing = {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
+        existing = _sizes_of(decode((await client.get(COPIES + spec.disk)).first, Copies))
         if JOURNAL in existing and all(existing.get(name, -1) >= size for name, size in sizes.items()):
             return spec
     raise SiteError(f"the pool has not created the volumes of the standby; see `plasma vm show {spec.name}` there")
 
 
-def _with_volumes(spec: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+def _sizes_of(copies: Copies | None) -> dict[str, int]:
+    return {} if copies is None else {ROOT: copies.size_bytes, **copies.volumes}
+
+
+def _with_volumes(spec: VmSpec, sizes: Mapping[str, int], existing: Mapping[str, int]) -> VmSpec:
+    """Return the spec with at least these sizes. A volume that is large enough keeps its declared size."""
+    declared = {ROOT, *(volume.name for volume in spec.volumes if not volume.deleted)}
+    sizes = {name: size for name, size in sizes.items() if name not in declared or existing.get(name, -1) < size}
     volumes = {volume.name: volume for volume in spec.volumes}
     for name in sorted(sizes.keys() - {ROOT}):
         volume = volumes[name] if name in volumes and not volumes[name].deleted else Volume(name=name)
@@ -159,43 +178,64 @@ async def apply_definition(
         return spec
     definition = msgspec.json.decode(contents.definition, type=VmDefinition)
     source, nic = definition.spec, parse_nic(definition.spec.segment)
-    network = stored(settings.networks.get(requested_network(source), requested_network(source)))
-    topology = (await read_state(client)).confirmed
-    if nic is not None and nic.network not in settings.networks and nic.network not in topology.network:
+    assert spec.site is not None
+    networks = networks_here(spec.site, source, settings.networks)
+    here = {each.slot: each.here for each in networks}
+    network, state = stored(here.get(0, "none")), await read_state(client)
+    if nic is not None and nic.network == str(network) and nic.network not in state.confirmed.network:
         raise SiteError(f"the network {nic.network} is missing; create it, or map it with `plasma site set --network`")
     address = nic.address if nic else source.static_address
+    await _reclaim_address(client, state, spec, network.segment, address)
     segment, txn = await allocate_address(client, spec.name, network.segment, address)
     if definition.groups and not is_on_ovn(segment):
         raise SiteError(f"the network {network_of(segment) or network} cannot enforce its security groups")
     if definition.seed is not None:
         txn = txn.then(put(SEEDS + spec.name, encode_record(definition.seed)))
-    nics = tuple(replace(it, network=settings.networks.get(it.network, it.network)) for it in source.devices.nics)
+    nics = tuple(replace(it, network=here[it.slot]) for it in source.devices.nics)
     source = replace(source, network=network.network, segment=segment, devices=replace(source.devices, nics=nics))
-    updated = await update(client, spec, lambda own: merged(own, source, contents.sizes), txn.when(fence))
+    updated = await update(client, spec, lambda own: merged(own, source, contents.sizes, networks), txn.when(fence))
     # A group accepts only a VM that is already on an OVN network. A promotion starts the VM only after both steps.
-    if _with_groups(topology, definition, spec.name) != topology:
-        await change_topology(client, lambda old: _with_groups(old, definition, spec.name), trial_s=0)
+    await _set_groups(client, state.confirmed, definition, spec.name)
     return updated
 
 
-def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int]) -> VmSpec:
+async def _reclaim_address(client: Client, state: NetworkState, spec: VmSpec, network: str, address: str) -> None:
+    """Disconnect a retired standby that has this address. Its promotion would connect it again."""
+    for name, segment in state.segments:
+        if name != spec.name and (nic := parse_nic(segment)) and (nic.network, nic.address) == (network, address):
+            holder = decode((await client.get(VMS + name)).first, VmSpec)
+            if holder is not None and holder.site is not None and holder.site.role is Role.RETIRED:
+                await _set_groups(client, state.confirmed, VmDefinition(holder), name)
+                await update(client, holder, lambda now: replace(now, segment=""))
+
+
+async def _set_groups(client: Client, topology: Topology, definition: VmDefinition, vm: str) -> None:
+    if _with_groups(topology, definition, vm) != topology:
+        await change_topology(client, lambda old: _with_groups(old, definition, vm), trial_s=0)
+
+
+def merged(own: VmSpec, source: VmSpec, sizes: Mapping[str, int], networks: tuple[NicNetworks, ...] = ()) -> VmSpec:
     """Return a standby's spec with its source's settings and the volumes in ``sizes``."""
     assert own.site is not None
     assert source.site is not None
     wanted = {volume.name: volume for volume in source.volumes if not volume.deleted}
     # The source's images are never used, because their names could refer to the data of other VMs at this site.
     state = (wanted[name] for name in source.devices.state_volumes if name in wanted)
-    volumes = {it.name: Volume(name=it.name, size_bytes=it.size_bytes) for it in state}
+    blank, volumes = {it.name: Volume(name=it.name, size_bytes=it.size_bytes) for it in state}, dict[str, Volume]()
     for volume in own.volumes:
         if volume.name in sizes:
             image = wanted.get(volume.name, volume).declared_image
             is_same = image == volume.declared_image
             volumes[volume.name] = volume if is_same else replace(volume, origin=image or NO_IMAGE)
         else:
-            volumes.setdefault(volume.name, replace(volume, deleted=True))
+            volumes[volume.name] = blank.get(volume.name) or replace(volume, deleted=True)
+    volumes |= {name: volume for name, volume in blank.items() if name not in volumes}
     present = {name for name, volume in volumes.items() if not volume.deleted}
     spec = replace(source, **{field: getattr(own, field) for field in _OF_THIS_SITE})
-    link = replace(own.site, resume=source.running or source.site.resume)
+    if own.deletion_protection and not own.site.inherits_protection:  # A user has protected the standby itself.
+        spec = replace(spec, deletion_protection=True)
+    resume = source.running or source.site.resume
+    link = replace(own.site, resume=resume, networks=networks, inherits_protection=source.deletion_protection)
     return replace(spec, site=link, volumes=tuple(volumes.values()), devices=attached_to(source.devices, present))
 
 

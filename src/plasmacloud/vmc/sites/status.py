@@ -4,7 +4,7 @@ A lag is measured on the standby's clock, from when it asked for its last commit
 measured, and grows with the age of that measurement once the next one is overdue.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -12,9 +12,13 @@ from msgspec.structs import replace
 
 from plasmacloud.base.units import format_size
 from plasmacloud.vmc.model.inventory import Inventory
+from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.records import POWER_CUT, VmSpec
-from plasmacloud.vmc.model.site_roles import AWAITS_PEER, SOURCES, Role, SiteLink, knows
+from plasmacloud.vmc.model.site_roles import ACTIVE, AWAITS_PEER, FORMER, SOURCES, Role, SiteLink, knows
+from plasmacloud.vmc.service.machine_loss import join_names
+from plasmacloud.vmc.sites.advice import advise
 from plasmacloud.vmc.sites.records import (
+    Provisions,
     Replicated,
     SiteSettings,
     SiteState,
@@ -27,6 +31,7 @@ from plasmacloud.vmc.sites.records import (
 )
 
 NO_STANDBY: Final = "it has no complete standby yet"
+_NO_REPLICA: Final = "no working drive has its data; see `plasma status` at its site"
 _OVERDUE_S: Final = 10.0
 _SENDING_ROLES: Final = (*SOURCES, "promoted")
 
@@ -63,22 +68,15 @@ def site_status(
     others = [it.spec for it in inventory.vms.values() if it.spec and not (it.spec.site or it.spec.deleted)]
     refusals = {it.name: refusal_of_pool(inventory, it.name, it.pool) for it in filter(state.settings.selects, others)}
     items += [Replicated(kind="vm", name=name, role="refused", problem=why) for name, why in refusals.items() if why]
-    for uuid in sorted(observed.peer.vms.keys() - {spec.uuid for spec, _ in linked_vms(inventory)}):
-        if (theirs := observed.peer.vms[uuid]).link.role in SOURCES:
-            problem = observed.progress.standbys.get(uuid, StandbyProgress()).problem
-            item = Replicated(kind="vm", name=theirs.name, role="missing", other_role="primary", problem=problem)
-            if twin := next((it.name for it in others if it.uuid == uuid and it.running), ""):
-                problem = f"the other site is its primary, but it also runs here as {twin}; stop it at this site"
-                item = replace(item, problem=problem, is_urgent=True)
-            items.append(item)
+    items += _unmatched_vms(inventory, state, others)
     reported = {(item.kind, item.name): item for item in observed.peer.progress.services}
     own = {(kind, name): Replicated(kind=kind, name=name, role="") for kind, name in reported}
     own |= {(item.kind, item.name): item for item in (observed.progress.services if services is None else services)}
     items += [_with_other_side(own[key], reported.get(key), state, now_ns) for key in sorted(own)]
     links = {name: vm.spec.site for name, vm in inventory.vms.items() if vm.spec and vm.spec.site}
-    unreplicated = tuple(spec.name for spec in others if not spec.staging)
+    unreplicated = tuple(spec.name for spec in others if not spec.is_temporary)
     return SiteStatus(
-        summary=_summarize(items, len(unreplicated)),
+        summary=_summarize([item for item in items if item.role != Role.RETIRED], len(unreplicated)),
         problem=_pair_problem(state, now_ns),
         settings=state.settings,
         items=tuple(items),
@@ -87,21 +85,52 @@ def site_status(
     )
 
 
+def describe_lacks(items: Iterable[Replicated]) -> list[str]:
+    """Return one warning for each group of VMs that would miss the same things after a takeover."""
+    vms_of, things_of = dict[str, list[str]](), dict[tuple[str, ...], list[str]]()
+    for item in items:
+        for thing in item.lacks:
+            vms_of.setdefault(thing, []).append(item.name)
+    for thing, names in vms_of.items():
+        things_of.setdefault(tuple(names), []).append(thing)
+    return [f"after a takeover, {join_names(names)} would lack {', '.join(it)}" for names, it in things_of.items()]
+
+
+def _unmatched_vms(inventory: Inventory, state: SiteState, unreplicated: list[VmSpec]) -> Iterable[Replicated]:
+    """Describe the other site's VMs that this site lacks, or has without replicating them."""
+    peer, twins = state.observed.peer, {spec.uuid: spec for spec in unreplicated if not spec.staging}
+    linked = {spec.uuid for spec, _ in linked_vms(inventory)}
+    for uuid, theirs in sorted((peer.former | peer.vms).items()):
+        twin, other = twins.get(uuid), theirs.link
+        if twin is None:
+            if uuid not in linked and other.role in SOURCES:
+                problem = state.observed.progress.standbys.get(uuid, StandbyProgress()).problem
+                yield Replicated(kind="vm", name=theirs.name, role="missing", other_role="primary", problem=problem)
+            continue
+        item = Replicated(kind="vm", name=twin.name, role=Role.DETACHED.value, other_role=other.role.value)
+        advice = advise(twin.former_site or SiteLink(role=Role.DETACHED), other, is_waiting=False)
+        if advice and (other.role in ACTIVE or (theirs.is_running and twin.running)):
+            yield replace(item, problem=advice.value, is_urgent=twin.running)
+        elif other.role is Role.FENCED:
+            yield replace(item, problem=f"the other site's copy is fenced; run `plasma site add {twin.name}` here")
+
+
 def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLink, now_ns: int) -> Replicated:
     observed, is_source = state.observed, link.role in SOURCES
-    theirs = observed.peer.vms.get(spec.uuid)
+    theirs = observed.peer.vm(spec.uuid)
     other = theirs.link if theirs else None
     side, standby = (observed.peer.progress, other) if is_source else (observed.progress, link)
     progress = side.standbys.get(spec.uuid, StandbyProgress())
-    lag_s = None
-    if progress.data_ns and standby is not None and progress.term == standby.term and knows(link, standby):
+    lag_s, is_unavailable = None, spec.uuid in side.unavailable
+    is_usable = standby is not None and standby.role not in FORMER and knows(link, standby) and not is_unavailable
+    if progress.data_ns and is_usable and standby is not None and progress.term == standby.term:
         overdue_s = _peer_overdue_s(state, now_ns) if is_source else _overdue_s(now_ns - side.at_ns)
         lag_s = round(max(0.0, (side.at_ns - progress.data_ns) / 1e9) + overdue_s, 1)
     vm = inventory.vms[spec.name]
     is_running = is_up(vm) and vm.owner is not None and vm.owner.incarnation in live_hosts(inventory)
-    is_held = spec.running and not is_running and set(link.hosts).isdisjoint(live_hosts(inventory))
-    is_held |= vm.pool_says == AWAITS_PEER
-    urgent = _role_problem(spec.name, link, other, is_held=is_held)
+    is_waiting = link.waits_among(live_hosts(inventory)) and not is_running and (spec.running or other is None)
+    advice = advise(link, other, is_waiting=is_waiting or (is_source and vm.pool_says == AWAITS_PEER))
+    urgent = advice.value.format(name=spec.name) if advice else ""
     urgent = urgent or _handover_problem(link, other, progress, _pair_problem(state, now_ns))
     item = Replicated(
         kind="vm",
@@ -113,35 +142,24 @@ def vm_status(inventory: Inventory, state: SiteState, spec: VmSpec, link: SiteLi
         is_urgent=bool(urgent),
         is_running=is_running if is_source else theirs is not None and theirs.is_running,
         was_powered_off=vm.owner is not None and vm.owner.reason == POWER_CUT,
-        should_run=spec.running if link.is_writable else link.resume,
-        cannot_run=progress.unfit or side.cannot_run.get(spec.uuid, ""),
+        should_run=spec.running and not has_powered_off(spec, vm.owner) if link.is_writable else link.resume,
+        cannot_run=_NO_REPLICA if is_unavailable else progress.unfit or side.cannot_run.get(spec.uuid, ""),
         received_bytes=progress.received_bytes,
         differing_bytes=progress.compared.get(link.comparison),
+        lacks=_lacks(spec, (observed if is_source else observed.peer).progress.provisions, side.provisions),
     )
-    return replace(item, problem=urgent or _copy_problem(item, link, other, progress, state.settings))
+    problem = urgent or _copy_problem(item, link, other, progress, state.settings)
+    if not problem and theirs is not None and theirs.name not in ("", spec.name) and link.role is not Role.PROMOTING:
+        problem = f"it is {theirs.name} at the other site, and the standby waits for its new name to be free"
+    return replace(item, problem=problem)
 
 
-def _role_problem(name: str, own: SiteLink, other: SiteLink | None, *, is_held: bool) -> str:
-    """Describe a state in which both sites may be writing, or in which the VM waits for an operator."""
-    if own.role is Role.FENCED and (other is None or other.role not in (*SOURCES, Role.PROMOTING)):
-        return (
-            "it is fenced, and no other site reports being its primary; pair the sites if they are not paired, "
-            f"and run `plasma site promote {name}` at the site whose data you keep"
-        )
-    if own.role is Role.FENCED:
-        return (
-            "it is fenced after a promotion or a restore, and may have writes that the other site lacks; save them "
-            f"with `plasma vm clone`, and release them with `plasma site demote {name}`"
-        )
-    if own.role not in SOURCES:
-        return ""
-    if other is not None and other.role in SOURCES and not knows(own, other):
-        return f"both sites are its primary; run `plasma site demote {name}` at the site whose data you give up"
-    if other is not None and other.role in SOURCES:
-        return "it was promoted, and the other site has not acknowledged that; it may still be running there"
-    if is_held:
-        return f"it waits for the other site, which may have taken over; if not, run `plasma site promote {name}`"
-    return ""
+def _lacks(spec: VmSpec, of_source: Provisions, of_standby: Provisions) -> tuple[str, ...]:
+    if spec.uuid not in of_source or spec.uuid not in of_standby:
+        return ()
+    scopes = spec.project, spec.uuid
+    present = {thing for scope in scopes for thing in of_standby.get(scope, ())}
+    return tuple(thing for scope in scopes for thing in of_source.get(scope, ()) if thing not in present)
 
 
 def _handover_problem(own: SiteLink, other: SiteLink | None, progress: StandbyProgress, pair_problem: str) -> str:
@@ -159,12 +177,19 @@ def _copy_problem(
 ) -> str:
     if own.role is Role.PROMOTING:
         return ""
-    if other is None and own.role is Role.STANDBY:
+    if Role.RETIRED in (roles := {own.role, other.role if other else own.role}):
+        is_back = not roles.isdisjoint(SOURCES)
+        return "its standby is retired; to overwrite that, name it in `plasma site demote` at its site" * is_back
+    if own.role is Role.STANDBY and other is not None and other.role is Role.DETACHED:
+        return "the other site no longer replicates it; run `plasma site add` there, or delete the standby"
+    if own.role is Role.STANDBY and (other is None or other.role in FORMER):
         return "the other site no longer replicates it; promote or delete the standby"
     if other is not None and other.role is Role.FENCED:
         return "it is not replicated, because it is fenced at the other site; see `plasma site status` there"
-    if other is not None and not knows(own, other) and not knows(other, own):
+    if other is not None and other.role not in FORMER and not knows(own, other) and not knows(other, own):
         return "its standby is from an earlier source; to overwrite the standby, run `plasma site demote` at its site"
+    if item.cannot_run == _NO_REPLICA:
+        return f"its standby is unavailable: {_NO_REPLICA}"
     if item.lag_s is None:
         return NO_STANDBY + (progress.problem and f": {progress.problem}")
     if item.lag_s > settings.lag_target_s:

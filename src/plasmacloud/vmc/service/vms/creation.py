@@ -228,7 +228,7 @@ async def create(
     if has_network_settings(spec):
         spec, cloud_init = msgspec.structs.replace(spec, managed_network=True), cloud_init or CloudInit(user_data="")
     spec = msgspec.structs.replace(spec, cloud_init=digest(check_size(cloud_init)) if cloud_init is not None else "")
-    spec = msgspec.structs.replace(spec, vendor_data=cloud_init is not None, site=site)
+    spec = msgspec.structs.replace(spec, vendor_data=cloud_init is not None).with_site_link(site)
     for refusal in image_refusals(None, spec, None):
         raise NotAllowedInProject(refusal.problem, hint=refusal.hint)
     async with in_turn(client):

@@ -1,6 +1,7 @@
 """Puts a clone into the security groups of its original, and removes the references to a VM that is deleted."""
 
 import contextlib
+import time
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -20,7 +21,7 @@ from plasmacloud.common.network_model.rules import Direction, parse_rule
 from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.record_rewrite import rewrite
-from plasmacloud.vmc.model import records
+from plasmacloud.vmc.model import records, site_roles
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms.associations import end_associations, record_associations
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
@@ -35,9 +36,13 @@ MAX_FOLLOWERS: Final = 100
 
 
 async def release_references(client: "Client", spec: VmSpec) -> Txn:
-    """Return the transaction that ends a VM's associations, and other VMs' start dependencies on it."""
+    """Return the transaction that ends a VM's associations and replication, and the start dependencies on it."""
     state = await read_state(client, network_records.TOPOLOGY, network_records.TRIAL, records.VMS)
-    return _release_followers(state, spec.name, await end_associations(client, state, spec))
+    txn = await end_associations(client, state, spec)
+    if spec.site_link is not None and not spec.is_temporary:
+        tombstone = site_roles.deleted(spec.site_link, time.time_ns())
+        txn = txn.then(put(site_roles.TOMBSTONES + spec.uuid, msgspec.json.encode(tombstone)))
+    return _release_followers(state, spec.name, txn)
 
 
 async def release_remaining_followers(client: "Client", deleted: VmSpec) -> None:

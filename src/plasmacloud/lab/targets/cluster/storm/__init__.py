@@ -26,8 +26,9 @@ and images that are newer than the backup, and the next round gets a new cluster
 send no packets, so the network operations test only the records. The EC2 API and the console are not used.
 
 A round with one of the `operations.sites` has a second site of one machine. All its VMs are replicated, and each audit
-requires that the `standbys` catch up. A round with `restore-store` has no second site, because the model does not
-predict the roles in a restored store.
+requires that the `standbys` catch up. Those operations also crash the second site, and promote it beside running
+guests. A round with `restore-store` has no second site, because the model does not predict the roles in a restored
+store.
 
 The hosts' lease is 8 s. If `--only` names operations, no others are drawn, and likewise for faults. With Ceph, the
 steps for replicas, zones, sites, drives, pool files and the system disk are left out. Audits then read the volumes

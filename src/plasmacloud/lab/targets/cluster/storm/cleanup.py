@@ -92,6 +92,7 @@ async def _remains(storm: Storm) -> dict[str, list[str]]:
     records = {**await storm.api.keys("/plasmacloud/vmc/"), **await storm.api.keys("/plasmacloud/vnet/")}
     servers = {key.rpartition("/")[2] for key in records if key.startswith("v1/servers/")}
     records = {key: value for key, value in records.items() if not _awaits_lost_server(key, value, servers)}
+    records = {key: value for key, value in records.items() if not key.startswith("site-tombstones/")}  # kept by design
 
     def files(*patterns: str) -> list[str]:
         globs = (f"{machine}/{pattern}" for machine in MACHINE_DIRECTORIES for pattern in patterns)

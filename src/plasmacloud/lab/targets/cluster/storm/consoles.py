@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from plasmacloud.guests.scribe import LOG_BYTES, Report, implied_reports, read_reports
-from plasmacloud.lab.targets.cluster.storm.deployment import MACHINE_DIRECTORIES
+from plasmacloud.lab.targets.cluster.storm.deployment import MACHINE_DIRECTORIES, SECOND_SITE
 from plasmacloud.lab.targets.cluster.storm.model.disks import History
 
 _UUID_DIGITS = 8
+RIVAL = "rival"
+"""Stands for the UUID of a VM's guests at the second site, while the first site may run it too."""
 
 
 @dataclass
@@ -37,6 +39,8 @@ class Consoles:
         self._rbd_volumes = rbd_volumes
         self.history = History()
         self.writes = 0
+        self.contested = ""
+        """The UUID of the VM that has a `RIVAL`."""
         self._directory = directory
         self._guests: defaultdict[str, Guest] = defaultdict(Guest)
         self._deleted_boots: set[int] = set()
@@ -52,6 +56,14 @@ class Consoles:
         self.read()
         self._deleted_boots |= self._guests.pop(uuid[:_UUID_DIGITS], Guest()).boots
 
+    def end_contest(self, *, rival_wins: bool) -> None:
+        if not rival_wins:
+            self.forget(RIVAL)
+        else:
+            rival, guest = self._guests.pop(RIVAL), self.guest(self.contested)
+            guest.unjudged, guest.boots = rival.unjudged, guest.boots | rival.boots
+        self.contested = ""
+
     def read(self) -> None:
         """Take in the new reports. Older files come first, so that boots on different hosts keep their order."""
         if self._hosts_without_logs:
@@ -64,7 +76,9 @@ class Consoles:
                     self._stamps[file] = stamp
                     changed.append((stamp, file, self._new_lines(file)))
         for _, file, content in sorted(changed):
-            guest = self.guest(uuid := file.stem.rpartition("-")[2])
+            uuid = file.stem.rpartition("-")[2]
+            is_rival = (uuid, file.parents[2].name) == (self.contested[:_UUID_DIGITS], SECOND_SITE)
+            guest = self.guest(RIVAL if is_rival else uuid)
             for report in read_reports(content):
                 if guest.boots and report.boot not in guest.boots and report.boot not in self._deleted_boots:
                     self.read_ceph(uuid)  # The previous guest's last writes come first.

@@ -60,6 +60,10 @@ class _Healing:
         self.rule = "healing/unavailable"
         api = self._storm.api
         vms, replicas, specs = await api.get("/v1/vms"), await read_replicas(api), await api.records("vms")
+        for item in (await api.get("/v1/site"))["items"] if self._storm.is_replicated else ():
+            if not item["other_role"] and "plasma site resume" in item["problem"]:  # An outage preceded its standby.
+                await self._apply([f"plasma site resume {item['name']} --yes"])
+                return f"{item['name']}: {item['problem']}"
         for vm in vms:
             if problem := self._vm_problem(vm, replicas.get(vm["uuid"]), specs.get(vm["name"], {})):
                 await self._apply(_REMEDY.findall(vm["status"]["reason"]))

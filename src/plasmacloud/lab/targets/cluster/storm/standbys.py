@@ -38,19 +38,19 @@ async def audit_standbys(storm: Storm) -> dict[str, Capture]:
 
 
 async def prepare_second_site(storm: Storm) -> None:
-    """Pair the sites, and delete the standbys of deleted and renamed VMs."""
+    """Pair the sites, and delete the standbys of deleted VMs. The others must follow their VMs' names."""
     if not (await storm.get("/v1/site"))["settings"]["paired"]:
         await insist(storm, f"PUT /v1/projects/{PROJECT}", {}, role="identity", to=SECOND_SITE)
         token = (await demand(storm, "POST /v1/site/token", {})).json
         await demand(storm, "POST /v1/site/pair", token, to=SECOND_SITE)
     for vm in await storm.get("/v1/vms", to=SECOND_SITE):
-        if vm["name"] not in storm.disks or storm.disks[vm["name"]].uuid != vm["uuid"]:
+        if all(disk.uuid != vm["uuid"] for disk in storm.disks.values()):
             await insist(storm, f"DELETE /v1/vms/{vm['name']}?force=true&{WAIT}", to=SECOND_SITE)
 
 
 async def _standby_problem(storm: Storm, vm: str, since: Capture) -> str:
     item = await site_item(storm, vm)
-    if "from an earlier source" in item["problem"]:
+    if "from an earlier source" in item["problem"] or "is retired" in item["problem"]:
         await send(storm, "POST /v1/site/demote", {"vms": [vm]}, to=SECOND_SITE)
     if item["problem"]:
         return f"{vm}: {item['problem']}"

@@ -125,6 +125,7 @@ class Sender:
         self._parts: Iterator[tuple[str, bytes]] = iter(())
         self._ahead: list[tuple[str, bytes]] = []
         self._remaining = 0
+        self._allocated: dict[str, int] = {}
         self._pages = Pages()
         self._standby_checkpoints: Mapping[str, list[int]] = {}
         self._checkpoint_due = 0.0
@@ -187,8 +188,9 @@ class Sender:
         self._parts = ((name, part) for name in ranges for part in pack(self._views[name].writes(ranges[name])))
         self._remaining = sum(length for each in ranges.values() for _, length in each) // PART_BYTES + len(ranges)
         self._compares, self._keeps_views = call.compare, call.compare or bool(catch_up)
-        whole = (volume for name, volume in self._volumes.items() if call.compare or catch_up.get(name) == 0)
-        allocated_bytes = sum(reserve.allocated_bytes(volume.file().fileno()) for volume in whole)
+        read = self._volumes if call.compare else catch_up
+        self._allocated = {name: reserve.allocated_bytes(self._volumes[name].file().fileno()) for name in read}
+        allocated_bytes = sum(size for name, size in self._allocated.items() if call.compare or not catch_up[name])
         return rounds.Round(bool(written), catch_up, allocated_bytes, checkpoint)
 
     def _common_checkpoint(self, name: str) -> int:
@@ -230,7 +232,7 @@ class Sender:
             yield_to_guests(began)
             return data
 
-        return rounds.Digests(call.volume, hash_chunks(read, view.size_bytes, chunks))
+        return rounds.Digests(call.volume, hash_chunks(read, view.size_bytes, chunks), self._allocated)
 
     def _close_views(self) -> None:
         self._parts, self._ahead, self._pages = iter(()), [], Pages()

@@ -21,7 +21,7 @@ class Message(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
 
 
 class Describe(Message, frozen=True):
-    """Ask either side for its `Contents`."""
+    """Ask either side for its `Contents`. A standby answers only once its replicas have."""
 
 
 class Contents(Message, frozen=True):
@@ -87,6 +87,7 @@ class Digests(Message, frozen=True):
 
     volume: str
     digests: dict[Count, bytes]
+    allocated: dict[str, Count] = {}  # the bytes that each volume of a catch-up takes at the source
 
 
 class End(Message, frozen=True):

@@ -1,20 +1,26 @@
 """Operations on the replication of VMs. Each begins with a current standby, and ends with the VM at the first site."""
 
 import asyncio
+import signal
+from dataclasses import replace
 from typing import Final
 
+from plasmacloud.base.tasks import run_all
 from plasmacloud.lab.targets.cluster.storm.audit import audit_contents, download, judge_content
+from plasmacloud.lab.targets.cluster.storm.consoles import RIVAL
 from plasmacloud.lab.targets.cluster.storm.deployment import SECOND_SITE
 from plasmacloud.lab.targets.cluster.storm.faults.links import cut
+from plasmacloud.lab.targets.cluster.storm.faults.processes import POOL, STORE
 from plasmacloud.lab.targets.cluster.storm.healing import BOOT_S, heal
 from plasmacloud.lab.targets.cluster.storm.inventory import STOPPED
 from plasmacloud.lab.targets.cluster.storm.model.disks import Capture, Disk, Volume, between
 from plasmacloud.lab.targets.cluster.storm.operations.registry import operation
-from plasmacloud.lab.targets.cluster.storm.operations.requests import WAIT, demand, eventually, insist, send
+from plasmacloud.lab.targets.cluster.storm.operations.requests import demand, eventually, insist, send
 from plasmacloud.lab.targets.cluster.storm.operations.vms import MIB, ensure_running
 from plasmacloud.lab.targets.cluster.storm.schedule import Step
 from plasmacloud.lab.targets.cluster.storm.standbys import audit_standbys, site_item
 from plasmacloud.lab.targets.cluster.storm.state import NotApplicable, Storm
+from plasmacloud.sandbox import process_tree
 from plasmacloud.sandbox.network.base import isolate
 
 _FIRST_SITE: Final = ""
@@ -50,10 +56,12 @@ async def _change_role(storm: Storm, vm: str, verb: str, at: str, old: str, new:
     await eventually(storm, f"healing/site-{verb}", problem)
 
 
-async def _guest_writes(storm: Storm, vm: str, uuid: str, at: str) -> None:
+async def _guest_writes(storm: Storm, vm: str, uuid: str, at: str, *, resume: bool = False) -> None:
     since_s = storm.now_s()
 
     async def silent() -> str:
+        if resume:  # After a cold start behind a cut link, the VM waits for an operator.
+            await send(storm, "POST /v1/site/resume", {"vms": [vm]}, to=at)
         is_there = (storm.consoles.guest(uuid).host == SECOND_SITE) == (at == SECOND_SITE)
         site = "second" if at else "first"
         return "" if is_there and storm.has_written(uuid, since_s) else f"{vm} writes nothing at the {site} site"
@@ -74,49 +82,52 @@ async def switch_sites(storm: Storm, step: Step) -> None:
     await _expect_role_change(storm, step.vm)
     if step.pick(True, False):
         await storm.release_faults()
-    await _hand_over(storm, step.vm, _FIRST_SITE, SECOND_SITE)
+    await run_all(_hand_over(storm, step.vm, _FIRST_SITE, SECOND_SITE), _crash_second_site(storm, step))
     await storm.release_faults()
     await _hand_over(storm, step.vm, SECOND_SITE, _FIRST_SITE)
 
 
-@operation("POST /v1/site/promote", "POST /v1/site/demote", slow=True, staged=True)
+@operation(*(f"POST /v1/site/{verb}" for verb in ("promote", "resume", "withdraw", "demote")), slow=True, staged=True)
 async def promote_standby(storm: Storm, step: Step) -> None:
-    """Promote behind a cut link. The first site must be fenced and keep its unsent writes, and then gets the VM back.
+    """Promote behind a cut link while the first site's guest runs, and in some variants withdraw the promotion.
 
-    The first guest is stopped before the promotion, because the model follows only one writer.
+    The site that gives way must be fenced and keep its writes. The other must lose none.
     """
 
-    async def running() -> str:
-        state = (await storm.get(f"/v1/vms/{vm}"))["status"]["state"]
-        return "" if state == STOPPED else f"{vm} is {state} instead of stopped"
-
     async def unfenced() -> str:
-        if (role := (await site_item(storm, vm))["role"]) != "fenced":
-            return f"{vm} was promoted at the second site, but is {role} at the first"
-        for name, spans in unsent.items():
+        role, state = (await site_item(storm, vm, loser))["role"], await storm.get(f"/v1/vms/{vm}", to=loser)
+        if (role, state["status"]["state"]) != ("fenced", STOPPED):
+            return f"{vm} is {role} and {state['status']['state']} at the site that must give way"
+        for name, spans in storm.follow(vm, rival if withdraws else disk).items():
             title = f"the {name} volume of the fenced {vm}"
-            judge_content(storm, "data/fenced", title, name, await download(storm, vm, name), spans)
+            judge_content(storm, "data/fenced", title, name, await download(storm, vm, name, at=loser), spans)
         return ""
 
-    vm, disk = step.vm, storm.disks[step.vm]
+    vm, disk, withdraws = step.vm, storm.disks[step.vm], step.pick(False, False, True, digit=1)
+    loser = SECOND_SITE if withdraws else _FIRST_SITE
     reached = await _catch_up(storm, vm)
     await _expect_role_change(storm, vm)
     if step.pick(True, False):
         await storm.release_faults()
     async with cut(storm, isolate(SECOND_SITE, storm.deployment.machines.hosts)):
         await asyncio.sleep(2)  # The guest writes something that the standby lacks.
-        await demand(storm, f"POST /v1/vms/{vm}/stop?force=true&{WAIT}")
-        await eventually(storm, "healing/stop", running)
-        disk.roll_back(between(reached, unsent := storm.capture(vm)), acknowledged=False)
+        rival = Disk(RIVAL, {name: Volume(spans) for name, spans in between(reached, storm.capture(vm)).items()})
+        storm.consoles.contested = disk.uuid
         await _change_role(storm, vm, "promote", SECOND_SITE, "standby", "primary")
-        await _guest_writes(storm, vm, disk.uuid, SECOND_SITE)
+        await _crash_second_site(storm, step)
+        await _guest_writes(storm, vm, RIVAL, SECOND_SITE, resume=True)
+        if withdraws:
+            await _change_role(storm, vm, "withdraw", SECOND_SITE, "primary", "fenced")
     await eventually(storm, "healing/site-fence", unfenced)
-    await _change_role(storm, vm, "demote", _FIRST_SITE, "fenced", "standby")
-    storm.capture(vm)
-    for volume in disk.volumes.values():
-        volume.rollbacks = set()  # Unlike the promotion, the failback may lose nothing.
+    if not withdraws:
+        disk.volumes = {name: replace(it, sizes=disk.volumes[name].sizes) for name, it in rival.volumes.items()}
+    storm.consoles.end_contest(rival_wins=not withdraws)
+    await _change_role(storm, vm, "demote", loser, "fenced", "standby")
     await storm.release_faults()
-    await _hand_over(storm, vm, SECOND_SITE, _FIRST_SITE)
+    if withdraws:
+        await _guest_writes(storm, vm, disk.uuid, _FIRST_SITE)
+    else:
+        await _hand_over(storm, vm, SECOND_SITE, _FIRST_SITE)
 
 
 @operation("POST /v1/site/rehearsal", "DELETE /v1/site/rehearsal", slow=True, staged=True)
@@ -150,6 +161,16 @@ async def rehearse(storm: Storm, step: Step) -> None:
     storm.consoles.forget(copy.uuid)
 
 
+async def _crash_second_site(storm: Storm, step: Step) -> None:
+    """After a moment, cut the power of the second site, kill its storage server, store or API server, or spare it."""
+    await asyncio.sleep(step.pick(0, 1, 3, digit=3))
+    if (victim := step.pick("", "power", POOL, STORE, " vm serve", digit=2)) == "power":
+        await _cut_power_of_second_site(storm)
+    elif victim:
+        process_tree.send(signal.SIGKILL, pids := storm.deployment.processes(SECOND_SITE, victim))
+        storm.journal.write(f"    SIGKILL was sent to {len(pids)} processes of `{victim.strip()}` at the second site")
+
+
 async def _cut_power_of_second_site(storm: Storm) -> None:
     async def booting() -> str:
         return "; ".join(storm.deployment.server(SECOND_SITE).problems())
@@ -176,7 +197,9 @@ async def restart_replication(storm: Storm, step: Step) -> None:
         return ""
 
     async def replicated() -> str:
-        if (await site_item(storm, vm))["role"]:
+        if (item := await site_item(storm, vm))["role"]:
+            if not item["other_role"]:  # Unpairing does not release a VM that waits after a cold start.
+                await send(storm, "POST /v1/site/resume", {"vms": [vm]})
             request, body = step.pick(("POST /v1/site/remove", {"vms": [vm]}), ("DELETE /v1/site/pair", None))
             return f"{vm} is still replicated after {await insist(storm, request, body)}"
         return ""

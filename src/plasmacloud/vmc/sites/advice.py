@@ -1,0 +1,55 @@
+"""What an operator must do about the roles of a VM at both sites. This module is pure.
+
+Only `Advice.RELEASE` picks the data to give up, and only if both histories are reliable. The search in
+`plasmacloud.sim.vms.sites` checks that, and that both sites report two writers.
+"""
+
+from enum import Enum
+
+from plasmacloud.vmc.model.site_roles import ACTIVE, GONE, Role, SiteLink, is_ahead, knows
+
+
+class Advice(Enum):
+    """A state in which both sites may be writing, or in which the VM waits for an operator."""
+
+    RELEASE = (
+        "it is fenced, because the other site is in charge, and may have writes that the other site lacks; save them "
+        "with `plasma vm clone`, and release them with `plasma site demote {name}`"
+    )
+    COMPARE = (
+        "it is fenced, and the records do not show which site has the newer data; inspect a `plasma vm clone`, and "
+        "then keep this site's data with `plasma site promote {name}`, or release it with `plasma site demote {name}`"
+    )
+    NO_PRIMARY = (
+        "it is fenced, and no other site reports being its primary; pair the sites if they are not paired, "
+        "and run `plasma site promote {name}` at the site whose data you keep"
+    )
+    ADD_THERE = "it is fenced, and the other site has it without replicating it; run `plasma site add` there"
+    TWO_PRIMARIES = "both sites are its primary; run `plasma site demote {name}` at the site whose data you give up"
+    TWO_VMS = (
+        "both sites may be running it, and either may have the newer data; run `plasma site add` at the site whose "
+        "data you keep, and then `plasma site demote` with its name at the other"
+    )
+    UNACKNOWLEDGED = "it was promoted, and the other site has not acknowledged that; it may still be running there"
+    DELETED_THERE = (
+        "the other site has taken it over and deleted it since; delete it here too, or keep it with "
+        "`plasma site resume {name}`"
+    )
+    WAITING = "it waits for the other site, which may have taken over; if not, run `plasma site resume {name}`"
+
+
+def advise(own: SiteLink, other: SiteLink | None, *, is_waiting: bool) -> Advice | None:
+    """Return the advice for this site, given the other's reported link."""
+    if own.role is Role.FENCED:
+        if other is None or other.role not in ACTIVE:
+            return Advice.ADD_THERE if other and other.role is Role.DETACHED else Advice.NO_PRIMARY
+        is_certain = knows(other, own) and not own.is_restored and not other.is_restored
+        return Advice.RELEASE if is_certain else Advice.COMPARE
+    if other is not None and {own.role, other.role} <= {*ACTIVE, Role.DETACHED}:
+        if Role.DETACHED in (own.role, other.role):
+            return Advice.TWO_VMS
+        if own.role is not Role.PROMOTING:
+            return Advice.UNACKNOWLEDGED if is_ahead(own, other) else Advice.TWO_PRIMARIES
+    if other is not None and own.role in ACTIVE and other.role in GONE and is_ahead(other, own):
+        return Advice.DELETED_THERE
+    return Advice.WAITING if is_waiting else None
