@@ -16,7 +16,7 @@ SYNONYMS = {
     *("ls", "get", "describe", "info", "new", "make", "launch", "put", "update", "edit", "change", "modify"),
     *("del", "rm", "destroy", "drop", "forget", "revoke", "unset"),
 }
-MEMBERSHIPS = {"vm nic", "pool", "host", "cluster zone", "s3", "site"}
+MEMBERSHIPS = {"vm nic", "vm key", "vm password", "pool", "host", "cluster zone", "s3", "site"}
 """The groups in which something joins or leaves, and no data is deleted."""
 WITHOUT_ROUTE = {
     "servers": r".*serve|server|up|notify|host (run|agent|switch|gateway|take-over)",

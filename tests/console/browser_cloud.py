@@ -25,7 +25,7 @@ _CONTROL = "control"
 class BrowserCloud(Cloud):
     """``url`` is the console, which requires sign-in. ``script_errors`` collects uncaught errors and CSP violations."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, only_roles: dict[str, Any] | None = None) -> None:
         services = roles(
             "store",
             "identity",
@@ -34,7 +34,8 @@ class BrowserCloud(Cloud):
             metrics={"copies": 1},
             console={"iam": True, "backup-to": directory / "backups"},
         )
-        super().__init__(directory, {_CONTROL: services, "h1": roles("host"), "h2": roles("host")}, tls=False)
+        machines = {_CONTROL: services, "h1": roles("host"), "h2": roles("host")}
+        super().__init__(directory, {_CONTROL: only_roles} if only_roles else machines, tls=False)
         self.address = self.machines[_CONTROL].address
         self.url = f"http://{self.address}:{CONSOLE_PORT}"
         self.script_errors: list[str] = []
@@ -86,15 +87,15 @@ class BrowserCloud(Cloud):
 
 
 @contextlib.contextmanager
-def browser_cloud(directory: Path) -> Iterator[BrowserCloud]:
-    """Start everything, or skip the test on a machine that cannot run it."""
+def browser_cloud(directory: Path, only_roles: dict[str, Any] | None = None) -> Iterator[BrowserCloud]:
+    """Start everything, or one machine with ``only_roles``. Skip the test on a machine that cannot run it."""
     if find_chromium() is None:
         pytest.skip("there is no Chromium here (Debian: chromium)")
-    with BrowserCloud(directory) as cloud:
+    with BrowserCloud(directory, only_roles) as cloud:
         cloud.start()
         identity = f"http://{cloud.address}:{IDENTITY_PORT}"
         cloud.plasma("iam", "init", ADMIN, "--new-password-file", "-", stdin=PASSWORD)
-        for url in (f"http://{cloud.address}:{port}/readyz" for port in (OBJECTS_PORT, METRICS_PORT)):
+        for url in (f"http://{cloud.address}:{port}/readyz" for port in (OBJECTS_PORT, METRICS_PORT) if not only_roles):
             cloud.wait_until(lambda url=url: http(url)[0] == 200, url)
         cloud.plasma("login", ADMIN, "--server", identity, "--password-file", "-", stdin=PASSWORD)
         expect.set_options(timeout=WAIT_MS)

@@ -18,6 +18,7 @@ from plasmacloud.common.network_model.topology import (
 )
 from plasmacloud.console.web.page_context import PageContext, TimedEvent
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.operations.backup.catalog.registry import PLACES, Destination
 from plasmacloud.operations.backup.records import REPORTS, Report
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.vmc.model.snapshots import Snapshot
@@ -61,6 +62,7 @@ def two_projects() -> Story:
         floating={"web@shop": FloatingAddress("192.0.2.3", "web@shop")},
         balancer={"web@shop": LoadBalancer("192.0.2.4", 80)},
     )
+    story.cluster.put(PLACES + "0", Destination(name="", place="/mnt/nas"))
     story.cluster.put(TOPOLOGY, topology)
     story.cluster.put(REPORTS + "h1", Report(machine="h1", folder="/rival", others={"vms/vault@rival": 1}))
     for name, vm in story.snapshot().inventory.vms.items():
@@ -75,6 +77,8 @@ def seen_by(story: Story, user: str, directory: Directory = DIRECTORY, **changes
     snapshot = story.snapshot()
     events = tuple(TimedEvent(at_ns=0, kind="vm", name=name, what="started") for name in snapshot.inventory.vms)
     view = story.cluster.store.view
-    whole = PageContext(snapshot=snapshot, overview=build_overview(snapshot), events=events, view=view)
+    whole = PageContext(
+        snapshot=snapshot, overview=build_overview(snapshot), events=events, view=view, backup_destinations=("default",)
+    )
     scene = visible_context(whole, Actor.of(user, lambda: directory), directory)
     return msgspec.structs.replace(scene, **changes)

@@ -76,11 +76,13 @@ def web(cloud: BrowserCloud, signed_in: Page) -> str:
     page.goto(cloud.url + "/images")
     submit(open_form(page, "Upload image", file=image, name="busybox"), "Uploaded busybox")
     settings = {"name": "web", "memory": "128MiB", "network": "lan"}
-    dialog = open_form(row(page, "images", "busybox"), "Create VM", **settings, screen=True)
+    dialog = open_form(row(page, "images", "busybox"), "Create VM", **settings)
+    click(dialog.get_by_text("Hardware", exact=True))
+    click(dialog.locator("[name=screen]"))
     command = "plasma vm create busybox web --cpus 1 --memory 128MiB --network lan --screen"
     expect(dialog.locator("#equivalent")).to_have_text(command)
     assert problems_of(dialog, "create-vm") == []
-    click(dialog.get_by_text("More settings"))
+    click(dialog.get_by_text("Disks and CDs"))
     expect(dialog.locator("[type=submit]")).to_be_in_viewport(ratio=1)
     submit(dialog, "Created web")
     open_tab(page, "Console")

@@ -30,6 +30,7 @@ HOUR = 3600
         ([500], "needs ten minutes"),
         ([500, 500, 500], "has not grown"),
         ([500, 400, 300], "has not grown"),
+        ([1, 10, 20], "begins when 5%"),
         ([100, 200, 300], "full in about 7 hours"),
         ([100, 101, 102], "full in about 37 days"),
         ([100, 500, 900], "full in about 15 minutes"),

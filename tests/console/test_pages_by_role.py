@@ -97,7 +97,15 @@ def test_a_role_in_default_shows_the_cluster_until_there_is_another_project() ->
 def test_each_role_is_offered_only_its_own_actions() -> None:
     own = {"token create"}
     assert offered(seen_by(STORY, "guest")) == offered(seen_by(STORY, "auditor")) == own
-    operating = {"vm stop", "vm restart", "vm pause", "vm migrate", "vm snapshot create", "vm backup create"}
+    operating = {
+        "vm stop",
+        "vm restart",
+        "vm reset",
+        "vm pause",
+        "vm migrate",
+        "vm snapshot create",
+        "vm backup create",
+    }
     assert offered(seen_by(STORY, "oncall")) == own | operating
     of_owner, of_root = offered(seen_by(STORY, "owner")), offered(seen_by(STORY, "root"))
     assert {"vm launch", "vm delete", "image import", "network group set", "iam bind", "vm backup restore"} <= of_owner

@@ -242,6 +242,7 @@ LEFT_OUT = {
     "api": [
         *("list_events", "follow_state"),  # Their responses never end.
         *("heal_objects", "rebuild_metadata"),  # They wait for S3 servers, which this site lacks.
+        *("download_image", "put_destination"),  # They would use generated addresses and paths.
     ],
     "iam": ["put_provider"],  # It would connect to generated addresses.
 }

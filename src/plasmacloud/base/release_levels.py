@@ -28,6 +28,8 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "VmSpec.freeze_timeout_s": 6,
     "retired-standbys": 6,
     "SiteSettings.adopted_ns": 6,
+    "stored-backup-secrets": 6,
+    "JobSettings.vms": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

@@ -65,6 +65,7 @@ REQUESTS = [
     (f"POST {WEB}/backups/old/restore", {"name": "new", "disk": "root"}, ["vm.put new@shop", "vm.export web@shop"]),
     ("PUT /v1/vms/new@shop/import", import_header(adopt={"": "rbd/old"}), ["image.put new@shop", "cluster.change *"]),
     ("PUT /v1/images/debian@shop?replace=true", b"", ["image.delete debian@shop"]),
+    ("POST /v1/images/debian@shop/download", {"url": "", "checksum": ""}, ["image.put debian@shop"]),
     ("POST /v1/tasks/start/web@shop/cancel", None, ["vm.stop web@shop"]),
     ("POST /v1/tasks/migrate/web@shop/cancel", None, ["vm.migrate web@shop"]),
     ("POST /v1/tasks/move/web@shop/cancel", None, ["vm.put web@shop"]),

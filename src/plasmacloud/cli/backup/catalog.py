@@ -1,5 +1,6 @@
 """`plasma backup catalog` and `plasma backup destination`: what has backups, and where the cluster keeps them."""
 
+from pathlib import Path
 from typing import Any
 
 import click
@@ -7,7 +8,10 @@ import click
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.confirmation import confirm, yes_option
 from plasmacloud.cli.common.lazy import LazyGroup, examples
+from plasmacloud.cli.common.options import FILE, option
 from plasmacloud.cli.common.output import emit, format_time, print_listing, print_result, safe, table
+from plasmacloud.cli.common.password_input import ask_password, read_password
+from plasmacloud.common.authorization.api_paths import at
 
 
 @click.command(epilog=examples("plasma backup catalog"))
@@ -31,7 +35,30 @@ def catalog(settings: CloudSettings) -> None:
 
 @click.group(cls=LazyGroup, epilog=examples("plasma backup destination list"))
 def destination() -> None:
-    """Manage the cluster's destinations. To add one, declare it under [backup] in any machine's server.toml."""
+    """Manage the cluster's destinations, including those that a server.toml declares under [backup]."""
+
+
+@destination.command(epilog=examples("plasma backup destination create default /mnt/nas/plasma --key-file backup.key"))
+@click.argument("name")
+@click.argument("place")
+@option("--key-file", type=FILE, help="The encryption key from `plasma backup key`.  [default: prompt]")
+@option("--s3-endpoint", default="", metavar="URL", help="The endpoint of a bucket.")
+@option("--s3-region", default="", metavar="NAME", help="Its region.  [default: us-east-1]")
+@option("--s3-access-key", default="", metavar="ID", help="Its access key.")
+@option("--s3-secret-key-file", type=FILE, help="A file with its secret key.")
+@cloud_command
+def create(
+    settings: CloudSettings, name: str, key_file: Path | None, s3_secret_key_file: Path | None, **body: str
+) -> None:
+    """Add a destination for backup jobs: a directory that all machines have mounted, or s3://BUCKET/PREFIX.
+
+    The one with the NAME default also gets the backups that users take. The cluster stores the key but never shows it,
+    so keep a copy elsewhere. Repeat the command to replace the S3 credentials.
+    """
+    body["key"] = ask_password(key_file, "encryption key", "no encryption key was given", hint="pass --key-file")
+    body["s3_secret_key"] = read_password(s3_secret_key_file) if s3_secret_key_file else ""
+    settings.call("PUT", at("backup-destinations", name), object, body, within_s=60, repeatable=True)
+    print_result({"name": name}, settings.output, f"added the destination {name}; next, see `plasma backup job set`")
 
 
 @destination.command("list", epilog=examples("plasma backup destination list"))
@@ -75,13 +102,12 @@ def rescan(settings: CloudSettings, name: str) -> None:
 def delete(settings: CloudSettings, name: str, yes: bool) -> None:
     """Forget the destination with this NAME or ID. First remove it from every server.toml, or it will return."""
     if not yes:
-        confirm(f"The cluster will no longer take or list backups at {name}. Continue?")
+        confirm(f"The cluster will no longer take or list backups at {name}, and forgets a stored key. Continue?")
     _call(settings, "DELETE", "backup-destinations", name)
     print_result({"name": name}, settings.output, f"deleted the destination {name}; its files stay")
 
 
 def _call(settings: CloudSettings, method: str, *path: str) -> Any:
     from plasmacloud.cli.common.cloud.transport import COPY_S
-    from plasmacloud.common.authorization.api_paths import at
 
     return settings.call(method, at(*path), object, within_s=COPY_S, on_server=True)

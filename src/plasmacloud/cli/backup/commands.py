@@ -97,6 +97,8 @@ def _read_table(
     if click.get_current_context().get_parameter_source("keep") is not ParameterSource.DEFAULT:
         keep["last"] = given["keep"]
     destination = Destination.of("", place, given["key_file"], given["s3_credentials"])
+    if "added" in given and not (given["key_file"] or given["s3_credentials"]):
+        destination = given["added"]
     destination.open()  # Fail now if the settings are invalid.
     selected = TableSettings(
         place=destination.place,
@@ -111,12 +113,14 @@ def _read_table(
     return Machine(given["machine"], settings.tls, given["election"], files, notice), selected, destination
 
 
-async def _inherited_secrets(client: "Client", place: str) -> dict[str, Path]:
-    """Return this machine's copies of the key and credentials that another machine has declared for ``place``."""
+async def _inherited_secrets(client: "Client", place: str) -> dict[str, Any]:
+    """Return this machine's files of secrets that are declared for ``place``, or its destination if it has none."""
     from plasmacloud.operations.backup.catalog.registry import Destination, Destinations
 
     named = Destination.of("", place)
     declared = (await Destinations().by_place(client)).get(named.place, named)
+    if declared.secrets:
+        return {"added": declared}
     files = {"key_file": Path(declared.key_file), "s3_credentials": Path(declared.s3_credentials)}
     return {name: file for name, file in files.items() if file.is_file()}
 
@@ -226,7 +230,7 @@ def run(settings: Settings, place: str, *, no_trial: bool, **given: Any) -> None
     if not secrets and settings.own_cluster:
         secrets = settings.run(lambda client: _inherited_secrets(client, place))
     for name, file in secrets.items():
-        given[name] = given[name] or file
+        given[name] = given.get(name) or file
     progress, taken = throttled(print_progress), dict[str, dict[str, Any]]()
     machine, selected, destination = _read_table(settings, place, given, errors.say)
     schedule = replace(

@@ -39,7 +39,7 @@ def list_jobs(settings: CloudSettings) -> None:
         [
             each.name,
             safe(each.when),
-            safe(", ".join(each.settings.projects)) or "all",
+            safe(", ".join(each.settings.projects)) or ("-" if each.settings.vms else "all"),
             safe(", ".join(each.settings.tags)) or "any",
             safe(each.settings.destination) or "default",
             safe(each.describe(time.time_ns())),
@@ -47,12 +47,15 @@ def list_jobs(settings: CloudSettings) -> None:
         for each in msgspec.convert(jobs, list[BackupJob])
     ]
     table(["JOB", "SCHEDULE", "PROJECTS", "TAGS", "DESTINATION", "STATE"], rows)
+    for each in (each for each in jobs if each["settings"].get("vms")):
+        click.echo(safe(f"{each['name']} selects only: {', '.join(each['settings']['vms'])}"))
 
 
 @job.command("set", epilog=examples("plasma backup job set shop --at 02:30 --in-project shop --exclude-disk scratch"))
 @click.argument("name", metavar="JOB")
 @option("--at", required=True, metavar="SCHEDULE", help="Such as 02:30, hourly, 'mon..fri 21:00' or monthly.")
 @option("--time-zone", metavar="NAME", help="The schedule's time zone, such as Europe/Berlin.  [default: UTC]")
+@option("--vm", "vms", multiple=True, metavar="NAME", help="Select only these VMs, as NAME or NAME@PROJECT.")
 @option("--in-project", "projects", multiple=True, metavar="NAME", help="Select only VMs of these projects.")
 @option("--tag", "tags", multiple=True, help="Select only VMs that have any of these tags.")
 @option("--exclude-disk", "exclude_disks", multiple=True, metavar="[VM/]DISK", help="Leave out this disk's data.")
@@ -68,6 +71,7 @@ def list_jobs(settings: CloudSettings) -> None:
 @cloud_command
 def put(settings: CloudSettings, name: str, **fields: Any) -> None:
     """Create JOB, or replace all of its settings. Options that you omit return to their defaults."""
+    fields["vms"] = fields["vms"] or None
     saved = _call(settings, "PUT", name, body={field: value for field, value in fields.items() if value is not None})
     for warning in saved.get("warnings", ()):
         errors.say(f"warning: {warning}")

@@ -14,6 +14,8 @@ from click.core import ParameterSource
 from plasmacloud.base.command_names import ALIASES
 from plasmacloud.cli.common.user_path import expand_paths_of
 
+_USUAL_VERBS = {"ls": "list", "info": "show", "config": "show", "reboot": "restart", "rm": "delete", "edit": "set"}
+"""Our verbs for those of other tools."""
 _HELP_ORDER = ("list", "status", "show", "create", "start", "stop", "restart", "set", "delete", "*", "serve")
 
 
@@ -68,6 +70,9 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve a subcommand, rejecting a global ``-o`` if the subcommand prints only text."""
+        known, usual = self.list_commands(ctx), _USUAL_VERBS.get(args[0])
+        if args[0] not in known and usual in known and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {usual!r}?")
         name, command, rest = super().resolve_command(ctx, args)
         root = ctx.find_root()
         if (

@@ -108,6 +108,25 @@ def import_image(settings: CloudSettings, source: str, pool: str, sha256: str, m
         errors.say("`plasma vm import` creates the whole VM in one step, and lists what it cannot carry over")
 
 
+@image.command(
+    "download", epilog=examples("plasma image download https://cloud.example/debian.qcow2 --as debian --checksum 9f8…")
+)
+@click.argument("url")
+@option("--as", "name", required=True, metavar="NAME", help="Name of the image.")
+@option("--checksum", required=True, metavar="HEX", help="SHA-256 or SHA-512 of the file, before it is unpacked.")
+@option("--pool", default="default", help="Import into all servers of this pool.")
+@option("--no-cloud-init", is_flag=True, help="Give its VMs no cloud-init disk by default.")
+@project_command("name")
+def download_image(settings: CloudSettings, name: str, **body: Any) -> None:
+    """Let the cluster download and import an image. Only its administrators may do this.
+
+    The server uses no proxy, and refuses its own addresses and link-local ones. Ctrl-C discards the partial download.
+    """
+    result = settings.follow(at("images", name, "download"), body)
+    lines = (f"{it['name']}: {it['format']}, {format_size(it['file_bytes'])}" for it in result["images"])
+    print_result(result, settings.output, "\n".join(lines))
+
+
 def _document(info: "ImageInfo", pool: str) -> dict[str, Any]:
     return {
         "name": info.name,

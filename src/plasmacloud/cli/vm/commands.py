@@ -23,7 +23,7 @@ from plasmacloud.cli.vm.options import (
     wait_options,
 )
 from plasmacloud.cli.vm.progress import Arrived, Order, follow, warn_of_risk
-from plasmacloud.cli.vm.selection import Batch, Selection, selection_options
+from plasmacloud.cli.vm.selection import Batch, RepeatedCommand, Selection, selection_options
 
 if TYPE_CHECKING:
     from plasmacloud.cli.common.cloud.interface import Cloud
@@ -184,7 +184,7 @@ def resume(settings: CloudSettings, name: str, **waiting: Any) -> None:
     carry_out(settings, name, lambda cloud: cloud.power(name, "resume"), **waiting)
 
 
-@vm.command(epilog=examples("plasma vm delete web1", "plasma vm delete web1 --force"))
+@vm.command(cls=RepeatedCommand, epilog=examples("plasma vm delete web1", "plasma vm delete web1 web2 --force"))
 @click.argument("name", shell_complete=completion.vms)
 @click.option("--force", is_flag=True, help="Power the VM off first if it is running.")
 @yes_option

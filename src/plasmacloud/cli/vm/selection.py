@@ -1,7 +1,8 @@
 """Selects several VMs by name or tag, and tracks a command's outcome for each."""
 
+import itertools
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
@@ -28,6 +29,21 @@ selection_options = options(
         help="Select the project's VMs that have all of these tags.",
     ),
 )
+
+
+class RepeatedCommand(click.Command):
+    """A command for one NAME, which runs once for each of several names before its options, until one fails."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        names = ctx.meta[__name__] = list(itertools.takewhile(lambda word: not word.startswith("-"), args))
+        return super().parse_args(ctx, [*names[:1], *args[len(names) :]])
+
+    def invoke(self, ctx: click.Context) -> Any:
+        for name in dict.fromkeys(ctx.meta.get(__name__) or [ctx.params["name"]]):
+            ctx.params["name"] = name
+            if result := super().invoke(ctx):
+                break
+        return result
 
 
 class Selection(NamedTuple):

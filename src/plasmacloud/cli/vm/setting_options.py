@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from plasmacloud.base.errors import ConfigError
-from plasmacloud.cli.common import completion
+from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.options import options
 from plasmacloud.cli.common.password_input import read_password
 from plasmacloud.cli.common.settings import Size
@@ -117,7 +117,9 @@ def _convert(setting: DeclaredSetting, value: Any) -> Any:
         value = tuple(item.strip() for item in value.split(",") if item)
     try:
         if setting.unit is Unit.MEBIBYTES:
-            value = setting.unit.parse(f"{value}B", setting.flag)
+            is_decimal, value = value % (1 << 20), setting.unit.parse(f"{value}B", setting.flag)
+            if is_decimal:
+                errors.say(f"{setting.flag} is {value}MiB; GB and MB are decimal units, unlike GiB and MiB")
         elif setting.unit is Unit.SECONDS:
             value = setting.unit.parse(value, setting.flag)
     except ConfigError as error:

@@ -15,6 +15,7 @@ from plasmacloud.cli.vm.options import (
     wait_options,
 )
 from plasmacloud.cli.vm.progress import change_devices, warn_of_risk
+from plasmacloud.cli.vm.selection import RepeatedCommand
 from plasmacloud.cli.vm.setting_options import SettingsCommand, given_settings, setting_options, with_first_nic
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS
 from plasmacloud.vmc.model.devices import Devices
@@ -28,14 +29,18 @@ if TYPE_CHECKING:
 _REPORTED_AS: Final = {"cpus": "size", "memory_mib": "size"} | dict.fromkeys(CLOUD_INIT_OPTIONS, "cloud-init")
 
 
+class _SetCommand(SettingsCommand, RepeatedCommand):
+    pass
+
+
 @click.command(
-    cls=SettingsCommand,
+    cls=_SetCommand,
     epilog=examples(
         "plasma vm set web1 --memory 4GiB --cpus 4 && plasma vm restart web1",
         "plasma vm set db1 --priority 50 --replicas 3 --disk 40GiB",
         "plasma vm set web1 --after db1 --after cache1",
         "plasma vm set web1 --no-after --spread ''",
-        "plasma vm set web1 --tag prod --untag staging --health-check tcp:80",
+        "plasma vm set web1 web2 --tag prod --untag staging --health-check tcp:80",
     ),
 )
 @click.argument("name", shell_complete=completion.vms)

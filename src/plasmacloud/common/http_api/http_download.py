@@ -8,6 +8,7 @@ from urllib.parse import urljoin
 
 import aiohttp
 
+from plasmacloud.common.http_api.address_guard import guarded_socket
 from plasmacloud.common.http_api.http_client import client_tls, parse_url, proxy_for
 from plasmacloud.common.http_api.http_session import Attempt, HttpFailed, open_session
 
@@ -36,13 +37,17 @@ class Download:
 
 
 @contextlib.asynccontextmanager
-async def download(text: str) -> AsyncIterator[Download]:
-    """Request a URL and follow its redirects, but never from HTTPS to HTTP. Raises `ConfigError` and `HttpFailed`."""
+async def download(text: str, *, guarded: bool = False) -> AsyncIterator[Download]:
+    """Request a URL and follow its redirects, but never from HTTPS to HTTP. Raises `ConfigError` and `HttpFailed`.
+
+    A ``guarded`` download obeys the `address_guard`. It uses no proxy, which would hide the address.
+    """
     url = parse_url(text)
     for _ in range(_REDIRECTS):
-        attempt = Attempt(url.netloc, proxy_for(url))
+        attempt = Attempt(url.netloc, None if guarded else proxy_for(url))
         tls = client_tls() if url.secure else None
-        async with open_session() as session, contextlib.AsyncExitStack() as stack:
+        connector = aiohttp.TCPConnector(socket_factory=guarded_socket) if guarded else None
+        async with open_session(connector) as session, contextlib.AsyncExitStack() as stack:
             async with _unless_idle(attempt):
                 response = await stack.enter_async_context(attempt.send(session, "GET", url.target, _HEADERS, tls=tls))
             if response.status in (301, 302, 303, 307, 308) and "location" in response.headers:

@@ -26,7 +26,9 @@ from plasmacloud.console.web.navigation import refusal
 from plasmacloud.console.web.page_context import PageContext, TimedEvent, Usage
 from plasmacloud.console.web.pages import draw
 from plasmacloud.console.web.visible_context import visible_context
+from plasmacloud.operations.backup.catalog.registry import PLACES, destinations_in
 from plasmacloud.operations.backup.jobs.model import JOBS
+from plasmacloud.operations.backup.records import ACCESS
 from plasmacloud.operations.health.advice import Advice
 from plasmacloud.operations.health.overview import build_overview
 from plasmacloud.operations.health.snapshot import Snapshot
@@ -40,7 +42,20 @@ from plasmacloud.vmc.service.events import events_between
 from plasmacloud.vmc.service.task_history import history_in, log_in
 from plasmacloud.vmc.sites.records import Replicated
 
-PREFIXES: Final = (SNAPSHOTS, IMAGES, LIMITS, PROJECTS, JOBS, OPEN, ALIVE, DONE, DRIVE_DRAINS, SCRUB_REQUESTS)
+PREFIXES: Final = (
+    SNAPSHOTS,
+    IMAGES,
+    LIMITS,
+    PROJECTS,
+    JOBS,
+    PLACES,
+    ACCESS,
+    OPEN,
+    ALIVE,
+    DONE,
+    DRIVE_DRAINS,
+    SCRUB_REQUESTS,
+)
 """The records that pages show in addition to those of the health assessment."""
 _KEPT: Final = 500
 _AT_LEAST_S: Final = 60.0
@@ -54,7 +69,8 @@ _CATCH_UP_S: Final = 3.0
 class LivePages:
     """The current page context and its rendered pages. ``version`` increases with each refresh."""
 
-    def __init__(self, follower: SnapshotWatcher) -> None:
+    def __init__(self, follower: SnapshotWatcher, *, has_backup_target: bool = False) -> None:
+        self._own_destinations = ["default"] * has_backup_target
         self._follower = follower
         self._events: deque[TimedEvent] = deque(maxlen=_KEPT)
         self._news = asyncio.Event()
@@ -170,6 +186,7 @@ class LivePages:
             warnings=self._warnings,
             view=view,
             usage=self._usage,
+            backup_destinations=(*self._own_destinations, *(it.label for it in destinations_in(self._follower.view))),
             replicated_services=self._services,
             tasks=functools.cache(lambda: history_in(view)),
             log_of=lambda task_id: log_in({**view, **self._logs}, task_id, snapshot.now_ns),

@@ -71,7 +71,7 @@ async def serve(
         if max_stale_s is not None:
             verifier = await stack.enter_async_context(open_verifier(client, max_stale_s=max_stale_s))
             audit = await stack.enter_async_context(open_audit(client, "console"))
-        live = LivePages(await stack.enter_async_context(follow(client, PREFIXES)))
+        live = LivePages(await stack.enter_async_context(follow(client, PREFIXES)), has_backup_target=bool(backups))
         waits = Waits()
         identities = IdentityService(identity_servers, identity_tls)
         viewers = await stack.enter_async_context(open_viewers(client, live, tls))

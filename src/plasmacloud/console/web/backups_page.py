@@ -1,10 +1,15 @@
 """The backups page: the last scheduled backup of each VM, and the forms that take and restore backups."""
 
+from msgspec import UNSET
+
 from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.common.authorization.records import EVERYWHERE
 from plasmacloud.console.web import components, paging, vm_tabs
 from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.console.web.vm_backups_panel import NO_DESTINATION, backup_actions
+from plasmacloud.operations.backup.catalog.administration import DestinationStatus, destination_statuses
 from plasmacloud.operations.backup.coverage import find_uncovered, last_verified_ns, vms_with_disks
 from plasmacloud.operations.backup.jobs.model import BackupJob, jobs_in
 from plasmacloud.operations.health.verdict import Level
@@ -16,10 +21,15 @@ def backups_page(scene: PageContext) -> Page:
     created = {name: at_ns for name, at_ns in vms_with_disks(now.inventory).items() if scene.selects(name)}
     sources = {f"vms/{name}": at_ns for name, at_ns in created.items()}
     uncovered = set(find_uncovered(sources, now.backups, now.coverage.excluded, now.now_ns))
+    jobs = jobs_in(scene.view)
 
     def status(name: str) -> str:
         source = f"vms/{name}"
-        return "excluded" if source in now.coverage.excluded else "overdue" if source in uncovered else "recent"
+        if source in now.coverage.excluded:
+            return "excluded"
+        if not last_verified_ns(source, created[name], now.backups):
+            return "no backup yet"
+        return "overdue" if source in uncovered else "recent"
 
     def row(name: str) -> list[Child]:
         last_ns = last_verified_ns(f"vms/{name}", created[name], now.backups)
@@ -28,22 +38,28 @@ def backups_page(scene: PageContext) -> Page:
             vm_tabs.tab_link(name, "backups", name),
             components.moment(last_ns) if last_ns else "never",
             marks.get(status(name), status(name)),
-            actions(button(scene, "vm backup create", vm=name), button(scene, "vm backup restore", vm=name)),
+            backup_actions(scene, name),
         ]
 
     covered = sum(status(name) == "recent" for name in created)
     said = f"{covered:,} of {len(created):,} VMs have a recent scheduled backup"
     summary = components.status(Level.WARN if uncovered else Level.PASS, said) if created else None
     restore = actions(
-        button(scene, "vm backup restore", "Restore a deleted VM"), button(scene, "backup job put", "Add a job")
+        button(scene, "backup destination create", name="" if "default" in scene.backup_destinations else "default"),
+        button(scene, "backup job put", "Add a job") if scene.backup_destinations else None,
+        button(scene, "vm backup restore", "Restore a deleted VM") if scene.backup_destinations else None,
     )
+    advice = "Add a job to back up VMs on a schedule." if scene.sees_cluster and not jobs else ""
+    advice = advice if scene.backup_destinations else NO_DESTINATION
     return Page(
         title="Backups",
         at="/backups",
         said=said,
         top={
             "verdict": components.heading("Backups", summary),
+            "advice": el("p", advice, class_="empty") if advice else Markup(),
             "actions": restore,
+            "destinations": _destinations(scene) if scene.may_in("cluster.admin", EVERYWHERE) else Markup(),
             "jobs": _jobs(scene) if scene.sees_cluster else Markup(),
             "tools": components.panel("VMs", paging.search_box(scene, "Search VMs")),
             "backups": paging.paged_table(
@@ -59,18 +75,40 @@ def backups_page(scene: PageContext) -> Page:
     )
 
 
+def _destinations(scene: PageContext) -> Markup:
+    def row(each: DestinationStatus) -> list[Child]:
+        problems = "; ".join(f"{machine}: {problem}" for machine, problem in each.machines.items() if problem)
+        state = components.check(
+            problems or f"reached by {components.counted(len(each.machines), 'machine')}", holds=not problems
+        )
+        return [
+            each.name + " (superseded)" * each.superseded,
+            each.place,
+            "yes" if each.encrypted else "no",
+            state if each.machines else "not checked yet",
+            actions(button(scene, "backup destination delete", name=each.id if each.superseded else each.name)),
+        ]
+
+    head = ["destination", "place", "encrypted", "state", components.ACTIONS]
+    return components.listing("Destinations", head, [row(each) for each in destination_statuses(scene.view)])
+
+
 def _jobs(scene: PageContext) -> Markup:
     def row(job: BackupJob) -> list[Child]:
         settings, values = job.settings, {"job": job.name}
         for field in settings.__struct_fields__:
             value = settings.zone if field == "time_zone" else getattr(settings, field)
-            values[field] = "\n".join(value) if isinstance(value, tuple) else str(value)
+            values[field] = "\n".join(value) if isinstance(value, tuple) else "" if value is UNSET else str(value)
+        specs = (vm.spec for vm in scene.snapshot.inventory.vms.values() if vm.spec and settings.vms)
+        vms = [spec.name for spec in specs if settings.selects(spec)]  # under their current names
+        values["vms"] = "\n".join(vms) or scene.hidden.redact(values["vms"])
         level = Level.FAIL if job.problem else Level.WARN if job.selected_nothing else Level.PASS
         state = scene.hidden.redact(job.describe(scene.snapshot.now_ns))
         return [
             job.name,
             job.when,
             settings.destination or "default",
+            (", ".join(vms) if 0 < len(vms) < 4 else len(vms)) if settings.vms else "all",
             ", ".join(settings.projects) or "all",
             ", ".join(settings.tags) or "any",
             ", ".join(settings.exclude_disks) or "none",
@@ -87,6 +125,7 @@ def _jobs(scene: PageContext) -> Markup:
         "job",
         "schedule",
         "destination",
+        "VMs",
         "projects",
         "tags",
         "excluded disks",

@@ -1,13 +1,15 @@
 """The images page: the disk images and ISOs from which VMs are created."""
 
-from plasmacloud.base.markup import Child, el
+from plasmacloud.base.markup import Child, Markup, el
+from plasmacloud.base.units import format_size
 from plasmacloud.common.authorization.projects import project_of, short_name
 from plasmacloud.common.authorization.records import DEFAULT_PROJECT
 from plasmacloud.console.web import components, paging
 from plasmacloud.console.web.forms.catalog import actions, button
-from plasmacloud.console.web.forms.choices import BLANK
+from plasmacloud.console.web.forms.choices import BLANK, LAB_IMAGE, has_own_images
 from plasmacloud.console.web.layout import Page
 from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.vmc.model.image_catalog import IMAGES, decode_entry
 from plasmacloud.vmc.model.records import PoolRecord
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
@@ -20,8 +22,9 @@ def images_page(scene: PageContext) -> Page:
         (name, pool)
         for pool in scene.snapshot.inventory.pools.values()
         for name in sorted(pool.images)
-        if scene.selects(name) or project_of(name) == DEFAULT_PROJECT
+        if (scene.selects(name) or project_of(name) == DEFAULT_PROJECT) and name != LAB_IMAGE
     ]
+    advice = "Only test guests are built in. Add a cloud image, such as Debian's genericcloud, or an installer's ISO."
 
     def row(item: tuple[str, PoolRecord]) -> list[Child]:
         name, pool = item
@@ -31,9 +34,12 @@ def images_page(scene: PageContext) -> Page:
         values |= installer if name in pool.isos else {"image": short_name(name)}
         launch = button(scene, "vm launch", **values) if name in pool.isos or name not in pool.unbootable else None
         delete = button(scene, "image delete", name=name, pool=pool.name) if name not in _BUILT_IN else None
+        entry = decode_entry(scene.view.get(f"{IMAGES}{pool.name}/{name}"))
         return [
             name,
             _kind(name, pool),
+            format_size(pool.image_bytes[name]) if name in pool.image_bytes else "–",
+            components.moment(int(entry.created_s * 1e9)) if entry and entry.created_s else "–",
             pool.name,
             actions(launch, delete),
         ]
@@ -43,13 +49,17 @@ def images_page(scene: PageContext) -> Page:
         at="/images",
         top={
             "verdict": components.heading("Images", components.counted(len(images), "image")),
+            "advice": Markup() if has_own_images(scene) else el("p", advice, class_="empty"),
             "tools": el(
-                "div", paging.search_box(scene, "Search images"), actions(button(scene, "image import")), class_="tools"
+                "div",
+                paging.search_box(scene, "Search images"),
+                actions(button(scene, "image import"), button(scene, "image download")),
+                class_="tools",
             ),
             "images": paging.paged_table(
                 scene,
                 "Images",
-                ["image", "type", "pool", components.ACTIONS],
+                ["image", "type", "size", "added", "pool", components.ACTIONS],
                 images,
                 words=lambda item: (item[0], _kind(*item), item[1].name),
                 row=row,
@@ -60,6 +70,8 @@ def images_page(scene: PageContext) -> Page:
 
 
 def _kind(name: str, pool: PoolRecord) -> str:
+    if name in BUILT_IN:
+        return "built in"
     if name in pool.isos:
         return "ISO"
     return (

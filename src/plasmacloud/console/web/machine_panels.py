@@ -6,6 +6,7 @@ from plasmacloud.base.markup import Child, Markup, el
 from plasmacloud.cluster import records
 from plasmacloud.cluster.records import MachineRecord, MachineStatus
 from plasmacloud.console.web import components
+from plasmacloud.console.web.forms.catalog import actions, button
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.drives import DriveStatus
 
@@ -53,7 +54,7 @@ def drives_panel(scene: PageContext, name: str) -> Markup:
     """Render the root file system and the drives of the machine's storage servers."""
     rows: list[list[Child]] = []
     if root := scene.usage.root_disks.get(name):
-        rows.append(["root file system", "–", _used(*root), "–"])
+        rows.append(["root file system", "–", _used(*root), "–", ""])
     machines = scene.snapshot.disks.machines()
     for server in (each for each in scene.snapshot.disks.servers.values() if machines[each.name] == name):
         only_drive = DriveStatus(
@@ -66,8 +67,10 @@ def drives_panel(scene: PageContext, name: str) -> Markup:
         for drive in server.drives or (only_drive,):
             pool = f"{server.pool} ({drive.drive_class})" if drive.drive_class else server.pool
             state = _state(drive.state.partition(":")[0], drive.problem, good="ok")
-            rows.append([drive.path, pool, _used(drive.free_bytes, drive.total_bytes), state])
-    return components.listing("Drives", ["drive", "pool", "used", "state"], rows)
+            command = f"pool drive {'undrain' if drive.draining else 'drain'}"
+            drain = button(scene, command, server=server.name, path=drive.path) if server.drives else None
+            rows.append([drive.path, pool, _used(drive.free_bytes, drive.total_bytes), state, actions(drain)])
+    return components.listing("Drives", ["drive", "pool", "used", "state", components.ACTIONS], rows)
 
 
 def _used(free_bytes: int, total_bytes: int) -> Child:

@@ -48,7 +48,7 @@ def networks_page(scene: PageContext) -> Page:
                 nics,
                 words=lambda nic: nic,
                 row=lambda nic: [nic[0], components.link("vms", nic[1]), *nic[2:]],
-                nothing="No VM is on a network yet.",
+                nothing="No VM is on a network yet. Create a network, and choose it when you create a VM.",
             ),
         },
     )

@@ -34,6 +34,7 @@ def overview_page(scene: PageContext) -> Page:
         },
         columns=(
             {
+                "first-steps": _first_steps(scene),
                 "advice": components.panel("Advice", components.advice_list(scene, now.advice, "Nothing to do.")),
                 "troubles": components.panel("Warnings", components.advice_list(scene, scene.warnings, "")),
                 "incidents": components.panel("Recent failovers", incident_table(now.incidents[:_SHOWN], now.now_ns)),
@@ -103,6 +104,13 @@ def store_table(store: StoreHealth | None) -> Markup:
     if store.silent:
         rows.append(["unreachable", ", ".join(store.silent)])
     return components.table([], rows, label="Control plane")
+
+
+def _first_steps(scene: PageContext) -> Markup:
+    if scene.snapshot.inventory.vms or scene.reads_only:
+        return Markup()
+    steps = {"/images": "Add an image", "/vms": "Create a VM", "/backups": "Add a backup destination and a job"}
+    return components.panel("First steps", el("ol", (el("li", el("a", text, href=to)) for to, text in steps.items())))
 
 
 def pool_table(snapshot: Snapshot) -> Markup:

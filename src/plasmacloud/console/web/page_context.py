@@ -43,6 +43,7 @@ class PageContext(msgspec.Struct, frozen=True, kw_only=True):
     view: View = {}
     """The store's records, for those that a `Snapshot` does not decode."""
     usage: Usage = Usage()
+    backup_destinations: tuple[str, ...] = ()
     replicated_services: tuple[Replicated, ...] | None = None
     """The replicated buckets and tenants, or None unless they have just been read."""
     tasks: Callable[[], Sequence[TaskRecord]] = tuple

@@ -62,7 +62,11 @@ def _serial(name: str) -> Markup:
 
 
 def _screen(name: str) -> Markup:
-    return _viewer("screen", "Screen", name, el("button", "Send Ctrl+Alt+Del", type="button", data_does="reboot"))
+    hint = "Paste here to type"
+    paste = el("input", placeholder=hint, aria_label=hint, title="The guest must use the US layout.", data_does="paste")
+    return _viewer(
+        "screen", "Screen", name, paste, el("button", "Send Ctrl+Alt+Del", type="button", data_does="reboot")
+    )
 
 
 def _viewer(kind: str, title: str, vm: str, *buttons: Child) -> Markup:

@@ -56,6 +56,7 @@ def visible_context(whole: PageContext, actor: Actor, directory: Directory | Non
         overview=_of_vms(overview, snapshot),
         events=events,
         usage=whole.usage,
+        backup_destinations=whole.backup_destinations,
         tasks=whole.tasks,
         log_of=whole.log_of,
     )

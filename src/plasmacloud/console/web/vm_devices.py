@@ -54,9 +54,12 @@ def nics_panel(scene: PageContext, vm: Vm) -> Markup:
     rows: list[list[Child]] = [
         [
             nic.name,
-            nic.network + (f", VLAN {nic.vlan}" if nic.vlan else ""),
+            nic.network + (f", VLAN {nic.vlan}" if nic.vlan else "") + ("" if nic.connected else ", disconnected"),
             nic.address or nic.mac,
-            actions(button(scene, "vm nic remove", vm=vm.name, name=nic.name) if nic.name != "nic0" else None),
+            actions(
+                button(scene, f"vm nic {'disconnect' if nic.connected else 'connect'}", vm=vm.name, name=nic.name),
+                button(scene, "vm nic remove", vm=vm.name, name=nic.name) if nic.name != "nic0" else None,
+            ),
         ]
         for nic in list_nics(vm)
     ]

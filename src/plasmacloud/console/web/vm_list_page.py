@@ -73,7 +73,7 @@ def vms_page(scene: PageContext) -> Page:
                 vms,
                 words=words,
                 row=lambda vm: _row(scene, vm),
-                nothing="There are no VMs yet.",
+                nothing="There are no VMs yet. Add an image on the Images page, and then create a VM from it.",
                 select=(lambda vm: vm.name) if bulk else None,
             ),
         },

@@ -7,6 +7,7 @@ from plasmacloud.console.web.layout import Page, Parts
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.console.web.task_pages import tasks_panel
 from plasmacloud.console.web.vm_backups_panel import backups_panel
+from plasmacloud.console.web.vm_cloud_init_panel import cloud_init_panel
 from plasmacloud.console.web.vm_devices import disks_panel, machine_panel, nics_panel, snapshots_panel
 from plasmacloud.console.web.vm_summary import summary_columns
 from plasmacloud.console.web.vm_tabs import SUMMARY, TABS, tab_bar
@@ -51,6 +52,8 @@ def _content(scene: PageContext, vm: Vm, tab: str) -> tuple[tuple[Parts, ...], P
             devices = {"disks": disks_panel(scene, vm, vm.spec) if vm.spec else Markup()}
             devices["nics"] = nics_panel(scene, vm) if vm.spec else Markup()
             return ({"machine": machine_panel(vm)}, devices), {}
+        case "cloud-init":
+            return (), {"cloud-init": cloud_init_panel(scene, vm)}
         case "snapshots":
             return (), {"snapshots": snapshots_panel(scene, vm.name)}
         case "backups":
@@ -84,11 +87,12 @@ def _actions(scene: PageContext, vm: Vm, state: str) -> Markup:
         return actions()
     verbs = ["start"]
     if vm.spec.running and state not in ("failed", "stopped"):
-        verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "pause", "migrate"]
+        verbs = ["resume", "stop"] if vm.spec.paused else ["stop", "restart", "reset", "pause", "migrate"]
     return actions(
         *(button(scene, f"vm {verb}", name=vm.name) for verb in (*verbs, "set")),
         button(scene, "vm rename", vm=vm.name) if state == "stopped" else None,
         button(scene, "vm clone", vm=vm.name),
+        button(scene, "image create", vm=vm.name),
         button(scene, "vm delete", name=vm.name),
     )
 

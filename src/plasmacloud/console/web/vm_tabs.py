@@ -7,8 +7,8 @@ from plasmacloud.base.markup import Markup, el
 from plasmacloud.console.web.page_context import PageContext
 
 SUMMARY: Final = "summary"
-TABS: Final = (SUMMARY, "console", "hardware", "snapshots", "backups", "history")
-_PERMISSIONS: Final = {"console": "vm.console", "backups": "backup.read"}
+TABS: Final = (SUMMARY, "console", "hardware", "cloud-init", "snapshots", "backups", "history")
+_PERMISSIONS: Final = {"console": "vm.console", "cloud-init": "vm.read-cloud-init", "backups": "backup.read"}
 
 
 def tab_link(vm: str, tab: str, text: str, *, is_current: bool = False) -> Markup:

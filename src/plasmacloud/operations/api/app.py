@@ -19,6 +19,7 @@ from plasmacloud.operations.api.backup_coverage_routes import BackupCoverageRout
 from plasmacloud.operations.api.backup_job_routes import BackupJobRoutes
 from plasmacloud.operations.api.backup_routes import BackupRoutes, Backups, BackupTarget
 from plasmacloud.operations.api.cluster_routes import ClusterRoutes
+from plasmacloud.operations.api.image_download_route import download_image
 from plasmacloud.operations.api.long_requests import FollowedRequests
 from plasmacloud.operations.api.network_routes import TopologyToolRoutes
 from plasmacloud.operations.api.site_peer_routes import SITE_PEER_ROUTES
@@ -55,6 +56,7 @@ def make_app(
         DestinationRoutes,
         SilenceRoutes,
         remove_ceph_pool,
+        download_image,
         TopologyToolRoutes,
         SiteRoutes,
         *SITE_PEER_ROUTES,

@@ -3,13 +3,16 @@
 from typing import Final
 
 import msgspec
-from litestar import Controller, delete, get, post
+from litestar import Controller, delete, get, post, put
 
-from plasmacloud.client import Client
-from plasmacloud.common.authorization.guard import needs
+from plasmacloud.base.errors import ConfigError, PlasmaError
+from plasmacloud.client import Client, ClientError
+from plasmacloud.common.authorization.guard import GRANTS_ACCESS, needs
+from plasmacloud.common.authorization.request_notes import current_notes
 from plasmacloud.common.http_api.problems import NOT_FOUND, OUTCOME_UNKNOWN, STORE, Problem, refusals
 from plasmacloud.operations.api.backup_routes import Backups
 from plasmacloud.operations.backup.catalog import administration
+from plasmacloud.operations.backup.catalog.addition import NewDestination, add_destination
 from plasmacloud.operations.backup.catalog.administration import CatalogSource, DestinationStatus
 from plasmacloud.operations.backup.catalog.index import rescan
 from plasmacloud.operations.backup.catalog.registry import Destination, NoSuchDestination
@@ -26,7 +29,7 @@ class ScanResult(msgspec.Struct, frozen=True):
 
 
 class BackupCatalogRoutes(Controller):
-    """Routes for destinations, which machines declare in their settings."""
+    """Routes for the cluster's destinations."""
 
     path = "/v1"
     tags = ["backups"]  # noqa: RUF012 - Litestar's convention
@@ -41,6 +44,20 @@ class BackupCatalogRoutes(Controller):
         """Return the destinations, with the machines that can and cannot use them."""
         return await administration.list_destinations(client)
 
+    @put(_ONE, status_code=204, summary="Add a backup destination", responses=_REFUSALS, opt=_ADMIN | GRANTS_ACCESS)
+    async def put_destination(self, destination: str, data: NewDestination, client: Client, backups: Backups) -> None:
+        """Test the destination, and store it. No route returns its key or its credentials.
+
+        Its backups reveal the whole store, so this needs a credential that may grant access.
+        """
+        current_notes().details = data.place
+        try:
+            await add_destination(client, backups, destination, data)
+        except (ClientError, ConfigError):
+            raise
+        except PlasmaError as error:
+            raise ConfigError(f"the destination cannot be used: {error}", hint=error.hint) from error
+
     @post(f"{_ONE}/rescan", status_code=200, summary="Rescan a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def rescan_destination(self, destination: str, client: Client, backups: Backups) -> ScanResult:
         """Rebuild its part of the catalogue from its files."""
@@ -49,7 +66,7 @@ class BackupCatalogRoutes(Controller):
 
     @delete(_ONE, summary="Forget a backup destination", responses=_REFUSALS, opt=_ADMIN)
     async def delete_destination(self, destination: str, client: Client) -> None:
-        """Remove it from the catalogue. Its files stay, and it returns if a machine still declares it."""
+        """Forget it and its stored key. Its files stay, and it returns if a machine still declares it."""
         await administration.delete_destination(client, await _find(client, destination))
 
 

@@ -39,6 +39,7 @@ _MODULES: Final = {
     "vmc.api.pool_routes": ("vms", "pools", "drives", "orphaned-disks"),
     "vmc.api.host_routes": ("hosts", "what-if"),
     "vmc.api.image_routes": ("images",),
+    "operations.api.image_download_route": ("images",),
     "vmc.api.quota_routes": ("quotas",),
     "vmc.api.task_routes": ("tasks",),
     "operations.api.network_routes": ("topology",),

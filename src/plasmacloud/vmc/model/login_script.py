@@ -53,6 +53,7 @@ main() {
     [ -n "$user" ] || user=$(cloud-init query $config.system_info.default_user.name 2>/dev/null || true)
   done
   [ -n "$user" ] || fail "cloud-init does not name a default user"
+  [ -z "$removed" ] || command -v ssh-keygen >/dev/null || fail "the guest lacks ssh-keygen"
   if getent passwd "$user" >/dev/null; then
     edit_keys "$user" "$keys"
     [ -z "$removed" ] || edit_keys root "" # cloud-init also lists the keys for root.

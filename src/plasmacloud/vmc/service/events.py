@@ -6,7 +6,7 @@ import msgspec
 
 from plasmacloud.vmc.model.inventory import Host, Inventory, Vm
 from plasmacloud.vmc.model.records import POWER_CUT, Owner, Phase, RunState, VmSpec
-from plasmacloud.vmc.service.vm_state import last_failure
+from plasmacloud.vmc.service.vm_state import describe_reason, last_failure
 
 
 class InventoryEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,7 +112,7 @@ def _step(owner: Owner | None) -> tuple[object, ...]:
 
 def _phase(vm: Vm, owner: Owner, spec: VmSpec) -> str:
     """Describe the phase that a VM has entered."""
-    because = f": {owner.reason}" if owner.reason else ""
+    because = f": {describe_reason(owner.reason)}" if owner.reason else ""
     match owner.phase:
         case Phase.FENCING:
             failure = f" ({said})" if (said := last_failure(vm)) else ""

@@ -155,7 +155,7 @@ async def import_file(
 
     The size and the checksum in ``request`` are those of the file as it is. ``max_bytes`` limits each unpacked image.
     """
-    stream, compression = await decompressed(ByteStream(_verified(data, request.sha256)))
+    stream, compression = await decompressed(ByteStream(verified(data, request.sha256)))
     unpacked = msgspec.structs.replace(request, size_bytes=0, sha256="")
     if await is_archive(stream):
         as_exported = msgspec.structs.replace(unpacked, cloud_init=False)  # Its guest is already set up.
@@ -203,13 +203,15 @@ def _launch_options(vm: SourceVm, images: Mapping[str, ImageInfo]) -> tuple[str,
     return ()
 
 
-async def _verified(data: AsyncIterator[bytes], sha256: str) -> AsyncIterator[bytes]:
-    digest = hashlib.sha256()
+async def verified(data: AsyncIterator[bytes], checksum: str) -> AsyncIterator[bytes]:
+    """Yield the data, and then raise `ImageRefused` unless it has this SHA-256 or SHA-512, if one is given."""
+    bits = 512 if len(checksum) == 128 else 256
+    digest = hashlib.new(f"sha{bits}")
     async for each in data:
-        digest.update(each if sha256 else b"")
+        digest.update(each if checksum else b"")
         yield each
-    if sha256 and digest.hexdigest() != sha256.lower():
-        raise ImageRefused(f"the image's SHA-256 is {digest.hexdigest()}, not {sha256.lower()}")
+    if checksum and digest.hexdigest() != checksum.lower():
+        raise ImageRefused(f"the image's SHA-{bits} is {digest.hexdigest()}, not {checksum.lower()}")
 
 
 async def _limited(data: AsyncIterator[bytes], max_bytes: int) -> AsyncIterator[bytes]:

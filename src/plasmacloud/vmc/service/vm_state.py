@@ -93,7 +93,12 @@ def reason_of(vm: Vm, inventory: Inventory) -> str:
         return f"migrating to {vm.owner.next_host}{_how_far(vm)}"
     if not vm.owner.reason and vm.owner.phase in (Phase.FENCING, Phase.STARTING) and (failure := last_failure(vm)):
         return f"retrying after a failure: {failure}"
-    return vm.owner.reason or device_problem(vm)
+    return describe_reason(vm.owner.reason) or device_problem(vm)
+
+
+def describe_reason(reason: str) -> str:
+    """Return an owner's reason for people. Other releases compare the stored text, which therefore cannot change."""
+    return "powered off without a guest shutdown" if reason == POWER_CUT else reason
 
 
 def _stall(vm: Vm) -> str:

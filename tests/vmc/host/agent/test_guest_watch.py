@@ -9,7 +9,7 @@ import pytest
 from plasmacloud.vmc.host.agent import guest_watch
 from plasmacloud.vmc.host.protocol import GuestState, GuestView
 from plasmacloud.vmc.model.devices import GuestStatus
-from plasmacloud.vmc.model.records import Freeze, Phase
+from plasmacloud.vmc.model.records import Freeze, Phase, ResetRequest, VmSpec
 from support.virtual_time import in_virtual_time, running
 
 GUEST = GuestView(vm="web", uuid="u", generation=1, state=GuestState.RUNNING, pid=7, started_ns=1, running_ns=2)
@@ -60,3 +60,10 @@ async def test_a_watchdog_resets_its_guest_except_after_a_storage_stall():
 @in_virtual_time
 async def test_a_guest_is_reset_once_and_only_if_its_port_was_tried_and_is_closed(answers, expected):
     assert await resets_in_a_minute(port_answers=answers, health_check="tcp:80,timeout=6s") == expected
+
+
+@pytest.mark.parametrize(("started_ns", "resets"), [(GUEST.started_ns, 1), (GUEST.started_ns + 1, 0)])
+@in_virtual_time
+async def test_a_request_resets_its_own_process_once(started_ns, resets):
+    spec = VmSpec(name="web", uuid="u", image="", reset=ResetRequest(started_ns=started_ns, serial=5))
+    assert await resets_in_a_minute(spec=spec) == (resets, "")

@@ -13,6 +13,7 @@ RANGES: Final = {"1h": 3600, "6h": 6 * 3600, "24h": 86_400, "7d": 7 * 86_400, "3
 Range = Literal["1h", "6h", "24h", "7d", "30d"]
 PoolPoint = tuple[float, float, float]
 """A time, the used bytes and the total bytes."""
+_FORECAST_FROM: Final = 0.05
 _FORECAST_NEEDS_S: Final = 600.0
 _YEAR_S: Final = 365 * 86_400
 
@@ -70,6 +71,8 @@ def pool_chart(pool: str, points: Sequence[PoolPoint], ahead_s: float) -> Chart:
     end_s = now_s + ahead_s
     if rate is None:
         note = "The forecast needs ten minutes of history at the current capacity."
+    elif used < _FORECAST_FROM * size and rate > 0:  # The first imports are no trend.
+        note = f"The forecast begins when {_FORECAST_FROM:.0%} of the pool is used."
     else:
         left_s = (size - used) / rate if rate > 0 else None
         end_s = end_s if left_s is None else min(end_s, now_s + max(left_s, 1.0))

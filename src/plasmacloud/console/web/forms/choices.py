@@ -1,6 +1,7 @@
 """The choices that forms offer, taken from what the user can see."""
 
 import contextlib
+import re
 from collections import Counter
 
 from plasmacloud.common.authorization.projects import project_of, relative_name, short_name
@@ -9,6 +10,7 @@ from plasmacloud.common.network_model.errors import NetworkError
 from plasmacloud.console.web.forms.model import PROJECT, Values
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.guests import linux
+from plasmacloud.vmc.model.admission import hosts_that_count
 from plasmacloud.vmc.model.network_names import requested_network
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.model.references import is_named_network
@@ -16,6 +18,8 @@ from plasmacloud.vmc.model.snapshots import SNAPSHOTS, Snapshot, decode_snapshot
 from plasmacloud.vmc.storage.shared.images.provisioning import BUILT_IN
 
 BLANK = "blank"
+LAB_IMAGE = "caller"
+"""A built-in guest that only the lab's network scenarios use."""
 
 
 def _project(scene: PageContext, values: Values) -> str:
@@ -36,9 +40,13 @@ def _specs(scene: PageContext, values: Values) -> list[VmSpec]:
     return [vm.spec for vm in scene.snapshot.inventory.vms.values() if vm.spec and vm.spec.project == project]
 
 
+def has_own_images(scene: PageContext) -> bool:
+    return any({*pool.images} - {*BUILT_IN, BLANK, linux.IMAGE} for pool in scene.snapshot.inventory.pools.values())
+
+
 def disk_images(scene: PageContext, values: Values) -> list[str]:
     """Return the uploaded images, followed by the built-in ones."""
-    images = {*_images(scene, values, iso=False), BLANK}
+    images = {*_images(scene, values, iso=False), BLANK} - {LAB_IMAGE}
     return sorted(images, key=lambda name: (name in BUILT_IN, name in (BLANK, linux.IMAGE), name))
 
 
@@ -54,6 +62,14 @@ def isos(scene: PageContext, values: Values) -> list[str]:
     return _images(scene, values, iso=True)
 
 
+def vms(scene: PageContext, _values: Values) -> list[str]:
+    return list(scene.snapshot.inventory.vms)
+
+
+def destinations(scene: PageContext, _values: Values) -> list[str]:
+    return list(scene.backup_destinations)
+
+
 def pools(scene: PageContext, _values: Values) -> list[str]:
     return list(scene.snapshot.inventory.pools)
 
@@ -62,7 +78,10 @@ def networks(scene: PageContext, values: Values) -> list[str]:
     project, found = _project(scene, values), []
     with contextlib.suppress(NetworkError):
         found = [name for name in scene.snapshot.networks.topology.network if project_of(name) == project]
-    return [*sorted(relative_name(name, project) for name in found), "user", "none"]
+    hosts = hosts_that_count(scene.snapshot.inventory) if project == DEFAULT_PROJECT else []
+    bridges = Counter(name for host in hosts for name in host.bridges if re.fullmatch(r"(vm)?br\d+", name))
+    shared = sorted(f"bridge:{name}" for name, count in bridges.items() if count == len(hosts))
+    return [*sorted(relative_name(name, project) for name in found), *shared, "user", "none"]
 
 
 def suggested_network(scene: PageContext, values: Values) -> str:

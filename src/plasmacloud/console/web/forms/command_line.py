@@ -53,7 +53,7 @@ def parse_command(line: str, scene: PageContext) -> str | Entry:
 def needs_dialog(entry: Entry) -> bool:
     """Return whether a command cannot run straight from the bar: it asks first, or has a file or a secret."""
     form = entry.form
-    typed = any(each.kind in _TYPED and not each.advanced for each in form.fields)
+    typed = any(each.kind in _TYPED and not (each.advanced or each.group) for each in form.fields)
     return entry.asks_first or typed or bool(form.secret)
 
 
@@ -80,7 +80,7 @@ def _entry(form: Form, words: list[str], scene: PageContext) -> Entry:
         elif each.name in seen:
             raise ConfigError(f"The console supports only one {each.option}")
         seen.add(each.name)
-        values[each.name] = value
+        values[each.name] = qualify(value, scene.project) if each.in_project and each.kind is Kind.FIXED else value
     return Entry(form, scene, values, before)
 
 

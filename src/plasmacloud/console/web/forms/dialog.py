@@ -20,18 +20,19 @@ def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:
         if each.suggest is not None and each.name not in given:
             values[each.name] = each.suggest(scene, values)
     entry = Entry(form, scene, values, before)
-    basic = [_field(each, entry, values) for each in form.fields if not each.advanced]
-    advanced = [_field(each, entry, values) for each in form.fields if each.advanced]
-    opened = any(each.advanced and each.name in given for each in form.fields)
+    groups: dict[str, list[Child]] = {"": []}
+    for each in form.fields:
+        is_folded = each.advanced and values[each.name] == before.get(each.name, each.default)
+        groups.setdefault((each.group or "More settings") if is_folded else "", []).append(_field(each, entry, values))
+    basic = groups.pop("")
+    folded = [el("details", el("summary", name), el("div", fields, class_="fields")) for name, fields in groups.items()]
     return el(
         "form",
         el("h2", entry.format(form.title), id="dialog-title"),
         el("p", entry.format(form.about)) if form.about else None,
         el("p", entry.format(form.warning), class_="warning") if form.warning else None,
         el("div", basic, class_="fields"),
-        el("details", el("summary", "More settings"), el("div", advanced, class_="fields"), open=opened)
-        if advanced
-        else None,
+        el("div", folded, class_="groups") if folded else None,
         el("ul", id="preview", aria_label="Plan", aria_live="polite") if form.preview else None,
         [_overwrite_guard(form, each) for each in form.fields if form.preview and each.destructive],
         _retype(entry.values[form.retype]) if form.retype else None,
@@ -72,6 +73,8 @@ def _field(each: Field, entry: Entry, values: Values) -> Child:
     value, choices = values[each.name], _choices(each, entry.scene, values)
     if each.kind is Kind.FIXED or (each.name == PROJECT and len(choices) < 2):
         return el("input", type="hidden", name=each.name, value=value)
+    if each.checklist:
+        return _checklist(each, choices, value.splitlines())
     key = f"field-{each.name}"
     described = f"{key}-help" if each.help else None
     common = {"id": key, "name": each.name, "required": each.required, "aria_describedby": described}
@@ -107,6 +110,14 @@ def _field(each: Field, entry: Entry, values: Values) -> Child:
             el("datalist", (el("option", value=it) for it in choices), id=f"{key}-list") if choices else None,
         ]
     return el("div", label, control, hint, class_="field whole" if wide else "field")
+
+
+def _checklist(each: Field, choices: list[str], ticked: list[str]) -> Markup:
+    boxes = (
+        el("label", el("input", type="checkbox", name=each.name, value=item, checked=item in ticked), item)
+        for item in sorted({*choices, *ticked})
+    )
+    return el("fieldset", el("legend", each.label), el("div", boxes), el("small", each.help), class_="field whole")
 
 
 def _overwrite_guard(form: Form, checkbox: Field) -> Markup:

@@ -89,6 +89,10 @@ class Field:
     replaces: bool = False
     """Whether the options of a list replace all its items. The value ``none`` then empties it."""
     advanced: bool = False
+    """Whether the field is folded away, under the heading ``group``."""
+    group: str = ""
+    checklist: bool = False
+    """Whether a list is entered by ticking some of its choices."""
     destructive: bool = False
     """Whether ticking this checkbox can lose data, so that the command bar asks first."""
 

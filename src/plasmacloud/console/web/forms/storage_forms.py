@@ -1,5 +1,7 @@
-"""The forms for a VM's devices and snapshots, and for images and backups."""
+"""The forms for a VM's devices and snapshots, and for drives, images and backups."""
 
+import secrets
+from dataclasses import replace
 from typing import Final
 
 from plasmacloud.console.web.forms import choices
@@ -10,6 +12,49 @@ _VM: Final = subject("vm")
 _PART: Final = subject(in_project=False)
 _DISK: Final = "/v1/vms/{vm}/disks/{name}"
 _SIZE: Final = Field("size", "Size", Kind.BYTES, ARGUMENT, body="size_bytes", required=True, help="For example 100GiB.")
+_NO_CLOUD_INIT: Final = Field(
+    "no_cloud_init", "Give its VMs no cloud-init disk by default", Kind.CHECKBOX, "--no-cloud-init", advanced=True
+)
+
+
+def _link_form(verb: str) -> Form:
+    return Form(
+        command=f"vm nic {verb}",
+        button=verb.capitalize(),
+        title=f"{verb.capitalize()} {{name}} of {{vm}}",
+        about="Only the link changes. The guest keeps the NIC.",
+        action="vm.put",
+        route=f"PATCH /v1/vms/{{vm}}/nics/{{name}}?{WAIT}",
+        fields=(_VM, _PART),
+        body=lambda _body, _entry: {"connected": verb == "connect"},
+        done=f"{verb.capitalize()}ed {{name}}",
+    )
+
+
+def _drive_form(verb: str, about: str, done: str) -> Form:
+    return Form(
+        command=f"pool drive {verb}",
+        button=verb.capitalize(),
+        title=f"{verb.capitalize()} the drive {{path}}",
+        about=about,
+        action="cluster.change",
+        target=Target.CLUSTER,
+        route="POST /v1/drives/drain",
+        fields=(subject("server", in_project=False), subject("path", in_project=False)),
+        body=lambda _body, entry: {**entry.values, "draining": verb == "drain"},
+        done=done,
+    )
+
+
+def _s3_field(name: str, label: str, kind: Kind = Kind.TEXT, empty: str = "") -> Field:
+    option = f"--{name.replace('_', '-')}{'-file' * (kind is Kind.PASSWORD)}"
+    return Field(name, label, kind, option, body=name, empty=empty, advanced=True, group="S3 settings")
+
+
+_DRIVES: Final = (
+    _drive_form("drain", "Its volumes move to other drives or machines. VMs keep running.", "Draining {path}"),
+    _drive_form("undrain", "Volumes that have left the drive stay where they are.", "{path} is in use again"),
+)
 
 _DEVICES: Final = (
     Form(
@@ -94,6 +139,8 @@ _DEVICES: Final = (
         fields=(_VM, _PART),
         done="Removed {name}",
     ),
+    _link_form("disconnect"),
+    _link_form("connect"),
     Form(
         command="vm cdrom insert",
         button="Insert CD",
@@ -195,8 +242,50 @@ _IMAGES: Final = (
             Field(
                 "replace", "Replace an image of this name", Kind.CHECKBOX, "--replace", query="replace", advanced=True
             ),
+            replace(_NO_CLOUD_INIT, query="no_cloud_init"),
         ),
         done="Uploaded {name}",
+    ),
+    Form(
+        command="image download",
+        button="Download from URL",
+        title="Download an image or ISO",
+        about="The server downloads the file. Stay on this page until it has finished.",
+        action="cluster.admin",
+        target=Target.CLUSTER,
+        route="POST /v1/images/{name}/download",
+        fields=(
+            project_field("image.put"),
+            Field("url", "URL", option=ARGUMENT, body="url", required=True),
+            Field("checksum", "SHA-256 or SHA-512", option="--checksum", body="checksum", required=True),
+            Field("name", "Name", option="--as", required=True, in_project=True),
+            Field("pool", "Pool", Kind.CHOICE, "--pool", body="pool", choices=choices.pools, empty="default"),
+            replace(_NO_CLOUD_INIT, body="no_cloud_init"),
+        ),
+        done="Downloaded {name}",
+    ),
+    Form(
+        command="image create",
+        button="Make template",
+        title="Make a template from {vm}",
+        about="The root disk becomes an image for new VMs, including any secrets on it. The VM may keep running.",
+        action="vm.export",
+        route="POST /v1/vms/{vm}/image",
+        fields=(
+            replace(_VM, option="--from-vm"),
+            Field("name", "Name of the image", option=ARGUMENT, body="name", required=True, in_project=True),
+            Field(
+                "snapshot",
+                "Snapshot",
+                Kind.CHOICE,
+                "--snapshot",
+                body="snapshot",
+                choices=choices.snapshots,
+                empty="current state",
+            ),
+        ),
+        done="Created the image {name}",
+        then="/images",
     ),
     Form(
         command="image delete",
@@ -214,6 +303,54 @@ _IMAGES: Final = (
 )
 
 _BACKUPS: Final = (
+    Form(
+        command="backup destination create",
+        button="Add destination",
+        title="Add a backup destination",
+        action="cluster.admin",
+        target=Target.CLUSTER,
+        route="PUT /v1/backup-destinations/{name}",
+        fields=(
+            Field(
+                "name", "Name", option=ARGUMENT, required=True, default="default", help="Users back up to “default”."
+            ),
+            Field(
+                "place",
+                "Directory or bucket",
+                option=ARGUMENT,
+                body="place",
+                required=True,
+                help="A share that every machine has mounted, or s3://BUCKET/PREFIX.",
+            ),
+            Field(
+                "key",
+                "Encryption key",
+                Kind.DOCUMENT,
+                body="key",
+                required=True,
+                suggest=lambda _scene, _values: secrets.token_hex(32),
+                help="Save this new key outside the cluster now, or paste your own. It is never shown again, "
+                "and you need it if the cluster is lost.",
+            ),
+            _s3_field("s3_endpoint", "Endpoint", empty="https://s3.example.com"),
+            _s3_field("s3_region", "Region", empty="us-east-1"),
+            _s3_field("s3_access_key", "Access key"),
+            _s3_field("s3_secret_key", "Secret key", Kind.PASSWORD),
+        ),
+        done="Added the destination {name}",
+    ),
+    Form(
+        command="backup destination delete",
+        button="Delete",
+        title="Delete the backup destination {name}",
+        warning="The cluster forgets the destination and its stored key. The backups stay, but need your copy of it.",
+        retype="name",
+        action="cluster.admin",
+        target=Target.CLUSTER,
+        route="DELETE /v1/backup-destinations/{name}",
+        fields=(_PART,),
+        done="Deleted the destination {name}",
+    ),
     Form(
         command="vm backup create",
         button="Back up",
@@ -270,10 +407,27 @@ _BACKUPS: Final = (
                 help="For example 02:30, hourly, mon..fri 21:00 or monthly.",
             ),
             Field("time_zone", "Time zone", option="--time-zone", body="time_zone", empty="UTC"),
-            Field("projects", "Projects", Kind.LIST, "--in-project", body="projects", empty="all"),
-            Field("tags", "Tags", Kind.LIST, "--tag", body="tags", empty="any"),
-            Field("exclude_disks", "Excluded disks", Kind.LIST, "--exclude-disk", body="exclude_disks"),
-            Field("destination", "Destination", option="--destination", body="destination", empty="the default"),
+            Field(
+                "vms",
+                "VMs",
+                Kind.LIST,
+                "--vm",
+                body="vms",
+                choices=choices.vms,
+                checklist=True,
+                help="Tick none to include all VMs, also future ones.",
+            ),
+            Field("projects", "Projects", Kind.LIST, "--in-project", body="projects", empty="all", advanced=True),
+            Field("tags", "Tags", Kind.LIST, "--tag", body="tags", empty="any", advanced=True),
+            Field("exclude_disks", "Excluded disks", Kind.LIST, "--exclude-disk", body="exclude_disks", advanced=True),
+            Field(
+                "destination",
+                "Destination",
+                option="--destination",
+                body="destination",
+                empty="the default",
+                choices=choices.destinations,
+            ),
             Field("keep", "Latest and daily backups to keep", Kind.NUMBER, "--keep", body="keep", default="14"),
             Field("keep_weekly", "Weekly backups to keep", Kind.NUMBER, "--keep-weekly", body="keep_weekly"),
             Field("keep_monthly", "Monthly backups to keep", Kind.NUMBER, "--keep-monthly", body="keep_monthly"),
@@ -303,4 +457,4 @@ _BACKUPS: Final = (
     ),
 )
 
-STORAGE_FORMS: Final = (*_DEVICES, *_SNAPSHOTS, *_IMAGES, *_BACKUPS)
+STORAGE_FORMS: Final = (*_DRIVES, *_DEVICES, *_SNAPSHOTS, *_IMAGES, *_BACKUPS)

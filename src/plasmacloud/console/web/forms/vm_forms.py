@@ -1,5 +1,6 @@
 """The forms that create, edit, control and delete VMs."""
 
+from dataclasses import replace
 from typing import Final
 
 from plasmacloud.console.web.forms import choices
@@ -85,6 +86,11 @@ VM_FORMS: Final = (
         ),
     ),
     _control("restart", "The guest shuts down and starts again."),
+    replace(
+        _control("reset", ""),
+        action="vm.restart",
+        warning="The guest reboots at once, without a shutdown. Its unsaved data is lost.",
+    ),
     _control("pause", "The VM keeps its memory and its host."),
     _control("resume", ""),
     _control(

@@ -9,16 +9,16 @@ from plasmacloud.console.web.forms import choices
 from plasmacloud.console.web.forms.model import YES, Entry, Field, Kind, Values
 from plasmacloud.console.web.page_context import PageContext
 from plasmacloud.vmc.model.cloud_init_options import CLOUD_INIT_OPTIONS, CloudInitOptions, with_options
-from plasmacloud.vmc.model.declarations import DeclaredSetting, Unit
+from plasmacloud.vmc.model.declarations import DeclaredSetting, Group, Unit
 from plasmacloud.vmc.model.records import CloudInit
 from plasmacloud.vmc.model.settings import CHANGEABLE_SETTINGS, SETTINGS
 from plasmacloud.vmc.model.spec import WantedVm, default_text
 
-_PROMINENT: Final = ("cpus", "memory_mib", "disk_bytes", "network", "guest_type", "cdrom", "screen", "ssh_keys")
-"""The other settings are under "More settings"."""
+_PROMINENT: Final = ("cpus", "memory_mib", "disk_bytes", "network", "guest_user", "guest_password", "ssh_keys")
+"""The other settings are folded into their groups."""
 _PROMINENT_IN_EDIT: Final = ("tags", "notes", "deletion_protection")
 _NOT_EDITED: Final = ("disk_bytes", "cdrom", "after", "cloud_init", *CLOUD_INIT_OPTIONS)
-"""Disks and CDs have their own forms, no option removes a single dependency, and cloud-init data is never shown."""
+"""Disks, CDs and cloud-init data have their own forms, and no option removes a single dependency."""
 _KINDS: Final[Mapping[object, Kind]] = {
     Unit.BYTES: Kind.BYTES,
     Unit.MEBIBYTES: Kind.MEBIBYTES,
@@ -33,7 +33,11 @@ _ATTRIBUTES: Final[Mapping[str, Mapping[str, Any]]] = {
     "cpus": {"default": "1", "help": ""},
     "memory_mib": {"empty": "suited to the image"},
     "pool": {"kind": Kind.CHOICE, "choices": choices.pools},
-    "network": {"choices": choices.networks, "suggest": choices.suggested_network},
+    "network": {
+        "choices": choices.networks,
+        "suggest": choices.suggested_network,
+        "help": "bridge:NAME, a VM network, user or none.",
+    },
     "tags": {"undo": "--untag"},
     "notes": {"kind": Kind.PARAGRAPHS},
     "cloud_init": {"name": "user_data", "help": ""},
@@ -60,13 +64,14 @@ def _field(setting: DeclaredSetting) -> Field:
         choices=choices.isos if takes_iso else setting.choices,
         empty=f"default: {default_text(setting)}" if setting.choices or kind is Kind.NUMBER else default_text(setting),
         advanced=setting.name not in _PROMINENT,
+        group=about.group.value,
     )
     return replace(field, **_ATTRIBUTES.get(setting.name, {}))
 
 
 LAUNCH_FIELDS: Final = tuple(
     _field(SETTINGS[name])
-    for name in dict.fromkeys((*_PROMINENT, *SETTINGS))
+    for name in dict.fromkeys((*_PROMINENT, *sorted(SETTINGS, key=lambda it: [*Group].index(SETTINGS[it].about.group))))
     if SETTINGS[name].kind is not dict and name not in ("image", "running")
 )
 EDIT_FIELDS: Final = tuple(

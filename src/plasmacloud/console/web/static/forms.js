@@ -82,9 +82,9 @@ async function visit(path, message) { // the console learns of a new object a mo
 // -- dialogs
 
 function valuesOf(form, { secrets }) {
-  const controls = [...form.elements].filter((each) => each.name);
+  const controls = [...form.elements].filter((each) => each.name), data = new FormData(form);
   return Object.fromEntries(controls.map((each) => [each.name,
-    each.type === "checkbox" ? (each.checked ? each.value : "")
+    each.type === "checkbox" ? data.getAll(each.name).join("\n")
       : each.type === "file" ? each.files[0]?.name ?? ""
         : each.type === "password" && !secrets ? each.value && "hidden" : each.value]));
 }
@@ -159,9 +159,10 @@ function showDialog(html) {
     timer = setTimeout(preview, 150);
   });
   form.addEventListener("change", () => loadChoices(form).then(preview));
-  if (form.querySelector("[data-suggested]")) form.elements.project.onchange = () => loadProject(form).then(preview, (error) => { problem.textContent = error.message; });
+  if (form.elements.project && form.querySelector("[data-suggested]")) form.elements.project.onchange = () => loadProject(form).then(preview, (error) => { problem.textContent = error.message; });
   cancel.onclick = () => dialog.close();
   dialog.onclose = () => { clearTimeout(timer); upload.abort(); };
+  form.addEventListener("invalid", (event) => event.target.closest("details")?.setAttribute("open", ""), true);
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
     const file = form.querySelector("[type=file]")?.files[0], meter = form.querySelector("progress"), status = form.querySelector(".progress");

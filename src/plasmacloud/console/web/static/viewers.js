@@ -6,6 +6,7 @@ const WIDGETS = {
   ".graphs": () => import("./graphs.js"),
   ".buckets": () => import("./buckets.js"),
   ".vm-backups": () => import("./vm_backups.js"),
+  ".vm-cloud-init": () => import("./vm_cloud_init.js"),
   ".query": () => import("./query_box.js"),
 };
 const running = new Map(); // each element's AbortController, which stops its widget

@@ -2,7 +2,7 @@
 
 Up to release 0.4.0, these operations needed access to the store. They now require ``cluster.admin``, which no policy
 can permit, and a change also requires a credential that can already grant itself every permission. Operations that
-create keys, admit machines or send data to another address have no route, because their effect outlives a revocation.
+create keys or admit machines have no route, because their effect outlives a revocation.
 
 Handlers also check the service's own action, so that a policy that forbids it applies here too.
 """

@@ -5,11 +5,20 @@ import msgspec
 from plasmacloud.base.errors import ConfigError
 from plasmacloud.client import Client, Txn, delete
 from plasmacloud.operations.backup.catalog.index import Entry, all_entries, forget_place
-from plasmacloud.operations.backup.catalog.registry import PLACES, Destination, NoSuchDestination, read_destinations
+from plasmacloud.operations.backup.catalog.registry import (
+    PLACES,
+    SECRETS,
+    Destination,
+    NoSuchDestination,
+    destinations_in,
+    read_destinations,
+)
 from plasmacloud.operations.backup.jobs.model import JOBS
 from plasmacloud.operations.backup.jobs.store import list_jobs
 from plasmacloud.operations.backup.records import ACCESS, MachineAccess
+from plasmacloud.vmc.model.inventory import View
 from plasmacloud.vmc.service.vms import read_inventory
+from plasmacloud.vmc.service.vms.reads import read_keys
 
 
 class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,15 +47,19 @@ class CatalogSource(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def list_destinations(client: Client) -> list[DestinationStatus]:
-    destinations = await read_destinations(client)
+    return destination_statuses(await read_keys(client, PLACES, ACCESS))
+
+
+def destination_statuses(view: View) -> list[DestinationStatus]:
+    destinations = destinations_in(view)
     current = {each.name: each for each in reversed(destinations)}
-    reports = [msgspec.json.decode(each.value, type=MachineAccess) for each in await client.get(ACCESS, prefix=True)]
+    reports = [msgspec.json.decode(view[key].value, type=MachineAccess) for key in view if key.startswith(ACCESS)]
     return [
         DestinationStatus(
             id=each.id,
             name=each.label,
             place=each.place,
-            encrypted=bool(each.key_file),
+            encrypted=bool(each.key_file or each.key_check),
             superseded=each != current[each.name],
             machines={it.machine: it.problems[each.place] for it in reports if each.place in it.problems},
         )
@@ -76,7 +89,7 @@ async def delete_destination(client: Client, destination: Destination) -> None:
     if all(each.place != destination.place for each in others):
         await forget_place(client, destination.place)
     tables = [JOBS + job.name for job in jobs if job.table and job.table.place == destination.place]
-    await client.txn(Txn().then(*map(delete, [PLACES + destination.id, *tables])))
+    await client.txn(Txn().then(*map(delete, [PLACES + destination.id, SECRETS + destination.id, *tables])))
 
 
 async def list_sources(client: Client) -> list[CatalogSource]:

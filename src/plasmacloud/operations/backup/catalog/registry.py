@@ -1,14 +1,14 @@
 """The cluster's backup destinations, and one machine's access to them.
 
-A destination is declared in the settings of any machine and never through the API, so no caller can make a machine
-write elsewhere. Its record outlives that machine. The record names the files of the key and the credentials, but has
-none of their content, because the store is itself backed up.
+A destination is declared in the settings of any machine, and its record outlives that machine. The record names the
+files of the key and the credentials. A destination that an administrator adds through the API has no such files. Its
+secrets are in the store, under a prefix of their own that no route, page or support bundle reads.
 """
 
 import asyncio
 import hashlib
 import hmac
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
@@ -16,13 +16,16 @@ import msgspec
 
 from plasmacloud.base.errors import ConfigError, StorageError
 from plasmacloud.base.files.text_file import expand_path
-from plasmacloud.client import Client
-from plasmacloud.operations.backup.destinations import BackupDestination, open_destination
+from plasmacloud.client import Client, KeyValue
+from plasmacloud.common.s3_protocol.accounts import S3Account, parse_path
+from plasmacloud.operations.backup.destinations import BackupDestination, BucketDestination, open_destination
 from plasmacloud.operations.backup.encryption import read_key
 from plasmacloud.operations.backup.ownership import find_home, read_identity, read_owner
 
 PLACES: Final = "/plasmacloud/backup/v1/places/"
 """The key prefix of the `Destination` records; the ID follows."""
+SECRETS: Final = "/plasmacloud/backup-secrets/v1/"
+"""The key prefix of the `Secrets` records; the destination's ID follows."""
 _ANSWER_S: Final = 30.0
 
 T = TypeVar("T")
@@ -32,8 +35,16 @@ class NoSuchDestination(ConfigError):
     def __init__(self, name: str) -> None:
         super().__init__(
             f"the cluster has no backup destination {name!r}" if name else "the cluster has no backup destination",
-            hint="see `plasma backup destination list`; an administrator declares them under [backup] in server.toml",
+            hint="see `plasma backup destination list`; add one on the Backups page, or under [backup] in server.toml",
         )
+
+
+class Secrets(msgspec.Struct, frozen=True):
+    key: bytes
+    account: S3Account | None = None
+
+    def __repr__(self) -> str:
+        return "Secrets(…)"
 
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +55,8 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
     key_file: str = ""
     s3_credentials: str = ""
     key_check: str = ""
+    secrets: Secrets | msgspec.UnsetType = msgspec.UNSET
+    """Filled in by `read_destinations`, and never stored in this record."""
 
     @classmethod
     def of(cls, name: str, place: str, key_file: Path | None = None, s3_credentials: Path | None = None) -> Self:
@@ -61,11 +74,13 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
         return self.name or "default"
 
     def open(self) -> BackupDestination:
+        if self.secrets and self.secrets.account:
+            return BucketDestination(self.secrets.account, parse_path(self.place))
         return open_destination(self.place, Path(self.s3_credentials) if self.s3_credentials else None)
 
     def read_key(self) -> bytes | None:
         """Read the key from this machine's file. Raises `ConfigError` if that is missing or holds another key."""
-        key = read_key(Path(self.key_file)) if self.key_file else None
+        key = read_key(Path(self.key_file)) if self.key_file else self.secrets.key if self.secrets else None
         if self.key_check not in ("", key_check(key)):
             raise ConfigError(f"{self.key_file} is not the cluster's backup key", hint="copy it from another machine")
         return key
@@ -76,10 +91,23 @@ def key_check(key: bytes | None) -> str:
     return "" if key is None else hmac.digest(key, b"plasma backup key check", "sha256").hex()[:16]
 
 
-async def read_destinations(client: Client) -> list[Destination]:
-    """Return the cluster's destinations, the most recently declared first."""
-    stored = sorted(await client.get(PLACES, prefix=True), key=lambda each: -each.mod_revision)
+def destinations_in(view: Mapping[str, KeyValue]) -> list[Destination]:
+    """Return the destinations among some records, without secrets, the most recently declared first."""
+    stored = sorted((view[key] for key in view if key.startswith(PLACES)), key=lambda each: -each.mod_revision)
     return [msgspec.json.decode(each.value, type=Destination) for each in stored]
+
+
+async def read_destinations(client: Client) -> list[Destination]:
+    """Return the cluster's destinations with their secrets, the most recently declared first."""
+    view = {each.key.decode(): each for each in await client.get(PLACES, prefix=True)}
+    return [await _with_secrets(client, each) for each in destinations_in(view)]
+
+
+async def _with_secrets(client: Client, destination: Destination) -> Destination:
+    is_added = destination.key_check and not destination.key_file
+    if not is_added or (stored := (await client.get(SECRETS + destination.id)).first) is None:
+        return destination
+    return msgspec.structs.replace(destination, secrets=msgspec.json.decode(stored.value, type=Secrets))
 
 
 async def existing_home(client: Client, destination: Destination) -> BackupDestination:

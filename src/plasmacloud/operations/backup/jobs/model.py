@@ -28,7 +28,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
     ``at`` is a schedule such as ``02:30``, ``hourly``, ``mon..fri 21:00`` or ``monthly``, in ``time_zone`` or UTC.
     An empty list does not restrict. ``exclude_disks`` holds DISK or VM/DISK. ``destination`` is one of the
-    cluster's, or is empty for its default.
+    cluster's, or is empty for its default. ``vms`` restricts the job to these VMs. The server records their
+    ``vm_uuids``, so that a renamed VM stays selected.
     """
 
     at: str
@@ -39,6 +40,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     keep: Annotated[int, msgspec.Meta(ge=1)] = Retention().last
     keep_weekly: _Count = 0
     keep_monthly: _Count = 0
+    vms: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    vm_uuids: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     time_zone: str | msgspec.UnsetType = msgspec.UNSET
 
     @property
@@ -66,6 +69,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             raise ConfigError("a root disk cannot be excluded", hint="name another disk as DISK or VM/DISK")
 
     def selects(self, spec: VmSpec) -> bool:
+        if self.vms and spec.name not in self.vms and spec.uuid not in (self.vm_uuids or ()):
+            return False
         return (not self.projects or spec.project in self.projects) and (
             not self.tags or bool({*self.tags} & {*spec.tags})
         )
@@ -78,6 +83,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         """Name the settings that match nothing now, and so may be misspelled."""
         yield from (f"there is no project {each!r}" for each in self.projects if each not in projects)
         yield from (f"no VM has the tag {tag!r}" for tag in self.tags if all(tag not in spec.tags for spec in specs))
+        selected = {spec.name for spec in specs if self.selects(spec)}
+        yield from (f"the job selects no VM {name!r}" for name in self.vms or () if name not in selected)
         matches = [(spec.name, disk) for spec in specs if self.selects(spec) for disk in self.excluded_disks(spec)]
         known = {name for vm, disk in matches for name in (disk, f"{vm}/{disk}")}
         yield from (f"no selected VM has the disk {each!r}" for each in self.exclude_disks if each not in known)

@@ -45,6 +45,9 @@ async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,62}", name):
         raise ConfigError(f"{name!r} is not a valid job name", hint="use up to 63 lower-case letters, digits and '-'")
     settings.check()
+    vms = (await read_inventory(client)).vms if settings.vms else {}
+    uuids = tuple(spec.uuid for vm in settings.vms or () if vm in vms and (spec := vms[vm].spec))
+    settings = replace(settings, vms=settings.vms or msgspec.UNSET, vm_uuids=uuids or msgspec.UNSET)
     await require_settings(client, None, settings := settings.normalized())
     offers = await client.get(DESTINATIONS, prefix=True)
     names = {offer for each in offers for offer in msgspec.json.decode(each.value, type=list[str])}
@@ -56,7 +59,7 @@ async def put_job(client: Client, name: str, settings: JobSettings) -> BackupJob
             f"no machine has the backup destination {settings.destination!r}"
             if settings.destination
             else "no machine has a default backup destination",
-            hint='set `to`, or destination = ["NAME=PLACE"], under [backup] in server.toml',
+            hint="run `plasma backup destination create`, or declare it under [backup] in server.toml",
         )
     new = BackupJob(name=name, id=secrets.token_hex(8), settings=settings, created_ns=time.time_ns())
     return await update_job(client, name, lambda job: job.edited(settings, time.time_ns()), new)

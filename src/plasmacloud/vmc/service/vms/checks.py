@@ -61,6 +61,8 @@ def check_name(name: str) -> str:
     hint = "use up to 40 lower-case letters, digits and hyphens, with a letter or digit at both ends"
     if _NAME.fullmatch(short_name(name)):
         hint = f"write NAME@PROJECT in up to {_MAX_FULL_NAME} characters, or only NAME in the project default"
+    elif _NAME.fullmatch(label := name.lower().partition(".")[0].replace("_", "-")):
+        hint += f", such as {label}"
     raise BadName(f"{name!r} is not a valid VM name", hint=hint)
 
 

@@ -118,6 +118,17 @@ async def run_backup_job(storm: Storm, step: Step) -> None:
     await insist(storm, f"DELETE {_JOB}")
 
 
+@operation("PUT /v1/backup-destinations/{destination}")
+async def add_backup_destination(storm: Storm, step: Step) -> None:
+    path, body = "/v1/backup-destinations/added", {"place": f"{storm.deployment.backups}-added", "key": "5a" * 32}
+    if (response := await insist(storm, f"PUT {path}", body)).is_refusal:
+        raise NotApplicable(f"refused with {response}")
+    await heal(storm)
+    count = sum(it["name"] == "added" and it["encrypted"] for it in await storm.get("/v1/backup-destinations"))
+    storm.journal.check("truth/backup-destination", "" if count == 1 else f"a new destination is listed {count} times")
+    await insist(storm, f"DELETE {path}")
+
+
 @operation(
     "DELETE /v1/backup-destinations/{destination}", "POST /v1/backup-destinations/{destination}/rescan", slow=True
 )

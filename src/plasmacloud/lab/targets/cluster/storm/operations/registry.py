@@ -22,6 +22,7 @@ class Operation(NamedTuple):
 OPERATIONS: Final[dict[str, Operation]] = {}
 _NEEDS_OVN: Final = "It acts on OVN's own processes, which the storm's machines do not run."
 EXEMPT_ROUTES: Final = {
+    "POST /v1/images/{name}/download": "The storm has no web server. The image is stored like an upload.",
     **dict.fromkeys(
         [
             *(f"POST /v1/s3/buckets/{{name}}/{verb}" for verb in ("compare", "promote", "demote", "failback")),

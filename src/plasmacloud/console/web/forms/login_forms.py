@@ -1,0 +1,62 @@
+"""The forms of a VM's cloud-init tab."""
+
+from functools import partial
+from typing import Final
+
+from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, subject
+
+_VM: Final = subject("vm")
+_patch: Final = partial(
+    Form,
+    action="vm.put",
+    route="PATCH /v1/vms/{vm}",
+    about="The guest gets the change at once if its agent runs, and otherwise at its next start.",
+)
+
+LOGIN_FORMS: Final = (
+    _patch(
+        command="vm key add",
+        button="Add key",
+        title="Add SSH keys to {vm}",
+        fields=(
+            _VM,
+            Field("keys", "Public keys, one on each line", Kind.LIST, ARGUMENT, body="add_ssh_keys", required=True),
+        ),
+        done="Saved the keys of {vm}",
+    ),
+    _patch(
+        command="vm key remove",
+        button="Remove",
+        title="Remove an SSH key from {vm}",
+        warning="The key {key} will no longer log in.",
+        fields=(_VM, subject("key", in_project=False)),
+        body=lambda _body, entry: {"remove_ssh_keys": [entry.values["key"]]},
+        done="Saved the keys of {vm}",
+    ),
+    _patch(
+        command="vm password set",
+        button="Set password",
+        title="Set the guest password of {vm}",
+        fields=(_VM, Field("password", "Password", Kind.PASSWORD, body="guest_password", required=True)),
+        done="Saved the password of {vm}",
+    ),
+    _patch(
+        command="vm password remove",
+        button="Remove password",
+        title="Remove the guest password of {vm}",
+        warning="The default user can then log in only with an SSH key.",
+        fields=(_VM,),
+        body=lambda _body, _entry: {"remove_guest_password": True},
+        done="Removed the password of {vm}",
+    ),
+    _patch(
+        command="vm user-data set",
+        button="Save user data",
+        title="Edit the user data of {vm}",
+        about="",
+        warning="At its next start, the guest repeats its first boot. By default, that renews its SSH host keys.",
+        fields=(_VM, Field("user_data", "User data", Kind.DOCUMENT, "--file", empty="#cloud-config")),
+        body=lambda _body, entry: {"user_data": entry.values["user_data"]},
+        done="Saved the user data of {vm}",
+    ),
+)

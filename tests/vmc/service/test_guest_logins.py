@@ -1,0 +1,94 @@
+"""Keys and passwords reach a guest without another first boot, and a new VM gets the defaults of its image."""
+
+import getpass
+import subprocess
+
+import pytest
+from virtual_cloud import VirtualCloud
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.release_levels import PREVIOUS_LEVEL
+from plasmacloud.control.cluster_level import HOLD_KEY, LEVEL_KEY
+from plasmacloud.vmc.model.cloud_init import describe_key, stored_seed
+from plasmacloud.vmc.model.image_catalog import IMAGES, CatalogEntry, next_entry
+from plasmacloud.vmc.model.login_script import STILL_BOOTING, login_script
+from plasmacloud.vmc.model.records import POOLS, CloudInit, LoginChanges, PoolRecord
+from plasmacloud.vmc.model.spec import WantedVm
+from plasmacloud.vmc.model.vendor_data import vendor_data_of
+from plasmacloud.vmc.service import apply, vms
+from support.virtual_time import in_virtual_time
+
+PREFIX = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 42
+ANN, BOB, OWN = f"{PREFIX}A ann", f"{PREFIX}B bob's $(laptop) \\n", f"{PREFIX}C own"
+HASH = "$6$salt$hash"
+
+
+async def change(cloud, **patch):
+    """Return whether the first boot is repeated, after checking that the user is told so."""
+    before, warnings = cloud.spec, []
+    repeats = (await vms.change(cloud, "web", warn=warnings.append, **patch)).instance_id != before.instance_id
+    assert repeats == any("host keys" in each for each in warnings)
+    return repeats
+
+
+@pytest.mark.parametrize(
+    ("patch", "repeats", "keys", "removed"),
+    [
+        ({"add_ssh_keys": (BOB, ANN)}, False, (ANN, BOB), 0),
+        ({"ssh_keys": (BOB,)}, False, (BOB,), 0),
+        *(({"remove_ssh_keys": (it,)}, False, (), 1) for it in ("ann", ANN, describe_key(ANN).fingerprint)),
+        ({"guest_password": HASH}, False, (ANN,), 0),
+        ({"guest_user": "root"}, True, (ANN,), 0),
+        ({"user_data": "#cloud-config\n"}, True, (ANN,), 0),
+    ],
+)
+@in_virtual_time
+async def test_only_a_new_user_or_file_repeats_the_first_boot(patch, repeats, keys, removed):
+    await change(cloud := VirtualCloud(), ssh_keys=(ANN,))
+    assert await change(cloud, **patch) == repeats
+    seed = await stored_seed(cloud, cloud.spec)
+    assert (seed.ssh_keys or (), len((cloud.spec.login or LoginChanges()).removed_keys)) == (keys, removed)
+    assert (b"plasma-login" in vendor_data_of(cloud.spec, seed)) != repeats
+    assert (b"disable_root" in vendor_data_of(cloud.spec, seed)) == ("guest_user" in patch)
+
+
+@in_virtual_time
+async def test_during_an_upgrade_a_new_key_needs_a_first_boot_and_a_removal_is_refused():
+    await change(cloud := VirtualCloud(), ssh_keys=(ANN,))
+    cloud.write(LEVEL_KEY, PREVIOUS_LEVEL)
+    cloud.write(HOLD_KEY, 1)
+    assert await change(cloud, add_ssh_keys=(BOB,))
+    with pytest.raises(PlasmaError, match="release level"):
+        await change(cloud, remove_ssh_keys=("ann",))
+
+
+@in_virtual_time
+async def test_a_new_vm_is_checked_against_its_image_and_only_a_new_image_gives_it_a_seed():
+    cloud, warnings = VirtualCloud(), []
+    sizes = {"image_bytes": {"new": 8 << 20}, "default_memory_mib": {"new": 1024}}
+    cloud.write(POOLS + "default", PoolRecord(name="default", address="", images=("old", "new"), **sizes))
+    cloud.write(IMAGES + "default/old", CatalogEntry(version="1"))
+    cloud.write(IMAGES + "default/new", next_entry(CatalogEntry(version="1", cloud_init=True), "restored", "new.raw"))
+    assert [bool((await vms.launch(cloud, it, it, dry_run=True)).cloud_init) for it in ("old", "new")] == [False, True]
+    with pytest.raises(PlasmaError, match="smaller than its image"):
+        await vms.launch(cloud, "new", "small", disk_bytes=4 << 20)
+    await apply.check(cloud, apply.plan({"a": WantedVm(image="new")}, await vms.read_inventory(cloud)), warnings.append)
+    assert "only 64MiB" in warnings[0]
+
+
+def test_the_script_applies_each_change_once_and_keeps_other_keys(tmp_path):
+    def run(keys, *, at_boot=True, **changes):
+        seed = CloudInit(user_data="", user=getpass.getuser(), ssh_keys=keys, password_hash=HASH)
+        script = login_script(seed, LoginChanges(**changes), at_boot=at_boot).replace("/var/lib/cloud", ".")
+        guest = "getent() { echo :::::.; }; chown() { :; }; chpasswd() { cat >>passwords; }\n"
+        return subprocess.run(["sh"], input=guest + script, text=True, cwd=tmp_path, timeout=60).returncode
+
+    (tmp_path / "data").mkdir()
+    (tmp_path / ".ssh").mkdir()
+    (file := tmp_path / ".ssh/authorized_keys").write_text(f'# note\nfrom="10.*" {ANN}\n{OWN}')
+    assert run((ANN, BOB), serial=1, password_serial=1, at_boot=False) == STILL_BOOTING
+    assert run((ANN, BOB), serial=1, password_serial=1) == 0
+    assert run((BOB,), serial=2, password_serial=1, removed_keys=(describe_key(ANN).fingerprint,)) == 0
+    assert run((ANN, BOB), serial=1, password_serial=1) == 0
+    assert file.read_text().splitlines() == ["# note", OWN, BOB]
+    assert (tmp_path / "passwords").read_text() == f"{getpass.getuser()}:{HASH}\n"
