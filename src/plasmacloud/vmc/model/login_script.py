@@ -22,6 +22,11 @@ PATH=$PATH:/usr/sbin:/sbin
 stamp=/var/lib/cloud/data/plasma-login
 fail() { echo "$1" >&2; exit 1; }
 
+default_user() { # `cloud-init query` knows it only in recent versions, and only after the boot hooks.
+  $(sed -n '1s/^#! *//p' "$(command -v cloud-init)") -c 'from cloudinit.util import read_conf_with_confd as read
+print(read("/etc/cloud/cloud.cfg")["system_info"]["default_user"]["name"])' 2>/dev/null
+}
+
 edit_keys() { # USER KEYS-TO-ADD
   directory=$(getent passwd "$1" | cut -d: -f6)/.ssh
   file=$directory/authorized_keys
@@ -49,10 +54,7 @@ main() {
   applied=$(cat $stamp 2>/dev/null || true)
   [ "$serial" -gt "${applied:-0}" ] || return 0
   [ -n "$at_boot" ] || [ -e /var/lib/cloud/instance/boot-finished ] || exit "$still_booting"
-  for config in merged_system_cfg merged_cfg; do
-    [ -n "$user" ] || user=$(cloud-init query $config.system_info.default_user.name 2>/dev/null || true)
-  done
-  [ -n "$user" ] || fail "cloud-init does not name a default user"
+  [ -n "$user" ] || user=$(default_user) || fail "cloud-init does not name a default user"
   [ -z "$removed" ] || command -v ssh-keygen >/dev/null || fail "the guest lacks ssh-keygen"
   if getent passwd "$user" >/dev/null; then
     edit_keys "$user" "$keys"
