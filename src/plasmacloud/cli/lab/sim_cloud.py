@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         "plasma sim cloud --case sim-hosts-4711.json",
     )
 )
-@option("--profile", type=click.Choice(["disks"]), help="Simulate only this profile. [default: all]")
+@option("--profile", type=click.Choice(["disks", "hosts", "sites"]), help="Simulate only this profile. [default: all]")
 @option("--seed", type=click.IntRange(0), help="Run this single seed, and print its steps and trace hash.")
 @option("--seeds", type=SEEDS, help="Run this inclusive range of seeds.")
 @option("--case", "case_file", type=click.Path(path_type=Path), help="Replay a case file written by --shrink.")
@@ -57,7 +57,7 @@ def cloud(
     """Run the real storage servers, VM hosts and controller on simulated machines.
 
     The seed determines the faults, the operators' commands, all delays and the order of threads. The profile `disks`
-    runs only storage servers, and `hosts` runs a whole cluster.
+    runs only storage servers, `hosts` a whole cluster, and `sites` two clusters that replicate a VM.
 
     The exit status is 1 if a rule was violated. A known failure counts only with --seed or --case.
     """

@@ -47,9 +47,9 @@ class Write:
 
 
 class DiskOracle:
-    """The history of a disk that was created from `IMAGE`. Its checks raise `Violation`."""
+    """The history of a disk that was created from `IMAGE`, or from ``areas``. Its checks raise `Violation`."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, areas: Mapping[int, bytes] | None = None) -> None:
         self.name = name
         self.world = current_process().kernel.world
         self.generation = 0
@@ -63,7 +63,7 @@ class DiskOracle:
         self._history = {
             sector: [(created, data)]
             for offset, length in AREAS
-            for sector, data in _split(offset, IMAGE[offset:].ljust(length, b"\0"))
+            for sector, data in _split(offset, areas[offset] if areas else IMAGE[offset:].ljust(length, b"\0"))
         }
 
     def fence(self, generation: int) -> None:

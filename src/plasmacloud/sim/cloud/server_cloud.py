@@ -157,7 +157,7 @@ class ServerCloud(Cloud):
         self._down_until_s.clear()
         self.kernel.network.heal_all()
         storage_steps.heal(self)
-        for process in self.kernel.processes:
+        for process in filter(None, (server.process for server in self.servers)):
             process.resume()
         await self._await_redundancy()
         await self._expect("disk-usable", self._waiting_guest)

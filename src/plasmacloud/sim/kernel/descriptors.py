@@ -31,11 +31,6 @@ class Descriptor:
     def fileno(self) -> int:
         return self.number
 
-    def hand_to(self, process: "Process") -> None:
-        """Give the descriptor to another process of the same machine."""
-        process.descriptors[self.number] = self.process.descriptors.pop(self.number)
-        self.process = process
-
     def close(self) -> None:
         if self.number >= 0:
             del _open[self.number], self.process.descriptors[self.number]

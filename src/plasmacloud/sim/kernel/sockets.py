@@ -193,6 +193,14 @@ class Socket(Descriptor):
         other._answered(one)
         return one, other
 
+    def pass_to(self, process: "Process") -> "Socket":
+        """Return a child's socket for this end of a new pair. Closing this one then has no effect on the pair."""
+        inherited, peer, self._peer = Socket(self.family, process=process), self._peer, None
+        assert peer is not None
+        inherited._answered(peer)
+        peer._answered(inherited)
+        return inherited
+
     # Data
 
     def send(self, data: bytes | memoryview, _flags: int = 0) -> int:

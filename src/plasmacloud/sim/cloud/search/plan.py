@@ -14,8 +14,10 @@ from plasmacloud.base.errors import ConfigError
 from plasmacloud.sim.case import read_case_as
 from plasmacloud.sim.cloud.cloud import Cloud
 from plasmacloud.sim.cloud.disks import DiskCloud
+from plasmacloud.sim.cloud.hosts.cluster import HostCloud
+from plasmacloud.sim.cloud.hosts.sites import SiteCloud
 
-PROFILES: Mapping[str, type[Cloud]] = {"disks": DiskCloud}
+PROFILES: Mapping[str, type[Cloud]] = {"disks": DiskCloud, "hosts": HostCloud, "sites": SiteCloud}
 _WITHOUT_GOAL = 0.3
 
 

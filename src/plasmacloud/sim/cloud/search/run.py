@@ -8,9 +8,10 @@ import traceback
 
 import msgspec
 
+from plasmacloud.base.logging import Facts
 from plasmacloud.sim.cloud.search.known_failures import known_failure
 from plasmacloud.sim.cloud.search.plan import Plan, profile_named
-from plasmacloud.sim.kernel import Kernel
+from plasmacloud.sim.kernel import Kernel, Process
 from plasmacloud.sim.violation import Violation
 from plasmacloud.sim.watchdog import watchdog
 
@@ -40,9 +41,14 @@ def run_plan(plan: Plan, *, shows_log: bool = False) -> Outcome:
         sys.stderr.write(f"{world.now_s:11.6f} {who:<12} {what}\n")
         note(who, what)
 
+    def check_log(process: Process, event: str, facts: Facts) -> None:
+        if event == "refused a step that violates an invariant":
+            kernel.fail(Violation("invariants-hold", f"{process} {event}: {facts}"))
+
     async def take_steps() -> None:
         if shows_log:
             kernel.patch(kernel.trace, "note", show)
+        kernel.on_log.append(check_log)
         cloud = profile_named(plan.profile)(kernel)
         await cloud.start()
         for step in plan.steps:

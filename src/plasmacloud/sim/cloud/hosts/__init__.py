@@ -1,0 +1,1 @@
+"""Real keepers, agents, controllers and site replication, with a simulated QEMU."""

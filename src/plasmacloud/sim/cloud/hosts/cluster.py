@@ -1,0 +1,316 @@
+"""The profile ``hosts``: a whole cluster, in which each machine runs a storage server, a keeper and an agent."""
+
+import asyncio
+import contextlib
+import itertools
+import math
+import random
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import ClassVar
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.logging import Facts
+from plasmacloud.client import Client
+from plasmacloud.sim.cloud import storage_steps
+from plasmacloud.sim.cloud.cloud import Action
+from plasmacloud.sim.cloud.guest import Guest
+from plasmacloud.sim.cloud.hosts import operators
+from plasmacloud.sim.cloud.hosts.guests import Guests
+from plasmacloud.sim.cloud.hosts.host import Host, install
+from plasmacloud.sim.cloud.server_cloud import ServerCloud
+from plasmacloud.sim.cloud.storage_steps import duration_s
+from plasmacloud.sim.cloud.store import Backup
+from plasmacloud.sim.kernel import Kernel, Process
+from plasmacloud.vmc.model import records
+from plasmacloud.vmc.service.what_if import simulate_host_loss
+
+_COMMAND_S = 10.0
+_DETECTION_S = 20.0
+"""The time after which the cluster must know of a fault, so that its verdict has to account for it."""
+_FAILOVER_S = 90.0
+_LOGGED_STATES = {
+    "the store is unavailable; guests keep running on grants": "guests-run-on-grants",
+    "guests that did not pause in time were frozen": "guest-frozen",
+    "the keeper is not responding; pausing its guests": "agent-pauses-guests",
+    "killing a guest that must not run on this host": "stale-guest-killed",
+    "killing a QEMU that has stopped responding": "hung-qemu-killed",
+    "reconnecting guest to its disk": "guest-follows-disk",
+    "guest was not drained in time; shutting it down": "drain-times-out",
+}
+
+
+class HostCloud(ServerCloud):
+    """Three or four machines with one or two VMs. ``hosts`` and ``servers`` are in the same order."""
+
+    def __init__(self, kernel: Kernel, prefix: str = "", qemus: Guests | None = None) -> None:
+        super().__init__(kernel, prefix)
+        self.hosts: list[Host] = []
+        self.qemus = qemus or Guests(self.note)
+        self._backups: list[Backup] = []
+        self._frozen: list[Process] = []
+        self._has_old_records = False
+
+    async def start(self) -> None:
+        rng = self.kernel.rng
+        count, self._replicas = rng.choice(((3, 2), (3, 2), (3, 2), (3, 3), (4, 2)))
+        self.add_machines(count, guests_per_host=rng.choice((1, 4, 4)))
+        install(self.kernel, self.hosts)
+        await self.launch(*("db", "web")[: rng.choice((1, 2))])
+        self.in_background(self._back_up_store())
+
+    def add_machines(self, count: int, guests_per_host: int) -> None:
+        for number in range(1, count + 1):
+            machine = self.kernel.add_machine(f"{self.prefix}m{number}")
+            self._add_server(machine, machine.name)
+            self.hosts.append(Host(machine, self.connect, self.qemus, guests_per_host * operators.MEMORY_MIB))
+        self.in_background(self._supervise_hosts())
+
+    async def launch(self, *names: str) -> None:
+        def unregistered() -> str:
+            is_up = self.store.records(records.POOLS) and len(self.store.records(records.HOSTS)) == len(self.hosts)
+            return "" if is_up else "a host or the pool has not registered"
+
+        await self._expect("vm-runs", unregistered)
+        for name in names:
+            self.oracles[name] = self.qemus.oracle(name, (await operators.launch(self._client, name)).uuid)
+        await self._expect("vm-runs", lambda: self.stopped_vm(names))
+        await self._await_redundancy()
+
+    def guests(self) -> list[Guest]:
+        return [qemu.guest for qemu in map(self.qemus.executing, self.oracles) if qemu and qemu.guest]
+
+    def stopped_vm(self, names: Collection[str]) -> str:
+        """Describe one of these VMs that does not execute, if there is any."""
+        if not (name := next((name for name in names if not self.qemus.executing(name)), "")):
+            return ""
+        owner = self.records(records.OWNERS, records.Owner).get(name)
+        return f"{name} does not run" + (f"; its record says: {owner.phase.value} {owner.reason}" if owner else "")
+
+    def choose_host(self, rng: random.Random) -> Host:
+        """Choose a host by its role, so that a step keeps its meaning in a reduced plan."""
+        busy = [qemu.process.machine for qemu in self.qemus.processes]
+        ordered = sorted(self.hosts, key=lambda host: host.machine not in busy)
+        return ordered[int(rng.random() ** 2 * len(ordered))]
+
+    def command(self, request: Callable[[Client], Awaitable[object]]) -> None:
+        """Make an operator's request beside the following steps. It may be refused, or be given up."""
+
+        async def run() -> None:
+            try:
+                await asyncio.wait_for(request(self._client), _COMMAND_S)
+            except (PlasmaError, TimeoutError) as error:
+                self.kernel.trace.note("operator", f"the command has failed: {error}")
+
+        self.in_background(run())
+
+    def void_leases(self, for_s: float) -> None:
+        """Allow two instances of a VM for a while, because a host cannot notice in time that it has lost its VMs."""
+        self.qemus.may_overlap_until_s = max(self.qemus.may_overlap_until_s, self.kernel.world.now_s + for_s)
+
+    async def _supervise_hosts(self) -> None:
+        while True:
+            for host in self.hosts:
+                if not host.is_disabled:
+                    host.start()
+            await asyncio.sleep(0.7)
+
+    async def _back_up_store(self) -> None:
+        while True:
+            self._backups.append(self.store.backup())
+            await asyncio.sleep(5.0)
+
+    def _observe(self, process: Process, event: str, facts: Facts) -> None:
+        super()._observe(process, event, facts)
+        if event in _LOGGED_STATES:
+            self.note(_LOGGED_STATES[event])
+
+    # Faults of hosts
+
+    async def _power_cut_host(self, rng: random.Random) -> str:
+        await self._aim(rng)
+        return self._cut_power_of([self.servers[self.hosts.index(self.choose_host(rng))]], rng)
+
+    async def _isolate_host(self, rng: random.Random) -> str:
+        await self._aim(rng)
+        machine, lasts_s, is_total = self.choose_host(rng).machine, duration_s(rng), rng.random() < 0.6
+        for other in (self.store_machine, *(host.machine for host in self.hosts if is_total)):
+            self.kernel.network.cut(machine, other)
+            self._loop.call_later(lasts_s, self.kernel.network.heal, machine, other)
+        return f"{machine.name} from {'all machines' if is_total else 'the store'} for {lasts_s} s"
+
+    def _choose_process(self, rng: random.Random) -> Process | None:
+        processes = self.choose_host(rng).processes()
+        return processes[int(rng.random() * len(processes))] if processes else None
+
+    async def _kill_process(self, rng: random.Random) -> str:
+        await self._aim(rng)
+        if process := self._choose_process(rng):
+            process.error = InterruptedError()
+            process.kill()
+        return str(process or "none runs")
+
+    async def _freeze_process(self, rng: random.Random) -> str:
+        await self._aim(rng)
+        if (process := self._choose_process(rng)) is None:
+            return "none runs"
+        self._freeze([process], lasts_s := 2 * duration_s(rng))
+        if process.name == "keeper":
+            self.void_leases(lasts_s + _DETECTION_S)
+        return f"{process} for {lasts_s} s"
+
+    async def _freeze_machine(self, rng: random.Random) -> str:
+        await self._aim(rng)
+        machine = self.choose_host(rng).machine
+        self._freeze(machine.processes, lasts_s := duration_s(rng))
+        return f"{machine.name} for {lasts_s} s"
+
+    def _freeze(self, processes: list[Process], lasts_s: float) -> None:
+        running = [process for process in processes if not process.is_paused]
+        for process in running:
+            process.pause()
+        self._frozen += running
+        self._loop.call_later(lasts_s, self._thaw, running)
+
+    def _thaw(self, processes: list[Process]) -> None:
+        for process in [each for each in processes if each in self._frozen]:
+            self._frozen.remove(process)
+            self.void_leases(1.0)  # A guest may wake up before its keeper.
+            process.resume()
+
+    async def _reboot(self, rng: random.Random) -> str:
+        """Stop a host and then its storage server, as the supervisor does, and cut the power."""
+        host = self.choose_host(rng)
+        server = self.servers[self.hosts.index(host)]
+
+        async def reboot() -> None:
+            for process, stop in ((host.process, lambda _: host.stop()), (server.process, Process.terminate)):
+                if process is not None and host.is_disabled:
+                    stop(process)
+                    with contextlib.suppress(ProcessLookupError):
+                        await process.call(asyncio.Event().wait)
+            if host.is_disabled:
+                host.is_disabled = False
+                self._cut_power_of([server], rng)
+
+        if not host.is_disabled:
+            host.is_disabled = True
+            self.in_background(reboot())
+        return host.name
+
+    # Faults of the store
+
+    async def _stop_store(self, rng: random.Random) -> str:
+        await self._aim(rng)
+        self.store.stop()
+        self._loop.call_later(lasts_s := duration_s(rng), self.store.start)
+        return f"for {lasts_s} s"
+
+    async def _slow_store(self, rng: random.Random) -> str:
+        self.store_delay_s = rng.choice((0.2, 0.6, 2.0))
+        self._loop.call_later(lasts_s := duration_s(rng), setattr, self, "store_delay_s", 0.001)
+        return f"up to {self.store_delay_s} s for {lasts_s} s"
+
+    def _old_backup(self, rng: random.Random, state: str) -> Backup:
+        self.note(state)
+        self._has_old_records = True
+        self.void_leases(math.inf)
+        return self._backups[int(rng.random() ** 2 * len(self._backups))]
+
+    async def _restore_store(self, rng: random.Random) -> str:
+        """Restore the store with all machines stopped, as the manual says, or below running services."""
+        self.store.restore(self._old_backup(rng, "store-restored"))
+        return (
+            f"power cuts of {self._cut_power_of(self.servers, rng)}" if rng.random() < 0.5 else "services keep running"
+        )
+
+    async def _put_store_back(self, rng: random.Random) -> str:
+        revision = self.store.mvcc.revision
+        self.store.put_back(self._old_backup(rng, "store-put-back"))
+        return f"by {revision - self.store.mvcc.revision} revisions"
+
+    # Checks
+
+    def _check_replicas(self) -> None:
+        if not self._has_old_records:  # Otherwise the store does not know which replicas are in sync.
+            super()._check_replicas()
+
+    def _end_faults(self) -> None:
+        """End all faults, except that machines and storage servers stay down."""
+        for ends in itertools.combinations((self.store_machine, *(host.machine for host in self.hosts)), 2):
+            self.kernel.network.heal(*ends)
+        storage_steps.heal(self)
+        self._thaw(self._frozen)
+        self.store.start()
+        self.store_delay_s = min(self.store_delay_s, 0.05)
+        for host, server in zip(self.hosts, self.servers, strict=True):
+            host.is_disabled = False
+            if server.process is not None:
+                server.process.resume()
+
+    async def _lose_safe_host(self, rng: random.Random) -> str:
+        """Cut the power of a machine that the verdict calls safe to lose, and check that all working VMs survive."""
+        self._end_faults()
+        self._down_until_s = {it: math.inf for it in self.servers if not it.is_running and rng.random() < 0.5}
+        await asyncio.sleep(_DETECTION_S)
+        safe = {it.name for it in (await simulate_host_loss(self._client)).hosts if it.alive and it.may_die}
+        host = next((host for host in (self.choose_host(rng), *self.hosts) if host.name in safe), None)
+        if host is not None:
+            specs, server = self.records(records.VMS, records.VmSpec), self.servers[self.hosts.index(host)]
+            working = [guest.oracle.name for guest in self.guests() if not guest.is_stalled]
+            wanted = [name for name in working if specs[name].running and not specs[name].paused]
+            self.note("safe-host-lost-while-degraded" if self._down_until_s else "safe-host-lost")
+            self.kernel.trace.note("operator", f"{host.name} is safe to lose, and loses power")
+            self._cut_power_of([server], rng)
+            self._down_until_s[server], lost_s = math.inf, self.kernel.world.now_s
+            await self.eventually("safe-to-lose", lambda: self._without_write(wanted, lost_s), _FAILOVER_S)
+        self._down_until_s.clear()
+        return host.name if host else "none is safe to lose"
+
+    def _without_write(self, names: Collection[str], since_s: float) -> str:
+        idle = [name for name in names if not ((write := self.oracles[name].latest) and write.began_s > since_s)]
+        for guest in self.guests():
+            guest.hurry(guest.oracle.name in idle)
+        return self.stopped_vm(idle) or (f"{idle[0]} cannot write" if idle else "")
+
+    async def _recover(self) -> None:
+        self._end_faults()
+        self._down_until_s.clear()
+        tidying = asyncio.create_task(operators.keep_undoing(self))
+        await self._expect("vm-runs", lambda: self.stopped_vm(self.oracles))
+        await super()._recover()
+        tidying.cancel()
+
+    def _waiting_guest(self) -> str:
+        return self.stopped_vm(self.oracles) or super()._waiting_guest()
+
+    step_counts = (5, 16)
+    pauses_s = (0.01, 1.0, 3.0, 3.0, 8.0, 20.0)
+    steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
+        **{name: (it[0] / 2, it[1]) for name, it in ServerCloud.steps.items() if name not in ("flip-bit", "scrub")},
+        "power-cut-host": (2, _power_cut_host),
+        "isolate-host": (3, _isolate_host),
+        "kill-process": (2, _kill_process),
+        "freeze-process": (1, _freeze_process),
+        "freeze-machine": (1, _freeze_machine),
+        "reboot": (1, _reboot),
+        "stop-store": (2, _stop_store),
+        "slow-store": (1, _slow_store),
+        "restore-store": (0.5, _restore_store),
+        "put-store-back": (0.3, _put_store_back),
+        "lose-safe-host": (1, _lose_safe_host),
+        **operators.STEPS,
+    }
+    rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
+        "guests-run-on-grants": ("stop-store", "isolate-host"),
+        "guest-frozen": ("isolate-host", "hang-drive"),
+        "guest-stopped-by-io-error": ("kill-server", "partition"),
+        "guest-follows-disk": ("kill-server", "migrate"),
+        "agent-pauses-guests": ("freeze-process", "migrate"),
+        "stale-guest-killed": ("isolate-host", "freeze-machine", "confirm-dead"),
+        "migration-fails": ("migrate", "kill-process", "cancel-migration"),
+        "migration-fails-at-switchover": ("migrate", "partition", "isolate-host"),
+        "drain-times-out": ("reboot", "drain", "stop-store"),
+        "safe-host-lost-while-degraded": ("power-cut", "kill-server", "drain", "lose-safe-host"),
+        "store-restored": ("restore-store", "power-cut-host", "migrate"),
+        "store-put-back": ("put-store-back", "migrate", "restart-vm", "lose-safe-host"),
+    }

@@ -1,0 +1,79 @@
+"""The guests that simulated QEMU processes execute, and the check that no VM executes twice."""
+
+import asyncio
+import itertools
+import math
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from plasmacloud.sim.cloud.guest import _FLUSH, Guest
+from plasmacloud.sim.cloud.oracle import DiskOracle
+from plasmacloud.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from plasmacloud.sim.cloud.hosts.qemu import Qemu
+
+
+class QemuGuest(Guest):
+    """A guest whose disk connection QEMU can flush, break and give up."""
+
+    def __init__(self, oracle: DiskOracle, generation: int, rng: random.Random) -> None:
+        super().__init__(oracle, generation, rng)
+        self.resumptions = 0
+        self.disconnected_s = self._world.now_s
+        """When the connection was lost, or infinity while there is one."""
+        self._connection: asyncio.StreamWriter | None = None
+
+    async def _submit(self, writer: asyncio.StreamWriter) -> None:
+        self._connection, self.disconnected_s = writer, math.inf
+        try:
+            await super()._submit(writer)
+        finally:
+            self._connection, self.disconnected_s = None, self._world.now_s
+
+    def flush(self) -> None:
+        message = self._begin(_FLUSH, 0, 0)
+        if self._connection is not None:
+            self._connection.write(message)
+
+    def detach(self) -> None:
+        self._export = None
+        self._signal(self._attached)
+
+
+class Guests:
+    """The QEMU processes of all hosts.
+
+    The oracles number guests in the order in which their processes started, and know nothing of real generations.
+    """
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        self.note = note
+        self.serials = itertools.count(1)
+        self.processes: list[Qemu] = []
+        self.oracles: dict[str, DiskOracle] = {}
+        """The oracle of each VM, by UUID."""
+        self.oracle_of: Callable[[Qemu], DiskOracle] = lambda qemu: self.oracle(qemu.vm, qemu.uuid)
+        """Chooses the oracle of a guest that boots."""
+        self.in_transit: dict[int, tuple[QemuGuest, int]] = {}
+        """By the serial of a migration's source: the guest that it has sent, and its resumptions until then."""
+        self.may_overlap_until_s = 0.0
+        """Until then, a fault has voided the leases, so that only the fence of the disk protects a VM."""
+
+    def oracle(self, name: str, uuid: str) -> DiskOracle:
+        if uuid not in self.oracles:
+            self.oracles[uuid] = DiskOracle(name)
+        return self.oracles[uuid]
+
+    def executing(self, name: str) -> "Qemu | None":
+        """Return the newest process that executes a VM."""
+        return next((qemu for qemu in reversed(self.processes) if qemu.vm == name and qemu.executes), None)
+
+    def check_alone(self, qemu: "Qemu") -> None:
+        """Raise `Violation` if another process executes the VM that this one is about to resume."""
+        for other in self.processes:
+            if other is not qemu and other.uuid == qemu.uuid:
+                self.note("two-processes-of-one-vm")
+                if other.executes and qemu.process.kernel.world.now_s > self.may_overlap_until_s:
+                    raise Violation("one-instance", f"{qemu.process} resumes while {other.process} executes")

@@ -1,0 +1,267 @@
+"""A model of QEMU with one disk. It reads the real command line, and speaks QMP to the real keeper and agent.
+
+It has the habits that matter for failover. A pause and a change of the disk's node wait for requests in flight, and
+block all monitors except for out-of-band commands. A connection that stays broken stops the guest with an I/O error.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import random
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from plasmacloud.base.tasks import cancel_all
+from plasmacloud.sim.cloud.hosts.guests import Guests, QemuGuest
+from plasmacloud.sim.cloud.hosts.qemu_migration import Migration
+from plasmacloud.sim.cloud.oracle import DISK_BYTES
+from plasmacloud.sim.kernel import current_process
+from plasmacloud.sim.violation import Violation
+from plasmacloud.vmc.storage.shared.nbd import handshake
+
+VERSION = (9, 2, 0)
+_VERSION = {"qemu": dict(zip(("major", "minor", "micro"), VERSION, strict=True)), "package": ""}
+_RETRY_S = 0.5
+_CONSTANT_REPLIES: dict[str, object] = {
+    "query-version": _VERSION,
+    "human-monitor-command": "portw[0x0602] = 0x0120",  # The guest has enabled the power button.
+    **dict.fromkeys(("query-chardev", "query-block", "query-blockstats", "qom-list", "x-query-virtio"), ()),
+    **{name: {} for name in ("qmp_capabilities", "migrate-set-capabilities", "migrate-set-parameters", "block_resize")},
+}
+
+Json = dict[str, Any]
+
+
+class Refused(Exception):
+    """The error reply to a QMP command."""
+
+
+class Qemu:
+    """One QEMU process. ``status`` is its run state, as in ``query-status``."""
+
+    def __init__(self, guests: Guests, argv: Sequence[str], directory: Path) -> None:
+        def values(option: str) -> list[str]:
+            return [value for name, value in itertools.pairwise(argv) if name == option]
+
+        self.guests, self.process, self.serial = guests, current_process(), next(guests.serials)
+        self.rng = random.Random(self.process.kernel.rng.random())
+        self.vm, self.uuid = values("-name")[0].removeprefix("guest=").rpartition(".")[0], values("-uuid")[0]
+        self.status = "inmigrate" if values("-incoming") else "prelaunch"
+        self.guest: QemuGuest | None = None
+        self.resumptions = 0
+        self.main_loop, self.tasks = asyncio.Lock(), asyncio.TaskGroup()
+        self._nodes: dict[str, Json] = {node["node-name"]: node for node in map(json.loads, values("-blockdev"))}
+        self._drive = next(name for name, node in self._nodes.items() if node["driver"] == "raw")
+        paths = [value.split("path=")[1].split(",")[0] for value in values("-chardev") if "path=" in value]
+        self._monitor_paths = [directory / path for path in paths if path.endswith((".qmp", ".ctl", ".mon"))]
+        self._monitors: list[asyncio.StreamWriter] = []
+        self._io: asyncio.Task[None] | None = None
+        self._migration = Migration(self)
+
+    @property
+    def executes(self) -> bool:
+        return self.status == "running" and not self.process.is_paused
+
+    async def run(self, keeper_monitor: Any) -> None:
+        self.guests.processes.append(self)
+        self.process.on_exit.append(lambda: self.guests.processes.remove(self))
+        await asyncio.sleep(self.rng.uniform(0.02, 0.3))
+        await _open(self._connection)
+        async with self.tasks:
+            for path in self._monitor_paths:
+                await asyncio.start_unix_server(self._serve, path)
+            self.tasks.create_task(self._serve(*await asyncio.open_unix_connection(sock=keeper_monitor)))
+            while True:
+                await asyncio.sleep(_RETRY_S)
+                if self.status == "running" and self._io_fails():
+                    self.guests.note("guest-stopped-by-io-error")
+                    self.emit("BLOCK_IO_ERROR", action="stop")
+                    await self.stop("io-error")
+
+    # Monitors
+
+    def emit(self, event: str, **data: object) -> None:
+        for monitor in self._monitors:
+            _send(monitor, {"event": event, "data": data, "timestamp": {"seconds": 0, "microseconds": 0}})
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async with self.main_loop:
+            _send(writer, {"QMP": {"version": _VERSION, "capabilities": ["oob"]}})
+        text, decoder = "", json.JSONDecoder()
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                text += data.decode()
+                with contextlib.suppress(json.JSONDecodeError):  # The rest of the message is still on its way.
+                    while text := text.lstrip():
+                        request, end = decoder.raw_decode(text)
+                        text = text[end:]
+                        self.tasks.create_task(self._answer(request, writer))
+        self._monitors = [monitor for monitor in self._monitors if not monitor.is_closing()]
+
+    async def _answer(self, request: Json, writer: asyncio.StreamWriter) -> None:
+        command, reply = request.get("execute") or request["exec-oob"], {"id": request["id"]} if "id" in request else {}
+        async with self.main_loop if "execute" in request else contextlib.nullcontext():
+            try:
+                result = await self._execute(command, request.get("arguments", {}))
+                _send(writer, reply | {"return": {} if result is None else result})
+            except (Refused, OSError) as error:
+                _send(writer, reply | {"error": {"class": "GenericError", "desc": str(error)}})
+        if command == "qmp_capabilities":
+            self._monitors.append(writer)
+
+    async def _execute(self, command: str, arguments: Json) -> object:
+        if command in _CONSTANT_REPLIES:
+            return _CONSTANT_REPLIES[command]
+        target = self._migration if "migrate" in command else self
+        handler = getattr(target, "qmp_" + command.replace("-", "_"), None)
+        assert handler, f"the simulated QEMU lacks the command {command}"
+        result = handler(arguments)
+        return await result if asyncio.iscoroutine(result) else result
+
+    # Run state
+
+    def qmp_query_status(self, _: Json) -> Json:
+        return {"status": self.status, "running": self.status == "running"}
+
+    def qmp_cont(self, _: Json) -> None:
+        if self.status in ("inmigrate", "finish-migrate"):
+            raise Refused("Migration is not finalized yet")
+        if self.status != "running":
+            self.resume()
+
+    def resume(self) -> None:
+        self.guests.check_alone(self)
+        guest = self.guest = self.guest or QemuGuest(self.guests.oracle_of(self), self.serial, self.rng)
+        if guest.resumptions != self.resumptions:
+            raise Violation("one-instance", f"{self.process} resumes memory that has already continued elsewhere")
+        guest.resumptions = self.resumptions = self.resumptions + 1
+        if self._io is None:
+            guest.generation, self._io = self.serial, self.tasks.create_task(guest.run())
+            self._connect()
+        guest.resume()
+        self.status = "running"
+        self.emit("RESUME")
+
+    async def qmp_stop(self, _: Json) -> None:
+        await self.stop("paused")
+
+    async def stop(self, status: str) -> None:
+        if self.status == "running" and self.guest is not None:
+            self.guest.pause()
+            if self.serial % 2:  # With ioeventfd, even the vCPUs stop only after the requests in flight.
+                await self._drain()
+            self.status = status
+            self.emit("STOP")
+            await self.flush()
+
+    def qmp_system_powerdown(self, _: Json) -> None:
+        async def shut_down() -> None:
+            await asyncio.sleep(self.rng.uniform(0.1, 2.0))
+            if self.status == "running" and self.guest is not None:
+                self.guest.pause()
+                if await self.flush():
+                    self._exit("guest-shutdown")
+
+        self.tasks.create_task(shut_down())
+
+    async def qmp_quit(self, _: Json) -> None:
+        await self.stop("shutdown")
+        self._exit("host-qmp-quit")
+
+    def _exit(self, reason: str) -> None:
+        self.emit("SHUTDOWN", reason=reason)
+        self.process.kill()
+
+    # The disk
+
+    @property
+    def _connection(self) -> Json:
+        node = self._nodes[self._drive]
+        return self._nodes[node["file"]] if node["driver"] == "raw" else node
+
+    def _connect(self) -> None:
+        if self._io is not None and self.guest is not None:
+            node = self._connection
+            if node["driver"] != "nbd":
+                raise Violation("right-data", f"{self.process} runs on a placeholder instead of its disk")
+            self.guest.disconnected_s = self.process.kernel.world.now_s
+            self.guest.attach("{host}:{port}".format_map(node["server"]), node["export"])
+
+    def _io_fails(self) -> bool:
+        since_s = self.process.kernel.world.now_s - self._connection.get("reconnect-delay", 0)
+        return self.guest is not None and self.guest.disconnected_s < since_s
+
+    async def _drain(self) -> bool:
+        """Wait until all requests have completed or failed. Return whether they have completed."""
+        wait_s = 0.001
+        while self._io is not None and self.guest is not None and not self.guest.is_idle:
+            if self._io_fails():
+                return False
+            await asyncio.sleep(wait_s := min(2 * wait_s, 0.2))
+        return True
+
+    async def flush(self) -> bool:
+        if await self._drain() and self._io is not None and self.guest is not None:
+            self.guest.flush()
+        return await self._drain()
+
+    async def release_disk(self) -> None:
+        if (io := self._io) is not None:
+            self._io = None
+            await cancel_all(io)
+
+    def qmp_query_named_block_nodes(self, _: Json) -> list[Json]:
+        return [{"node-name": name, "image": {"virtual-size": DISK_BYTES}} for name in self._nodes]
+
+    async def qmp_blockdev_add(self, node: Json) -> None:
+        if node["node-name"] in self._nodes:
+            raise Refused(f"Duplicate nodes with node-name='{node['node-name']}'")
+        await _open(node)
+        self._nodes[node["node-name"]] = node
+
+    def qmp_blockdev_del(self, arguments: Json) -> None:
+        name = arguments["node-name"]
+        if name not in self._nodes or name in (self._drive, *(node.get("file") for node in self._nodes.values())):
+            raise Refused(f"Node {name} is missing or in use")
+        del self._nodes[name]
+
+    def qmp_qom_get(self, _: Json) -> str:
+        return self._drive
+
+    async def qmp_qom_set(self, arguments: Json) -> None:
+        if arguments["value"] not in self._nodes:
+            raise Refused(f"Cannot find node {arguments['value']}")
+        await self._drain()
+        previous, self._drive = self._connection, arguments["value"]
+        if self._connection is not previous:
+            self._connect()
+
+    def qmp_query_yank(self, _: Json) -> list[Json]:
+        return [{"type": "block-node", "node-name": name} for name, node in self._nodes.items() if "server" in node]
+
+    def qmp_yank(self, arguments: Json) -> None:
+        for instance in arguments["instances"]:
+            if instance["type"] == "migration":
+                self._migration.qmp_migrate_cancel({})
+            elif instance["node-name"] == self._connection["node-name"] and self._io and self.guest:
+                self.guest.detach()
+
+
+def _send(monitor: asyncio.StreamWriter, message: Json) -> None:
+    if not monitor.is_closing():
+        monitor.write(json.dumps(message).encode() + b"\r\n")
+
+
+async def _open(node: Json) -> None:
+    """Wait until the export of a new NBD node accepts a connection. Raises `TimeoutError`."""
+    async with asyncio.timeout(node.get("open-timeout")):
+        while node["driver"] == "nbd":
+            with contextlib.suppress(OSError, EOFError):
+                reader, writer = await asyncio.open_connection(node["server"]["host"], int(node["server"]["port"]))
+                with contextlib.closing(writer):
+                    for exchange in (handshake.greet(node["export"], tls=False), handshake.open_export(node["export"])):
+                        await handshake.run_async(exchange, reader.readexactly, writer.write)
+                    return
+            await asyncio.sleep(_RETRY_S)

@@ -1,0 +1,93 @@
+"""Live migration between simulated QEMU processes: a few passes over a TCP connection, with a return path."""
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+from plasmacloud.base.address import parse_address
+
+if TYPE_CHECKING:
+    from plasmacloud.sim.cloud.hosts.qemu import Json, Qemu
+
+_PASS = b"pass\n"
+_PASS_BYTES = 16 << 20
+
+
+class Migration:
+    """The migration commands of one process."""
+
+    def __init__(self, qemu: "Qemu") -> None:
+        self._qemu = qemu
+        self._info: dict[str, Any] = {}
+        self._sending: asyncio.Task[None] | None = None
+
+    def qmp_query_migrate(self, _: "Json") -> "Json":
+        return self._info
+
+    async def qmp_migrate_incoming(self, arguments: "Json") -> None:
+        host = arguments["uri"].split(":")[1]
+        server = await asyncio.start_server(self._receive, host, 0)
+        self._info = {"socket-address": [{"host": host, "port": str(server.sockets[0].getsockname()[1])}]}
+
+    def qmp_migrate(self, arguments: "Json") -> None:
+        self._info = {}
+        self._announce("setup")
+        self._sending = self._qemu.tasks.create_task(self._send(arguments["uri"].removeprefix("tcp:")))
+
+    def qmp_migrate_cancel(self, _: "Json") -> None:
+        if self._sending is not None:
+            self._sending.cancel()
+
+    def _announce(self, status: str) -> None:
+        self._info["status"] = status
+        self._qemu.emit("MIGRATION", status=status)
+
+    async def _send(self, address: str) -> None:
+        qemu, before = self._qemu, ""
+        try:
+            reader, writer = await asyncio.open_connection(*parse_address(address))
+            with contextlib.closing(writer):
+                self._announce("active")
+                await self._copy_memory(reader, writer)
+                async with qemu.main_loop:
+                    before = qemu.status
+                    await qemu.stop("finish-migrate")
+                    qemu.status = "finish-migrate"
+                    if qemu.guest is None or not await qemu.flush():
+                        raise OSError("cannot flush the disk")
+                    await qemu.release_disk()
+                qemu.guests.in_transit[qemu.serial] = qemu.guest, qemu.resumptions
+                writer.write(b"%d\n" % qemu.serial)
+                await reader.readexactly(1)
+        except (OSError, EOFError, asyncio.CancelledError) as error:
+            qemu.guests.note("migration-fails-at-switchover" if before else "migration-fails")
+            self._announce("cancelled" if isinstance(error, asyncio.CancelledError) else "failed")
+            if before == "running":  # QEMU does this by itself, even if it was told to stop during the switchover.
+                qemu.resume()
+            elif before:
+                qemu.status = before
+        else:
+            qemu.status = "postmigrate"
+            self._announce("completed")
+
+    async def _copy_memory(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for number in range(1, self._qemu.rng.randint(2, 5)):
+            memory = {"transferred": number * _PASS_BYTES, "remaining": _PASS_BYTES >> number, "total": _PASS_BYTES}
+            self._info["ram"] = memory | {"dirty-sync-count": number}
+            writer.write(_PASS)
+            await reader.readexactly(1)
+            await asyncio.sleep(self._qemu.rng.uniform(0.0, 1.0))
+
+    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        qemu = self._qemu
+        self._announce("active")
+        try:
+            while (line := await reader.readuntil()) == _PASS:
+                writer.write(b".")
+        except (OSError, EOFError) as error:
+            qemu.process.error = error
+            qemu.process.kill()
+        (qemu.guest, qemu.resumptions), qemu.status = qemu.guests.in_transit[int(line)], "paused"
+        self._announce("completed")
+        writer.write(b".")
+        writer.close()
