@@ -32,6 +32,7 @@ from plasmacloud.vmc.model import records as vms
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.storage_records import DIRECTORIES
 from support.races import each_race
+from support.wait import DEADLINE_S
 
 PREVIOUS = release_of(PREVIOUS_LEVEL)
 HOST = vms.HostRecord(name="n2", incarnation="i", boot_id="b", accelerator="tcg", qemu="7", cpus=1, memory_mib=1)
@@ -114,10 +115,11 @@ def test_the_level_waits_for_an_old_server_even_while_it_is_offline(run, kind):
     run(scenario)
 
 
-def test_the_level_waits_for_an_old_api_server(run):
+def test_the_announcement_of_an_old_api_server_delays_the_level_but_no_start(run):
     async def scenario(client):
         await client.put(f"{discovery.PREFIX}api/http://a", "http://a", lease=(await client.lease_grant(600)).id)
         assert (await advance(client)).obstacle.endswith(": http://a (0.4.0 or earlier)")
+        await asyncio.wait_for(check_release(client), DEADLINE_S)
         async with discovery.announced(client, "api", "http://a"):
             assert (await advance(client)).level == LEVEL
 
