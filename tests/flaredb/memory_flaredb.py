@@ -11,6 +11,7 @@ from promql_script import empty_region
 from plasmacloud.client import ClientError, KeyValue
 from plasmacloud.flaredb import records
 from plasmacloud.flaredb.labels import SLOTS
+from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.rollup_coverage import RollupCoverage
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
@@ -63,7 +64,9 @@ class MemoryStore:
     async def reached(self, revision, timeout_s):
         return True
 
-    async def call(self, store, method, head, body, timeout_s):
+    async def call(self, store, method, head, body=b"", *, timeout_s):
+        if method is StoreCall.EXTENT:
+            return msgspec.msgpack.encode(self.regions[msgspec.msgpack.decode(head)[0]].extent()), b""
         return b"", self.regions[msgspec.msgpack.decode(head)[0]].apply(next(self.indexes), body)
 
     async def select(self, member, selection):

@@ -14,8 +14,9 @@ from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.jobs.retention import RetentionJob
 from plasmacloud.flaredb.labels import MAX_LABELS, LabelMatcher, make_key
 from plasmacloud.flaredb.node.deletion import delete_samples
-from plasmacloud.flaredb.records import Rollup
+from plasmacloud.flaredb.records import Rollup, floor_key
 from plasmacloud.flaredb.rollup_state import Deletion, done_key
+from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.samples import FOREVER, STALE
 
 MINUTE, HOUR = 60_000, 3_600_000
@@ -75,6 +76,8 @@ STEPS = st.one_of(
     st.tuples(st.just("replicas"), st.sampled_from([(), ("__replica__",)])),
     st.tuples(st.just("delete"), st.sampled_from([("rollup", "0"), ("__replica__", "a")]), TIMES, TIMES),
     st.tuples(st.just("late"), TIMES, st.sampled_from([-5.0, STALE])),
+    st.tuples(st.just("import"), TIMES, TIMES),
+    st.tuples(st.just("restore")),
 )
 
 
@@ -99,6 +102,13 @@ def test_an_answer_from_rollups_equals_the_raw_answer_or_has_a_warning(seed, ste
                         await delete(store, *matcher, start, start + length - 1)
                     except BadData:
                         assert start // HOUR * HOUR < floor_ms
+                case "import", start, length:
+                    again = await store.router.select("reference", Selection([[]], start, start + length, FOREVER))
+                    if again.keys:
+                        await store.writer.write("t", again.as_batch())
+                case ("restore",):
+                    for name in ("t", "fine"):
+                        await store.delete(floor_key(name))
                 case "late", at, value if at > floor_ms:
                     for name in ("t", "reference"):
                         await store.write(name, [(key("pod", rollup="1"), at - 1, value)])
@@ -231,5 +241,45 @@ def test_history_that_is_imported_into_an_expired_period_is_rolled_up(rollup_com
         await run_job(store)
         assert (await store.query("t", "sum_over_time(imported[2h])", 2 * HOUR))[0] == {b"": 240}
         assert (await store.query("hourly", 'sum(old{rollup="sum"})', HOUR))[0] == {b"": 60}
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("lost", ["the record of the expiry", "the regions too"])
+def test_a_restore_does_not_hide_the_rollups(lost):
+    async def main():
+        await run_job(store := await new_store(steady(key("up"))), 3 * HOUR)
+        await store.delete(floor_key("t"))
+        if lost == "the regions too":
+            del store.regions[store.router.tenant("t").identity]
+            await MemoryStore(store).write("t", steady(key("up"))[200:])
+        assert await store.query("t", "count_over_time(up[6h])", END) == ({b"": 360}, "")
+
+    asyncio.run(main())
+
+
+def test_an_import_is_visible_at_once_and_completes_an_interval_that_was_summarized_halfway():
+    async def main():
+        await run_job(store := await new_store(steady(key("orders", shop="old"))), 4 * HOUR)
+        samples = [(series := key("orders", shop="new"), minute * MINUTE, minute) for minute in range(120)]
+        await store.write("t", samples[:90])
+        await run_job(store)
+        await store.write("t", samples[90:])
+        assert await store.query("t", 'orders{shop="new"}', 100 * MINUTE) == ({series: 100}, "")
+        for floor_ms in (0, END, END):
+            assert await store.query("t", "sum(max_over_time(orders[2h]))", 2 * HOUR) == ({b"": 120}, "")
+            await run_job(store, floor_ms)
+
+    asyncio.run(main())
+
+
+def test_other_samples_in_an_expired_interval_do_not_replace_its_rollup():
+    async def main():
+        await run_job(store := await new_store(steady(key("up"), 5)), END)
+        await store.write("t", [(key("up"), at, 1) for at in range(100)])
+        for floor_ms in (0, END, END):
+            answer, warnings = await store.query("t", "max_over_time(up[1h])", HOUR)
+            assert (answer, bool(warnings)) == ({b"": 5}, True)
+            await run_job(store, floor_ms)
 
     asyncio.run(main())

@@ -4,7 +4,6 @@
 
     floor                   the expiry floor, as for every tenant
     rollup/SOURCE/EVERY     the time up to which the rollup is computed; it outlives the rollup's removal
-    oldest                  the end of the oldest stored interval, if the source has several rollups
     gaps/START-END          a time range whose samples expired before the rollup could take all of them in
     deletions/SOURCE/ID     a `Deletion` in the source that the retention job has yet to apply
 """
@@ -36,7 +35,6 @@ class RollupState:
 
     floor_ms: int = 0
     done_ms: int = 0
-    oldest_ms: int = 0
     other_interval_ms: int = 0
     gaps: list[tuple[int, int]] = field(default_factory=list)
     deletions: dict[bytes, Deletion] = field(default_factory=dict)
@@ -49,8 +47,6 @@ async def read_state(client: Client, source: str, rollup: Rollup, timeout_s: flo
         match record.key.decode().removeprefix(prefix).split("/"):
             case ["floor"]:
                 state.floor_ms = int(record.value)
-            case ["oldest"]:
-                state.oldest_ms = int(record.value)
             case ["rollup", _, every] if int(every) != rollup.every_ms:  # Releases up to 0.3.0 allowed this.
                 state.other_interval_ms = int(every)
                 state.gaps.append((0, int(record.value)))
@@ -85,10 +81,6 @@ async def note_gap(client: Client, rollup: Rollup, start: int, end: int) -> None
 
 def done_key(source: str, rollup: Rollup) -> str:
     return f"{CURSORS}{rollup.into}/rollup/{source}/{rollup.every_ms}"
-
-
-def oldest_key(rollup: Rollup) -> str:
-    return f"{CURSORS}{rollup.into}/oldest"
 
 
 def deletions_prefix(source: str, target: str) -> str:

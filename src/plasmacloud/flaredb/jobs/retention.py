@@ -14,7 +14,7 @@ from plasmacloud.client import Client
 from plasmacloud.control.duties import agreed_ms
 from plasmacloud.control.silence import is_silent
 from plasmacloud.flaredb.errors import RegionUnavailable
-from plasmacloud.flaredb.jobs.rollup_replacement import clear_replaced, without_rolled
+from plasmacloud.flaredb.jobs.rollup_replacement import clear_replaced, only_superseding
 from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node import late_samples
 from plasmacloud.flaredb.node.deletion import divided_intervals
@@ -23,7 +23,7 @@ from plasmacloud.flaredb.node.sample_writer import SampleWriter
 from plasmacloud.flaredb.promql.rollups import summarize
 from plasmacloud.flaredb.records import Rollup, Tenant, floor_key
 from plasmacloud.flaredb.rollup_keys import rollup_selectors
-from plasmacloud.flaredb.rollup_state import done_key, note_gap, oldest_key, read_state, read_time
+from plasmacloud.flaredb.rollup_state import done_key, note_gap, read_state, read_time
 from plasmacloud.flaredb.storage.commands import ExpireSamples, Selection
 
 _REST_S: Final = 300.0
@@ -45,7 +45,6 @@ class RetentionJob:
         self._writer = writer
         self._expired: dict[int, tuple[int, int]] = {}
         self._rested_s: dict[str, float] = {}
-        self._surveyed: dict[str, tuple[tuple[Rollup, ...], int]] = {}
 
     async def step(self) -> None:
         """Compute rollups and then expire samples, so that no sample expires before it is rolled up."""
@@ -58,17 +57,20 @@ class RetentionJob:
                 try:
                     for rollup in tenant.rollups:
                         await self._apply_deletions(tenant.name, rollup)
-                    waiting = await self._roll_up_late(tenant) if tenant.rollups else []
+                    waiting = await self._roll_up_late(tenant, due_ms) if tenant.rollups else []
                     rolled = [await self._roll_up(tenant.name, rollup, now_ms) for rollup in tenant.rollups]
                     await self._expire(tenant, min([due_ms, *waiting, *rolled]))
-                    await self._survey(tenant, now_ms)
                 except PlasmaError as error:  # The other tenants must not wait for this one.
                     failures.append(error)
         if failures:
             raise failures[0]
 
     async def _complete_from(self, name: str, rollup: Rollup) -> int:
-        """Return the start of the first interval of which nothing has expired.
+        """Return the start of the first interval of which nothing has expired."""
+        return -(-await self._expired_ms(name) // rollup.every_ms) * rollup.every_ms
+
+    async def _expired_ms(self, name: str) -> int:
+        """Return the time before which samples may have expired.
 
         The regions are asked, because the records in ChainFire may be missing or come from a backup. Trusting them
         could replace a complete rollup with one of the remaining samples.
@@ -76,13 +78,8 @@ class RetentionJob:
         floors = [
             await self._router.propose(name, each, ExpireSamples(0)) for each in self._router.tenant(name).regions
         ]
-        floor_ms = max(
-            [
-                await read_time(self._client, floor_key(name)),
-                *(int.from_bytes(each) for each in floors if len(each) == 8),
-            ]
-        )
-        return -(-floor_ms // rollup.every_ms) * rollup.every_ms
+        announced_ms = await read_time(self._client, floor_key(name))
+        return max([announced_ms, *(int.from_bytes(each) for each in floors if len(each) == 8)])
 
     async def _expire(self, tenant: Tenant, floor_ms: int) -> None:
         expiry = floor_ms, tenant.changed_ms.get("retention_ms", 0)
@@ -109,15 +106,13 @@ class RetentionJob:
         end = (now_ms - late_samples.ROLLED_AFTER_MS) // rollup.every_ms * rollup.every_ms
         if start >= end or not await self._router.refresh(name):
             return start
-        complete_ms = await self._complete_from(name, rollup)
-        await note_gap(self._client, rollup, start, complete_ms)
-        await self._summarize(name, rollup, start, min(end, complete_ms), only_missing=True)
-        await self._summarize(name, rollup, max(start, complete_ms), end)
+        await note_gap(self._client, rollup, start, await self._complete_from(name, rollup))
+        await self._summarize(name, rollup, start, end)
         await self._client.put(done_key(name, rollup), str(end))
         return end
 
-    async def _roll_up_late(self, tenant: Tenant) -> list[int]:
-        """Recompute the intervals that received late samples, unless some of their samples have expired.
+    async def _roll_up_late(self, tenant: Tenant, due_ms: int) -> list[int]:
+        """Recompute the intervals that received late samples.
 
         Return the start times of the intervals that have to wait.
         """
@@ -130,9 +125,7 @@ class RetentionJob:
         worked = False
         for rollup, (start, end) in spans:
             complete_ms = await self._complete_from(name, rollup)
-            await note_gap(self._client, rollup, start, min(end, complete_ms))
-            await self._summarize(name, rollup, start, min(end, complete_ms), only_missing=True)
-            start = max(start, complete_ms)
+            await note_gap(self._client, rollup, start, min(end, complete_ms, due_ms))  # They may have just expired.
             if start < (end := min(end, await read_time(self._client, done_key(name, rollup)))):
                 await self._summarize(name, rollup, start, end)
                 worked = True
@@ -142,29 +135,18 @@ class RetentionJob:
         return []
 
     async def _summarize(
-        self,
-        name: str,
-        rollup: Rollup,
-        start: int,
-        end: int,
-        selectors: list[list[LabelMatcher]] | None = None,
-        *,
-        only_missing: bool = False,
+        self, name: str, rollup: Rollup, start: int, end: int, selectors: list[list[LabelMatcher]] | None = None
     ) -> None:
-        """Compute the intervals from ``start`` up to ``end``, replacing any earlier rollups of the same series.
-
-        ``only_missing`` keeps the earlier rollups. It is for samples that were imported into a period that has expired.
-        """
+        """Compute the intervals from ``start`` up to ``end``, replacing any earlier rollups of the same series."""
         if start >= end:
             return
         selection, every = Selection(selectors or [[]], start, end - 1, PAGE_SAMPLES), rollup.every_ms
         again = await self._router.has_samples(rollup.into, rollup_selectors(selection.selectors), start + 1, end)
+        expired_ms = await self._expired_ms(name)
         async for page in self._router.scan(name, selection, unit_ms=every):
-            samples = (
-                await (without_rolled if only_missing else clear_replaced)(self._router, rollup, page)
-                if again
-                else page
-            )
+            samples = await only_superseding(self._router, rollup, page, expired_ms) if again else page
+            if again and len(samples.times):
+                samples = await clear_replaced(self._router, rollup, samples)
             for batch in await asyncio.to_thread(summarize, samples, every):
                 if refusal := (await self._writer.write(rollup.into, batch, limited=False)).refusal:
                     log.warning("rollup is incomplete: some samples were rejected", tenant=rollup.into, problem=refusal)
@@ -183,28 +165,3 @@ class RetentionJob:
             await self._router.delete(rollup.into, rollup_selectors(deletion.selectors), start + 1, end)
             await self._summarize(name, rollup, max(start, complete_ms), min(end, state.done_ms), deletion.selectors)
             await self._client.delete(key)
-
-    async def _survey(self, tenant: Tenant, now_ms: int) -> None:
-        """Record once an hour where each of several rollups begins.
-
-        Rollups from earlier releases or from a backup have no record of their gaps, so only their samples tell.
-        """
-        if len(tenant.rollups) < 2 or self._surveyed.get(tenant.name) == (tenant.rollups, now_ms):
-            return
-        counts = rollup_selectors([[]], "count")
-        for rollup in tenant.rollups:
-            every = rollup.every_ms
-            known = await read_time(self._client, oldest_key(rollup)) // every
-            low, high, guesses = (
-                1,
-                await read_time(self._client, done_key(tenant.name, rollup)) // every + 1,
-                [known, known - 1],
-            )
-            while low < high:
-                middle = min(max(guesses.pop(), low), high - 1) if guesses else (low + high) // 2
-                if await self._router.has_samples(rollup.into, counts, 0, middle * every):
-                    high = middle
-                else:
-                    low = middle + 1
-            await self._client.put(oldest_key(rollup), str(low * every))
-        self._surveyed[tenant.name] = tenant.rollups, now_ms

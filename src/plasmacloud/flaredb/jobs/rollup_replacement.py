@@ -12,12 +12,12 @@ import numpy as np
 
 from plasmacloud.flaredb.node.late_samples import joined
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES, RegionRouter
-from plasmacloud.flaredb.promql.rollup_series import looked_up, run_starts
+from plasmacloud.flaredb.promql.rollup_series import irreplaceable, looked_up, sample_counts
 from plasmacloud.flaredb.records import Rollup
-from plasmacloud.flaredb.rollup_keys import KINDS, rollup_selectors, with_kind
+from plasmacloud.flaredb.rollup_keys import KINDS, of_kind, rollup_selectors, with_kind, without_kind
 from plasmacloud.flaredb.rollup_state import note_gap
 from plasmacloud.flaredb.storage.commands import Selection
-from plasmacloud.flaredb.storage.samples import SeriesSet, rows_of
+from plasmacloud.flaredb.storage.samples import SeriesSet, rows_of, union
 
 
 async def clear_replaced(router: RegionRouter, rollup: Rollup, page: SeriesSet) -> SeriesSet:
@@ -26,7 +26,8 @@ async def clear_replaced(router: RegionRouter, rollup: Rollup, page: SeriesSet) 
     Overwriting is not enough: the larger value may win, and an interval may no longer have every kind.
     """
     every = rollup.every_ms
-    counts = await asyncio.to_thread(_sample_counts, page, every)
+    counts = await asyncio.to_thread(sample_counts, page, every)  # Stale markers count: they may have replaced samples.
+    counts = counts._replace(keys=await asyncio.to_thread(lambda: [with_kind(key, "count") for key in page.keys]))
     span = int(counts.times.min()) - every, int(counts.times.max())
     selection = Selection(rollup_selectors([[]], "count"), span[0] + 1, span[1], PAGE_SAMPLES, keys=counts.keys)
     partly_kept, incomplete = set[bytes](), np.zeros(len(counts.times), bool)
@@ -49,19 +50,17 @@ async def clear_replaced(router: RegionRouter, rollup: Rollup, page: SeriesSet) 
     return page.without(np.flatnonzero(incomplete.repeat(counts.values.astype(np.int64))))
 
 
-async def without_rolled(router: RegionRouter, rollup: Rollup, page: SeriesSet) -> SeriesSet:
-    """Return the samples of a page whose series has no stored rollup for their interval."""
-    counts = await asyncio.to_thread(_sample_counts, page, rollup.every_ms)
-    start, end, rolled = int(counts.times.min()), int(counts.times.max()), np.zeros(len(counts.times), bool)
-    selection = Selection(rollup_selectors([[]], "count"), start, end, PAGE_SAMPLES, keys=counts.keys)
-    async for stored in router.scan(rollup.into, selection):
-        rolled |= looked_up(counts, stored).values > 0
-    return page.without(np.flatnonzero(rolled.repeat(counts.values.astype(np.int64))))
-
-
-def _sample_counts(page: SeriesSet, every_ms: int) -> SeriesSet:
-    """Return the page's rollup of the kind ``count``, but including stale markers, which may have replaced samples."""
-    ends = (page.times // every_ms + 1) * every_ms
-    firsts = run_starts(rows_of(page.offsets), ends)
-    keys, sizes = [with_kind(key, "count") for key in page.keys], np.diff(firsts, append=len(ends))
-    return SeriesSet(keys, firsts.searchsorted(page.offsets), ends[firsts], sizes.astype(float))
+async def only_superseding(router: RegionRouter, rollup: Rollup, page: SeriesSet, expired_ms: int) -> SeriesSet:
+    """Drop a page's samples in the intervals whose rollups have expired samples, and record those intervals as gaps."""
+    every, starts, stored = rollup.every_ms, page.times // rollup.every_ms * rollup.every_ms, []
+    if starts.min() >= expired_ms:
+        return page
+    selection = Selection([[]], int(starts.min()) + 1, int(starts.max()) + every, PAGE_SAMPLES, keys=page.keys)
+    for kind in ("count", "age"):
+        series = union([each.as_batch() async for each in router.scan(rollup.into, of_kind(selection, kind))])
+        stored.append(series._replace(keys=[*map(without_kind, series.keys)]))
+    _, partial = await asyncio.to_thread(irreplaceable, page, stored[0], stored[1], every, expired_ms)
+    partial &= starts < expired_ms
+    for start, end in joined((start, start + every) for start in np.unique(starts[partial]).tolist()):
+        await note_gap(router.client, rollup, start, end)
+    return page.without(np.flatnonzero(partial))

@@ -27,7 +27,7 @@ async def delete_samples(client: Client, router: RegionRouter, name: str, deleti
     if deletion.end < deletion.start:
         return
     rollups = [each for each in router.tenant(name).rollups if router.has_regions(each.into)]
-    floor_ms = await read_time(client, floor_key(name))
+    floor_ms = max(await read_time(client, floor_key(name)), (await router.extent(name)).expired_ms)
     for rollup in rollups:
         if await divided_intervals(router, rollup, deletion, floor_ms):
             start, end = replace(deletion, end=max(deletion.start, deletion.end - 1)).intervals(rollup.every_ms)

@@ -33,6 +33,7 @@ class StoreCall(IntEnum):
     FILE = 6  # name, offset -> the body is the next part
     RULES = 7  # a `RuleQuery`, for the placement leader -> the body is JSON
     CHANGES = 8  # member, log index -> the body is a `RegionChanges`
+    EXTENT = 9  # member -> its `Extent`
 
 
 class SelectedKeys(msgspec.Struct):

@@ -219,6 +219,9 @@ class RegionStore:
                 return await self._answer_select(*msgspec.msgpack.decode(head, type=tuple[int, Selection]))
             case StoreCall.CHANGES:
                 return b"", encode(await self.changes(*msgspec.msgpack.decode(head, type=tuple[int, int])))
+            case StoreCall.EXTENT:
+                await self._wait(self._replica(member := msgspec.msgpack.decode(head)[0]).group.read)
+                return encode(self._replica(member).data.extent()), b""
             case StoreCall.CHECKPOINT:
                 return encode(self._replica(msgspec.msgpack.decode(head)[0]).saved), b""
             case StoreCall.FILE:

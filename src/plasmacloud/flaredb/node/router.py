@@ -29,6 +29,7 @@ from plasmacloud.flaredb.storage.commands import (
     decode_descriptor,
     encode,
 )
+from plasmacloud.flaredb.storage.region_data import Extent
 from plasmacloud.flaredb.storage.samples import FOREVER, SeriesSet, union
 
 T = TypeVar("T")
@@ -164,6 +165,27 @@ class RegionRouter:
             return msgspec.msgpack.decode(body, type=RegionChanges)
 
         return await self._persist(name, region.id, ask, lambda member: store_of(member) == self.links.own)
+
+    async def extent(self, name: str) -> Extent:
+        """Return the times that a tenant's regions cover. Unlike a record in ChainFire, this survives its restore."""
+
+        async def ask(member: int) -> Extent:
+            try:
+                head, _ = await self.links.call(
+                    store_of(member), StoreCall.EXTENT, encode([member]), timeout_s=COMMIT_S
+                )
+            except PlasmaError as error:
+                if "does not support the store call" not in str(error):
+                    raise
+                return Extent()  # Release 0.5.0 cannot tell.
+            return msgspec.msgpack.decode(head, type=Extent)
+
+        extents = list[Extent]()
+        for region in self.tenant(name).regions:
+            with contextlib.suppress(RegionsChanged):
+                extents.append(await self._persist(name, region.id, ask, lambda it: store_of(it) == self.links.own))
+        expired, oldest, newest = zip(*extents or [Extent()], strict=True)
+        return Extent(max(expired), min(oldest), max(newest))
 
     async def delete(self, name: str, selectors: list[list[LabelMatcher]], start: int, end: int) -> None:
         """Delete the matching samples. This is refused during a merge, whose copy would bring them back."""

@@ -4,6 +4,7 @@ The steps are evaluated in slices whose samples fit in `SLICE_SAMPLES`. If a sin
 split instead.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -17,14 +18,14 @@ from plasmacloud.flaredb.promql import rollups
 from plasmacloud.flaredb.promql.context import Context
 from plasmacloud.flaredb.promql.range_functions import over_windows
 from plasmacloud.flaredb.promql.replicas import deduplicated, logical_keys
-from plasmacloud.flaredb.promql.rollup_series import RollupSeries
+from plasmacloud.flaredb.promql.rollup_series import RollupSeries, irreplaceable
 from plasmacloud.flaredb.promql.rollups import RollupTier
 from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, VectorParts, group_rows
 from plasmacloud.flaredb.rollup_keys import of_kind, without_kind
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.native import Array
 from plasmacloud.flaredb.storage.region_data import HISTOGRAM_AS_SAMPLES
-from plasmacloud.flaredb.storage.samples import SeriesSet
+from plasmacloud.flaredb.storage.samples import SampleBatch, SeriesSet, union
 
 SLICE_SAMPLES = 3_000_000
 MAX_KEYS: Final = 5 * MAX_SAMPLES
@@ -32,8 +33,9 @@ MAX_KEYS: Final = 5 * MAX_SAMPLES
 
 
 class SampleSource(NamedTuple):
-    """A tenant's data as a query sees it. Before ``floor_ms``, only the ``tiers`` have data; the finest comes first.
+    """A tenant's data as a query sees it. The finest of the ``tiers`` comes first.
 
+    They may have samples that the tenant lacks before ``floor_ms``, its expiry, and ``begins_ms``, its first sample.
     ``latest_floor_ms`` returns a later floor if samples have expired since the query began. ``reserve`` waits until
     the query may allocate a matrix with this many cells.
     """
@@ -44,15 +46,20 @@ class SampleSource(NamedTuple):
     tiers: Sequence[RollupTier] = ()
     latest_floor_ms: Callable[[], int] = lambda: 0
     reserve: Callable[[int], None] = lambda _: None
+    begins_ms: int = 0
+
+    @property
+    def complete_ms(self) -> int:
+        return max(self.floor_ms, self.begins_ms)
 
     def stored_keys(self, selection: Selection) -> list[bytes]:
         """Return the keys of the selected series, including those that have survived only in rollups."""
         selection = replace(selection, keys_only=True)
         keys = self.select(selection).keys
-        for tier in self.tiers if selection.start < self.floor_ms else ():
+        for tier in self.tiers if selection.start < self.complete_ms else ():
             rolled = of_kind(
                 replace(
-                    selection, start=selection.start + 1, end=min(selection.end, self.floor_ms - 1) + tier.every_ms
+                    selection, start=selection.start + 1, end=min(selection.end, self.complete_ms - 1) + tier.every_ms
                 ),
                 "last",
             )
@@ -78,13 +85,12 @@ class SelectorReader:
         """Return the result at all steps. More than ``most_cells`` series times steps raise `TooManySamples`."""
         source, parts = self._source, VectorParts(len(ends), most_cells)
         self._steps, self._most_cells = len(ends), most_cells
-        raw_from = int(ends.searchsorted(source.floor_ms + self._width - 1)) if source.floor_ms and source.tiers else 0
+        complete_ms = source.complete_ms if source.tiers else 0
+        raw_from = complete_ms and int(ends.searchsorted(complete_ms + self._width - 1))
         if raw_from < len(ends):
             self._slices(None, ends, parameter, raw_from, parts)
         if raw_from:
-            shortfalls = np.array(
-                [tier.shortfall(ends[:raw_from], self._width, source.floor_ms) for tier in source.tiers]
-            )
+            shortfalls = np.array([tier.shortfall(ends[:raw_from], self._width, complete_ms) for tier in source.tiers])
             if shortfalls.min(axis=0).any():
                 self._context.warn("older results may be incomplete: no rollup covers all of their time range")
             best = shortfalls.argmin(axis=0)
@@ -96,6 +102,7 @@ class SelectorReader:
 
     def _slices(self, tier: RollupTier | None, ends: Array, parameter: Array, first: int, parts: VectorParts) -> None:
         pending: list[tuple[list[list[bytes]] | None, int, int]] = [(None, first, len(ends))]
+        evaluate = self._raw_slice if tier is None else functools.partial(self._old_slice, tier)
         while pending:
             groups, at, size = pending.pop()
             keys, largest = None if groups is None else [key for group in groups for key in group], len(ends)
@@ -106,7 +113,7 @@ class SelectorReader:
                 indivisible = groups is not None and len(groups) < 2 and not worth_splitting
                 self._most, self._load = MAX_SAMPLES if indivisible else SLICE_SAMPLES, 0
                 try:
-                    found = self._slice(tier, keys, ends[some], parameter[some])
+                    found = evaluate(keys, ends[some], parameter[some])
                 except _SliceTooLarge:
                     if indivisible:
                         raise TooManySamples(MAX_SAMPLES) from None
@@ -131,33 +138,54 @@ class SelectorReader:
             [keys[row] for row in rows] for rows in group_rows(logical_keys(keys, self._source.replica_labels)).values()
         ]
 
-    def _slice(self, tier: RollupTier | None, keys: list[bytes] | None, ends: Array, parameter: Array) -> Vector:
+    def _raw_slice(self, keys: list[bytes] | None, ends: Array, parameter: Array) -> Vector:
         first, last, width = int(ends[0]), int(ends[-1]), self._width
-        if tier is None:
-            step = int(ends[1] - ends[0]) if len(ends) > 1 else 0
-            windows = (step, width) if step > 1.2 * width else (0, 0)
-            selection = Selection(
-                self._selector, first - width + 1, last, 0, every=windows[0], width=windows[1], keys=keys
-            )
-            samples = deduplicated(self._read(self._source.select, selection), self._source.replica_labels)
-            self._reserve(samples)
-            return over_windows(self._context, self._name, samples, ends, width, parameter)
-        every, seam = tier.every_ms, tier.seam_ms(self._source.floor_ms)
-        start = first - rollups.widened(self._name, width, every) - every
-        rolled = Selection(self._selector, start + 1, min(last + 1, seam), 0, keys=keys)
+        step = int(ends[1] - ends[0]) if len(ends) > 1 else 0
+        windows = (step, width) if step > 1.2 * width else (0, 0)
+        selection = Selection(self._selector, first - width + 1, last, 0, every=windows[0], width=windows[1], keys=keys)
+        return self._over_samples(self._read(self._source.select, selection), ends, parameter)
 
-        def load(kind: str) -> SeriesSet:
+    def _over_samples(self, samples: SeriesSet, ends: Array, parameter: Array) -> Vector:
+        self._reserve(samples := deduplicated(samples, self._source.replica_labels))
+        return over_windows(self._context, self._name, samples, ends, self._width, parameter)
+
+    def _old_slice(self, tier: RollupTier, keys: list[bytes] | None, ends: Array, parameter: Array) -> Vector:
+        """Evaluate each step on raw samples, unless the rollup has more in its window. Then use both."""
+        context, source, name, width, every = self._context, self._source, self._name, self._width, tier.every_ms
+        seam, last = tier.seam_ms(source.complete_ms), int(ends[-1])
+        start = ((int(ends[0]) - rollups.widened(name, width, every)) // every - 1) * every
+        rolled = Selection(self._selector, start + 1, min((last // every + 1) * every, seam), 0, keys=keys)
+        raw = self._read(source.select, replace(rolled, start=start, end=max(last, rolled.end - 1)))
+
+        @functools.cache
+        def stored(kind: str) -> SeriesSet:
             found = self._read(tier.select, of_kind(rolled, kind))
-            self._source.reserve(len(found.keys) * len(ends))
-            if found.keys:
-                self._context.inform(f"older results are computed from rollups at intervals of {every / 60_000:g}m")
+            source.reserve((len(found.keys) + len(raw.keys)) * len(ends))
             return found._replace(keys=[*map(without_kind, found.keys)])
 
-        recent = self._read(self._source.select, replace(rolled, start=seam, end=last))
-        series = RollupSeries(self._context, load, recent, self._source.replica_labels)
-        return rollups.over_rollups(
-            self._context, self._name, series, ends, width, parameter, every_ms=every, seam_ms=seam
-        )
+        def load(kind: str) -> SeriesSet:
+            if (found := stored(kind)).keys:
+                context.inform(f"older results are computed from rollups at intervals of {every / 60_000:g}m")
+            fresh = [SampleBatch(raw.keys, summaries[kind])] if kind in summaries else []
+            return union([found.as_batch(), *fresh], last_wins=True) if fresh else found
+
+        needs_rollup, summaries = np.ones(len(ends), bool), {}
+        if len(raw.times):
+            old = raw.without(np.flatnonzero(raw.times >= seam))
+            needed, partial = irreplaceable(old, stored("count"), stored("age"), every, source.floor_ms)
+            needs_rollup = needed.searchsorted(ends - width + 1, "right") < needed.searchsorted(ends + every, "right")
+            if not needs_rollup.any():
+                return self._over_samples(raw, ends, parameter)
+            summaries = rollups.runs_by_kind(old.without(np.flatnonzero(partial)), every)
+            if (old.times[partial] < source.floor_ms).any():
+                context.warn("older results may omit imported samples that share a rollup interval with expired ones")
+        series = RollupSeries(context, load, raw.without(np.flatnonzero(raw.times < seam)), source.replica_labels)
+        result = rollups.over_rollups(context, name, series, ends, width, parameter, every_ms=every, seam_ms=seam)
+        if needs_rollup.all():
+            return result
+        result, exact = result.only(needs_rollup), self._over_samples(raw, ends, parameter).only(~needs_rollup)
+        both = Vector(result.keys + exact.keys, *map(np.concatenate, zip(result[1:], exact[1:], strict=True)))
+        return both.relabelled(both.keys)
 
     def _reserve(self, samples: SeriesSet) -> None:
         if (cells := len(samples.keys) * self._steps) > self._most_cells:

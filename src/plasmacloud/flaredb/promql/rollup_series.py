@@ -79,6 +79,29 @@ class RollupSeries:
         return SeriesSet([*groups], offsets, series.times[kept], series.values[kept], series.histograms)
 
 
+def sample_counts(samples: SeriesSet, every_ms: int) -> SeriesSet:
+    """Return the number of samples in each interval, stamped with its end like a rollup."""
+    ends = (samples.times // every_ms + 1) * every_ms
+    firsts = run_starts(rows_of(samples.offsets), ends)
+    sizes = np.diff(firsts, append=len(ends)).astype(float)
+    return SeriesSet(samples.keys, firsts.searchsorted(samples.offsets), ends[firsts], sizes)
+
+
+def irreplaceable(raw: SeriesSet, counts: SeriesSet, ages: SeriesSet, every: int, expired: int) -> tuple[Array, Array]:
+    """Return the ends of the rollup intervals that have samples which ``raw`` lacks, and which raw samples are in them.
+
+    Raw samples supersede a series' interval if they are at least as many, include its last sample, and reach into its
+    part before ``expired``. That is so after an import, even if the interval was summarized halfway through it.
+    """
+    age = np.abs(np.nan_to_num(looked_up(counts, ages).values)).astype(np.int64)  # Early releases recorded none.
+    has_last = (age == 0) | (looked_up(counts._replace(times=counts.times - age), raw).ids >= 0)
+    has_enough = looked_up(counts, sample_counts(raw.without_stale(), every)).values >= counts.values
+    imported = sample_counts(raw.without(np.flatnonzero(raw.times >= expired)), every)
+    has_start = (counts.times - every >= expired) | (looked_up(counts, imported).ids >= 0)
+    kept = counts.without(np.flatnonzero(has_last & has_enough & has_start))
+    return np.unique(kept.times), looked_up(raw._replace(times=(raw.times // every + 1) * every), kept).ids >= 0
+
+
 def run_starts(ids: Array, intervals: Array) -> Array:
     """Return the positions at which the series or the interval changes, including the first."""
     return np.flatnonzero(np.diff(ids, prepend=-1) | np.diff(intervals, prepend=-1))

@@ -69,11 +69,15 @@ class RollupTier(NamedTuple):
 
 def summarize(page: SeriesSet, every_ms: int) -> list[SampleBatch]:
     """Compute the rollup samples of a page, one batch for each kind."""
-    if not len(page.times):
-        return []
-    runs = _statistics(page.without_stale().as_batch().run, every_ms) | {"age": _ages(page.as_batch().run, every_ms)}
+    runs = runs_by_kind(page, every_ms)
     keys, suffixes = [*map(escaped_key, page.keys)], {kind: make_key({LABEL: kind}) for kind in runs}
     return [SampleBatch([key + suffixes[kind] for key in keys], run) for kind, run in runs.items()]
+
+
+def runs_by_kind(page: SeriesSet, every_ms: int) -> dict[str, SampleRun]:
+    if not len(page.times):
+        return {}
+    return _statistics(page.without_stale().as_batch().run, every_ms) | {"age": _ages(page.as_batch().run, every_ms)}
 
 
 def _ages(samples: SampleRun, every_ms: int) -> SampleRun:

@@ -16,6 +16,7 @@ from plasmacloud.flaredb.storage.kernels import decode_deltas
 from plasmacloud.flaredb.storage.native import Array
 from plasmacloud.flaredb.storage.parallel import CORES, in_threads
 from plasmacloud.flaredb.storage.samples import (
+    FOREVER,
     SampleRun,
     SeriesSet,
     TimeSpan,
@@ -64,6 +65,14 @@ class HeadChunk(NamedTuple):
     start: int
     end: int
     replaces: bool
+
+
+class Extent(NamedTuple):
+    """The time before which samples have expired, and bounds on the stored ones, which may have been imported since."""
+
+    expired_ms: int = 0
+    oldest_ms: int = 0
+    newest_ms: int = 0
 
 
 class RegionView(NamedTuple):
@@ -247,6 +256,12 @@ class RegionData:
         return RegionView(
             columns, ids, slots, chunks, (*self.blocks,), (*self.tombstones,), self.floor_ms, self.descriptor
         )
+
+    def extent(self) -> Extent:
+        spans = [(each.start, each.end) for each in (*self.chunks, *self._open_chunk())]
+        spans += [(each.info.start, each.info.end) for each in self.blocks]
+        starts, ends = zip(*spans, (FOREVER, 0), strict=True)
+        return Extent(int(self.expired_ms), int(max(self.floor_ms, min(starts))), int(max(ends)))
 
     def close_chunk(self) -> None:
         """Close the current chunk, so that later samples go into a new one."""
