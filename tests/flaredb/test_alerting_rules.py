@@ -3,11 +3,13 @@
 import asyncio
 from unittest import mock
 
+import msgspec
 import pytest
 from memory_flaredb import MemoryStore
 
 from plasmacloud.flaredb.errors import BadData, MetricsError
-from plasmacloud.flaredb.labels import make_key, read_key
+from plasmacloud.flaredb.labels import LabelMatcher, make_key, read_key
+from plasmacloud.flaredb.rules import reports
 from plasmacloud.flaredb.rules.alerts import RuleAlerts
 from plasmacloud.flaredb.rules.group_task import GroupTask
 from plasmacloud.flaredb.rules.rule_file import read_rules
@@ -162,3 +164,15 @@ def test_samples_from_other_senders_do_not_silence_the_platforms_alerts():
         assert (await store.query("default", "count(ALERTS)", 2000))[0] == {b"": 1}
 
     asyncio.run(main())
+
+
+def test_rules_are_filtered_by_label_and_file_and_listed_in_pages():
+    def ask(**filters):
+        rules = {name: [{"type": "alerting", "labels": {"team": name}}] for name in "abc"}
+        groups = [{"name": name, "file": "rules", "rules": each} for name, each in rules.items()]
+        page = msgspec.json.decode(reports.answer(reports.RuleQuery("t", **filters), groups))
+        return "".join(group["name"] for group in page["groups"]), page.get("groupNextToken")
+
+    assert ask(selectors=[[LabelMatcher("team", "!=", "b")]], files=["rules"]) == ("ac", None)
+    assert ask(files=["other"]) == ("", None)
+    assert [ask(most_groups=2), ask(most_groups=2, first_group="c")] == [("ab", "c"), ("c", None)]

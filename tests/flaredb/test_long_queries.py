@@ -11,6 +11,7 @@ from memory_flaredb import MemoryStore
 from msgspec.structs import replace
 from promql_script import empty_region, write
 
+from plasmacloud.base.shared_budget import SharedBudget
 from plasmacloud.flaredb.api import tabular
 from plasmacloud.flaredb.errors import TooManySamples
 from plasmacloud.flaredb.formats.histograms import encode_histogram
@@ -192,12 +193,12 @@ def test_a_read_that_is_too_large_is_refused_before_any_block_is_decoded(tmp_pat
 def test_the_queries_of_all_queriers_share_one_memory_budget(samples, at_once):
     holding, waiting, finish = [], set(), threading.Event()
 
-    class Share(threading.Semaphore):
-        def acquire(self, timeout):
-            if super().acquire(blocking=False):
+    class Share(SharedBudget):
+        def take(self, tenant, timeout_s):
+            if super().take(tenant):
                 return True
             waiting.add(threading.get_ident())
-            return super().acquire(timeout=timeout)
+            return super().take(tenant, timeout_s=timeout_s)
 
     def work(source):
         source.reserve(samples)
@@ -206,14 +207,35 @@ def test_the_queries_of_all_queriers_share_one_memory_budget(samples, at_once):
 
     async def main():
         router = (await MemoryStore().create("t")).router
-        router.query_memory = memory = QueryMemory(2 * SMALL_SAMPLES)
+        router.query_memory = memory = QueryMemory(3 * SMALL_SAMPLES)
         memory.large = Share(1)
         queries = asyncio.gather(*(Querier(router).run("t", work) for _ in range(6)))
         await wait_until_async(lambda: len(holding) + len(waiting) == 6)
         admitted = len(holding)
         finish.set()
         assert (admitted, await queries) == (at_once, [True] * 6)
-        assert [memory.take(2 * SMALL_SAMPLES), memory.take(1)] == [True, False]
+        assert memory.pool.free == 3 * SMALL_SAMPLES
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("samples", [1, SMALL_SAMPLES + 1])
+def test_the_running_and_waiting_queries_of_one_tenant_do_not_block_another(samples):
+    started, finish = [], threading.Event()
+
+    def greedy(source):
+        started.append(source)
+        source.reserve(SMALL_SAMPLES)
+        source.reserve(SMALL_SAMPLES)
+        return finish.wait(DEADLINE_S)
+
+    async def main():
+        querier = Querier((await MemoryStore().create("a", "b")).router, most=12)
+        queries = asyncio.gather(*(querier.run("a", greedy) for _ in range(12)), return_exceptions=True)
+        await wait_until_async(lambda: len(started) == 9)
+        await querier.run("b", lambda source: source.reserve(samples))
+        finish.set()
+        assert (await queries).count(True) == 9
 
     asyncio.run(main())
 
@@ -222,11 +244,11 @@ def test_an_export_encodes_within_the_memory_budget_and_holds_none_of_it_while_i
     memory, encode_page, rows = QueryMemory(1000), tabular._encode, []
 
     def encode_reserved(page):
-        assert memory._free <= 1000 - 2 * len(page.times)
+        assert memory.pool.free <= 1000 - 2 * len(page.times)
         return encode_page(page)
 
     async def send(request, answer, page):
-        assert memory._free == 1000
+        assert memory.pool.free == 1000
         rows.append(len(page and pa.ipc.open_stream(page).read_all()))
 
     async def main():
@@ -234,7 +256,9 @@ def test_an_export_encodes_within_the_memory_budget_and_holds_none_of_it_while_i
         await store.write("t", [(key("g"), int(at), 1) for at in TIMES[:480]])
         store.router.query_memory, selection = memory, Selection([[]], 0, 8 * HOUR, 300)
         backend = SimpleNamespace(querier=Querier(store.router), router=store.router)
-        await tabular.export(SimpleNamespace(tenant="t", warnings=[], backend=backend, selection=lambda _: selection))
+        await tabular.export(
+            SimpleNamespace(tenant="t", warnings=[], backend=backend, selection=lambda _: asyncio.sleep(0, selection))
+        )
 
     monkeypatch.setattr(tabular, "_encode", encode_reserved)
     monkeypatch.setattr(tabular, "_send", send)

@@ -8,14 +8,18 @@ from base64 import b64encode
 from urllib.parse import urlencode
 
 import msgspec
+import pytest
 from memory_objects import ROOT, Objects, begin_upload, enable_versioning, signed, signer_of
 from msgspec.structs import replace
 
 from plasmacloud.common.authorization import records as iam
 from plasmacloud.common.s3_protocol.signing import ALGORITHM, UNSIGNED, canonical_request
 from plasmacloud.lightningstor import records
+from plasmacloud.lightningstor.api import gateway
 from plasmacloud.lightningstor.api.authentication import sign_version_2
-from plasmacloud.lightningstor.rules.values import iso_time
+from plasmacloud.lightningstor.errors import S3Error
+from plasmacloud.lightningstor.rules.values import iso_time, read_xml
+from support.memory_cap import memory_cap
 from support.memory_store import asynchronous
 
 PUT = "PUT /data/key"
@@ -264,3 +268,25 @@ async def test_each_grant_permits_one_kind_of_request_until_acls_are_disabled(tm
         await s3.ok("PUT /data?acl", b"", {"x-amz-acl": "private"})
         await s3.ok("PUT /data?ownershipControls", b"<OwnershipControls>%b</OwnershipControls>" % rule)
         assert await admitted() == []
+
+
+def test_an_xml_document_costs_memory_in_proportion_to_its_size():
+    names = "".join(f"<a{number}/>" for number in range(10_000))
+    with memory_cap(100 << 20):
+        assert len(read_xml(f'<Delete xmlns="{"x" * 1_000_000}">{names}</Delete>', "Delete")) == 10_000
+        with pytest.raises(S3Error, match="tags and attributes"):
+            read_xml("<a>" * 1_000_000, "Delete")
+
+
+@asynchronous
+async def test_the_stalled_uploads_of_one_user_leave_room_for_the_requests_of_another(tmp_path, monkeypatch):
+    monkeypatch.setattr(gateway, "MOST_REQUESTS", 2)
+    async with Objects(tmp_path) as objects:
+        headers = signed("PUT /data/a", b"x", {"expect": "100-continue"}) | {"content-length": 1}
+        head = "PUT /data/a HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        reader, writer = await objects.s3.connect()
+        writer.write(f"{head}\r\n".encode())
+        assert b"100 Continue" in await reader.readline()
+        assert (await objects.s3.ask("GET /data")).code == "SlowDown"
+        await objects.s3.ok("GET /data", key=await objects.add_key("other"))
+        writer.close()

@@ -7,6 +7,7 @@ from typing import Any
 _STRING_TAG = "tag:yaml.org,2002:str"
 _NULL_TAG = "tag:yaml.org,2002:null"
 _OCTAL_OR_BASE_60 = re.compile(r"[-+]?(0[0-9_]+|[0-9_]+(:[0-9]+)+)")
+_ALIASED_CHARS = 1 << 20
 
 
 def load_yaml(text: str, *, as_strings: bool = False, keep_text: bool = False) -> Any:
@@ -20,12 +21,11 @@ def load_yaml(text: str, *, as_strings: bool = False, keep_text: bool = False) -
     loader = (yaml.BaseLoader if as_strings else yaml.SafeLoader)(text)
     try:
         root = loader.get_single_node()
-        waiting, visited = [root], set()
+        waiting, left = [root], _ALIASED_CHARS + 16 * len(text)
         while waiting:
             node = waiting.pop()
-            if id(node) in visited:  # an alias
-                continue
-            visited.add(id(node))
+            if node is not None and (left := left - 8 - len(node.value)) < 0:
+                raise yaml.MarkedYAMLError(problem="the aliases expand to too much data", problem_mark=node.start_mark)
             if isinstance(node, yaml.ScalarNode):
                 if (keep_text and node.tag != _NULL_TAG) or _OCTAL_OR_BASE_60.fullmatch(node.value):
                     node.tag = _STRING_TAG

@@ -1,5 +1,6 @@
 """The HTTP route table and request dispatch."""
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -9,19 +10,22 @@ from aiohttp import web
 from plasmacloud import __version__
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
+from plasmacloud.base.shared_budget import SharedBudget
 from plasmacloud.client import ClientError
 from plasmacloud.common.authorization.verifier import Verifier
 from plasmacloud.common.http_api.access import Access
 from plasmacloud.flaredb.api import influx, queries, sites, tabular, writes
 from plasmacloud.flaredb.api.auth import admit, admit_scraper
 from plasmacloud.flaredb.api.request import MetricsBackend, MetricsRequest
-from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable
+from plasmacloud.flaredb.errors import MetricsError
 from plasmacloud.flaredb.health import judge_metrics
+from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.restored_placement import lacks_region
 
 Handler = Callable[[MetricsRequest], Awaitable[web.StreamResponse]]
 _READ, _WRITE = "metrics.read", "metrics.write"
-_MAX_REQUESTS: Final = 512
+_REQUEST_BYTES: Final = 1 << 20
+"""What a request costs apart from its body. It also covers a response of this size."""
 _LABEL: Final = re.compile("(?<=^/api/v1/label/)[^/]+")
 
 log = get_logger("flaredb")
@@ -73,13 +77,17 @@ class MetricsGateway:
         self._access = access
         self._verifier = verifier
         self._metrics = metrics
-        self._at_work = 0
+        self._memory = SharedBudget(640 * _REQUEST_BYTES)
 
     async def handle(self, http: web.BaseRequest) -> web.StreamResponse:
         """Serve one request. Errors are returned in the Prometheus JSON envelope."""
-        self._at_work += 1
+        request = MetricsRequest(http, self._backend, self._memory)
         try:
-            return await self._answer(http)
+            response = await self._answer(request)
+            if (size := response.content_length or 0) > _REQUEST_BYTES and request.held_bytes:
+                request.hold(size)
+                await _send(http, response)
+            return response
         except MetricsError as error:
             return _refusal(error.status, error.kind, str(error))
         except ClientError as error:
@@ -88,19 +96,20 @@ class MetricsGateway:
             log.error("request failed with an internal error", path=http.path, exc_info=True)
             return _refusal(500, "internal", "internal error; see the store's log for the cause")
         finally:
-            self._at_work -= 1
+            self._memory.give_back(request.tenant, request.held_bytes)
 
-    async def _answer(self, http: web.BaseRequest) -> web.StreamResponse:
+    async def _answer(self, request: MetricsRequest) -> web.StreamResponse:
+        http = request.http
         route = _ROUTES.get(http.path) or _ROUTES.get(_LABEL.sub("NAME", http.path))
         if route is None:
-            return self._about_itself(http)
-        (action, answer), request = route, MetricsRequest(http, self._backend)
+            return self._about_itself(http, request.tenant)
+        action, answer = route
         reads = action in (_READ, "metrics.sql")
         if http.method not in ("POST", "GET" if reads or answer is influx.query else "PUT"):
             return _refusal(405, "bad_data", "method not allowed; use POST")
         admit(http, self._access, self._verifier, action, request.tenant)
-        if self._at_work > _MAX_REQUESTS:
-            raise RegionUnavailable(f"the store is overloaded: {_MAX_REQUESTS} requests are in progress")
+        request.hold(_REQUEST_BYTES)
+        await request.add_parameters(http.rel_url.raw_query_string.encode(errors="replace"))
         router = self._backend.router
         tenant = router.links.map.tenants.get(request.tenant)
         if (reads or tenant is None) and not await router.refresh(request.tenant) and not (tenant and tenant.epoch):
@@ -111,7 +120,7 @@ class MetricsGateway:
             await request.read_form()
         return await answer(request)
 
-    def _about_itself(self, http: web.BaseRequest) -> web.Response:
+    def _about_itself(self, http: web.BaseRequest, name: str) -> web.Response:
         links = self._backend.router.links
         match http.path:
             case "/metrics":
@@ -122,7 +131,7 @@ class MetricsGateway:
             case "/livez" | "/-/healthy":
                 return web.Response(text="ok\n")
             case "/health":
-                tenant = links.map.tenants.get(MetricsRequest(http, self._backend).tenant)
+                tenant = links.map.tenants.get(name)
                 return influx.health(
                     ready=bool(tenant and tenant.regions and all(map(links.map.leader, tenant.regions)))
                 )
@@ -132,6 +141,15 @@ class MetricsGateway:
                     status=200 if ready else 503, text="ok\n" if ready else "not ready; see plasma flaredb status\n"
                 )
         return _refusal(404, "not_found", "unknown path; FlareDB serves the Prometheus API under /api/v1")
+
+
+async def _send(http: web.BaseRequest, response: web.StreamResponse) -> None:
+    try:
+        await response.prepare(http)
+        await asyncio.wait_for(response.write_eof(), 5 * QUERY_S)
+    except OSError:  # This includes the timeout.
+        if http.transport is not None:
+            http.transport.abort()
 
 
 def _refusal(status: int, kind: str, why: str) -> web.Response:

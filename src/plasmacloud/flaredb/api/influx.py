@@ -16,7 +16,7 @@ _SETUP: Final = re.compile(r"\s*CREATE\s+(DATABASE|RETENTION\s+POLICY)\s+\S", re
 
 def ping(http: web.BaseRequest) -> web.Response:
     """Answer ``/ping``."""
-    if http.query.get("verbose", "false") not in ("false", "0"):
+    if re.search("(^|&)verbose=(?!(false|0)(&|$))", http.rel_url.raw_query_string[:1000]):
         return web.json_response({"version": VERSION}, headers=HEADERS)
     return web.Response(status=204, headers=HEADERS)
 

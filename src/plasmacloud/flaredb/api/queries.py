@@ -1,6 +1,7 @@
 """The read endpoints of the Prometheus HTTP API."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -19,12 +20,13 @@ from plasmacloud.flaredb.labels import label_value, read_key, unescaped
 from plasmacloud.flaredb.node.peers import StoreCall
 from plasmacloud.flaredb.node.querier import QUERY_S
 from plasmacloud.flaredb.node.router import DEADLINE_S, PAGE_SAMPLES, halves
+from plasmacloud.flaredb.patterns import PatternBudget
 from plasmacloud.flaredb.promql import printer
 from plasmacloud.flaredb.promql.context import Context
-from plasmacloud.flaredb.promql.engine import MAX_POINTS, Evaluation
+from plasmacloud.flaredb.promql.engine import LOOKBACK_MS, MAX_POINTS, Evaluation
 from plasmacloud.flaredb.promql.reader import MAX_KEYS, SampleSource
 from plasmacloud.flaredb.promql.replicas import logical_keys
-from plasmacloud.flaredb.promql.syntax import checked, parse
+from plasmacloud.flaredb.promql.syntax import parse, read_duration
 from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES, Vector, format_value
 from plasmacloud.flaredb.rules import reports
 from plasmacloud.flaredb.storage.commands import Selection, encode
@@ -50,7 +52,7 @@ async def query(request: MetricsRequest) -> web.Response:
         rows = _limited(request, list(zip(found.keys, found.values[:, 0].tolist(), strict=True)))
         return {"resultType": "vector", "result": [instant_row(key, at_ms, context.value(cell)) for key, cell in rows]}
 
-    return request.success(await request.backend.querier.run(request.tenant, work))
+    return await _with_stats(request, work)
 
 
 async def query_range(request: MetricsRequest) -> web.Response:
@@ -63,7 +65,7 @@ async def query_range(request: MetricsRequest) -> web.Response:
         series, context = _evaluate(request, source, steps, step, Evaluation.run_range)
         return _matrix(request, series, context.histograms.__getitem__ if context.histograms else None)
 
-    return request.success(await request.backend.querier.run(request.tenant, work))
+    return await _with_stats(request, work)
 
 
 async def series(request: MetricsRequest) -> web.Response:
@@ -88,7 +90,7 @@ async def label_values(request: MetricsRequest) -> web.Response:
 
 async def count(request: MetricsRequest) -> web.Response:
     """Count the selected raw samples from the oldest on. The count is not ``complete`` if it stops at the limit."""
-    pending = [request.selection(PAGE_SAMPLES)]
+    pending = [await request.selection(PAGE_SAMPLES)]
 
     def work(source: SampleSource) -> dict[str, object]:
         samples, keys, starts = 0, set[bytes](), list[int]()
@@ -116,11 +118,11 @@ async def remote_read(request: MetricsRequest) -> web.Response:
     asked = bytes(protobuf.unsnap(await request.body(1 << 16)))
 
     def work(source: SampleSource) -> bytes:
-        results, left = [], MAX_POINTS
+        results, left, patterns = [], MAX_POINTS, PatternBudget()
         for matchers, start, end in protobuf.read_queries(asked):
-            found = source.select(Selection([checked(matchers)], start, end, left))
+            found = source.select(Selection([patterns.checked(matchers)], start, end, left))
             results.append(protobuf.nested(1, protobuf.write_series(found)))
-            left -= len(found.times)
+            left -= len(found.times) + sum(map(len, found.keys)) // 64
         return protobuf.snap(b"".join(results))
 
     body = await request.backend.querier.run(request.tenant, work)
@@ -137,9 +139,11 @@ async def rules(request: MetricsRequest) -> web.Response:
     if (kind := request.text("type", "").lower()) not in ("", "alert", "record"):
         raise BadData('invalid parameter "type": must be alert or record')
     only_alerts, links = request.http.path.endswith("/alerts"), request.backend.router.links
-    groups, names = (request.parameters.get(each, []) for each in ("rule_group[]", "rule_name[]"))
+    groups, names, files = (request.parameters.get(each, []) for each in ("rule_group[]", "rule_name[]", "file[]"))
+    selectors = (await request.selection(0)).selectors
+    page = request.limit("group_limit"), request.text("group_next_token", "")
     most_alerts = 0 if request.text("exclude_alerts", "") == "true" and not only_alerts else None
-    asked = reports.RuleQuery(request.tenant, only_alerts, kind, groups, names, most_alerts)
+    asked = reports.RuleQuery(request.tenant, only_alerts, kind, groups, names, most_alerts, files, selectors, *page)
     deadline_s, problem = asyncio.get_running_loop().time() + DEADLINE_S, "no store evaluates the rules"
     while asyncio.get_running_loop().time() < deadline_s:
         for store in (each for each in links.map.stores.values() if each.places):
@@ -153,7 +157,7 @@ async def rules(request: MetricsRequest) -> web.Response:
 
 
 async def _of_keys(request: MetricsRequest, make: Callable[[list[bytes]], object], *mentioned: str) -> web.Response:
-    selection = request.selection(MAX_KEYS, keys_only=True)
+    selection = await request.selection(MAX_KEYS, keys_only=True)
 
     def work(source: SampleSource) -> object:
         source = source.ignoring({*mentioned, *(each.name for matchers in selection.selectors for each in matchers)})
@@ -162,11 +166,22 @@ async def _of_keys(request: MetricsRequest, make: Callable[[list[bytes]], object
     return request.success(await request.backend.querier.run(request.tenant, work))
 
 
+async def _with_stats(request: MetricsRequest, work: Callable[[SampleSource], dict[str, Any]]) -> web.Response:
+    def measured(source: SampleSource) -> dict[str, Any]:
+        began_s, result, ended_s = time.monotonic(), work(source), time.monotonic()
+        timings = {"execQueueTime": began_s - queued_s, "evalTotalTime": ended_s - began_s}
+        samples = {"totalQueryableSamples": sum(source.reads), "peakSamples": max(source.reads, default=0)}
+        return result | {"stats": {"timings": timings | {"execTotalTime": ended_s - queued_s}, "samples": samples}}
+
+    queued_s, querier = time.monotonic(), request.backend.querier
+    return request.success(await querier.run(request.tenant, measured if request.text("stats", "") else work))
+
+
 def _evaluate(
     request: MetricsRequest, source: SampleSource, steps: Array, step_ms: int, run: Callable[[Evaluation, str], T]
 ) -> tuple[T, Context]:
     timeout_s = min(QUERY_S, request.duration_ms("timeout", str(QUERY_S)) / 1000)
-    lookback_ms = request.duration_ms("lookback_delta", "300")
+    lookback_ms = read_duration(request.text("lookback_delta", "0"), "lookback_delta") or LOOKBACK_MS
     evaluation = Evaluation(source, steps, timeout_s=timeout_s, lookback_ms=lookback_ms, step_ms=step_ms)
     evaluation.context.is_abandoned = lambda: request.http.transport is None
     found = run(evaluation, request.text("query"))

@@ -14,13 +14,15 @@ import msgspec
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from plasmacloud.base.shared_budget import SharedBudget
 from plasmacloud.client import Client
-from plasmacloud.flaredb.errors import BadData
+from plasmacloud.flaredb.errors import BadData, RegionUnavailable
 from plasmacloud.flaredb.formats.protobuf import MAX_BYTES
+from plasmacloud.flaredb.labels import LabelMatcher
 from plasmacloud.flaredb.node.querier import Querier
 from plasmacloud.flaredb.node.router import RegionRouter
 from plasmacloud.flaredb.node.sample_writer import SampleWriter
-from plasmacloud.flaredb.promql.syntax import matchers_of, parse, read_duration
+from plasmacloud.flaredb.promql.syntax import parse_selectors, read_duration
 from plasmacloud.flaredb.records import DEFAULT_TENANT
 from plasmacloud.flaredb.sites.write_gate import WriteGate
 from plasmacloud.flaredb.storage.commands import Selection
@@ -28,6 +30,9 @@ from plasmacloud.flaredb.storage.commands import Selection
 LAST_MS: Final = 2**48
 _BODY_S: Final = 60.0
 _FORM_BYTES: Final = 1 << 20
+_MAX_PARAMETERS: Final = 10_000
+_INLINE_BYTES: Final = 8 << 10
+"""The most text to parse on the event loop, which also runs Raft."""
 
 
 class MetricsBackend(NamedTuple):
@@ -45,13 +50,27 @@ class MetricsBackend(NamedTuple):
 class MetricsRequest:
     """One API request. Its methods raise `BadData` for invalid input."""
 
-    def __init__(self, http: web.BaseRequest, backend: MetricsBackend) -> None:
-        self.http, self.backend = http, backend
+    def __init__(self, http: web.BaseRequest, backend: MetricsBackend, memory: SharedBudget) -> None:
+        self.http, self.backend, self._memory, self.held_bytes = http, backend, memory, 0
         self.tenant = http.headers.get("X-Scope-OrgID", DEFAULT_TENANT)[:100].encode(errors="replace").decode()
         self.now_ms = time.time_ns() // 1_000_000
         self.warnings: list[str] = []
         self.infos: list[str] = []
-        self.parameters = parse_qs(http.rel_url.raw_query_string.encode(errors="replace").decode())
+        self.parameters: dict[str, list[str]] = {}
+
+    def hold(self, size: int) -> None:
+        """Charge bytes to the tenant until the request ends, or raise `RegionUnavailable`."""
+        if not self._memory.take(self.tenant, size):
+            raise RegionUnavailable("the store is overloaded: too many or too large requests are in progress")
+        self.held_bytes += size
+
+    async def add_parameters(self, form: bytes) -> None:
+        if form.count(b"&") >= _MAX_PARAMETERS:
+            raise BadData(f"the request has more than {_MAX_PARAMETERS} parameters")
+        text = form.decode(errors="replace")
+        fields = parse_qs(text) if len(text) <= _INLINE_BYTES else await asyncio.to_thread(parse_qs, text)
+        for name, values in fields.items():
+            self.parameters[name] = values + self.parameters.get(name, [])
 
     async def body(self, most_bytes: int = MAX_BYTES) -> bytes:
         """Read the body, decompressing it if it is gzipped."""
@@ -64,9 +83,11 @@ class MetricsRequest:
         try:
             async with asyncio.timeout(_BODY_S):
                 while len(data) <= most_bytes and not http.content.at_eof():
-                    data += await http.content.readany()
+                    self.hold(len(piece := await http.content.readany()))
+                    data += piece
             if http.headers.get("Content-Encoding") == "gzip" and len(data) <= most_bytes:
                 data = bytearray(await asyncio.to_thread(gzip.GzipFile(fileobj=io.BytesIO(data)).read, most_bytes + 1))
+                self.hold(len(data))
         except (OSError, EOFError, zlib.error, HttpProcessingError, web.RequestPayloadError) as error:
             raise BadData(f"cannot read the request body: {str(error) or 'timed out'}") from None
         if len(data) > most_bytes:
@@ -76,8 +97,7 @@ class MetricsRequest:
     async def read_form(self) -> None:
         """Add the fields of a form-encoded body to the parameters."""
         if self.http.content_type == "application/x-www-form-urlencoded":
-            for name, values in parse_qs((await self.body(_FORM_BYTES)).decode(errors="replace")).items():
-                self.parameters[name] = values + self.parameters.get(name, [])
+            await self.add_parameters(await self.body(_FORM_BYTES))
 
     def text(self, name: str, default: str | None = None) -> str:
         """Return a parameter, which is required unless there is a default."""
@@ -107,16 +127,18 @@ class MetricsRequest:
             raise BadData(f'invalid parameter "{name}": must be at least 1ms')
         return found
 
-    def limit(self) -> int | None:
-        """Return the maximum number of series or names in the response, or None for no limit."""
-        text = self.text("limit", "0")
+    def limit(self, name: str = "limit") -> int | None:
+        """Return the maximum number of series, names or groups in the response, or None for no limit."""
+        text = self.text(name, "0")
         if not text.isdecimal() or len(text) > 18:
-            raise BadData('invalid parameter "limit": must be a non-negative integer')
+            raise BadData(f'invalid parameter "{name}": must be a non-negative integer')
         return int(text) or None
 
-    def selection(self, most: int, *, keys_only: bool = False) -> Selection:
+    async def selection(self, most: int, *, keys_only: bool = False) -> Selection:
         """Build a selection from ``match[]``, ``start`` and ``end``. By default it selects everything."""
-        selectors = [matchers_of(parse(each)) for each in self.parameters.get("match[]", ())] or [[]]
+        selectors, texts = [list[LabelMatcher]()], self.parameters.get("match[]")
+        if texts:
+            selectors = await self.backend.querier.run(self.tenant, lambda _: parse_selectors(texts))
         return Selection(selectors, self.time_ms("start", 0), self.time_ms("end", LAST_MS), most, keys_only)
 
     def success(self, data: object) -> web.Response:

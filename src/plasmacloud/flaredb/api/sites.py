@@ -7,8 +7,8 @@ from plasmacloud.flaredb.api.request import LAST_MS, MetricsRequest
 from plasmacloud.flaredb.errors import BadData, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.labels import SLOTS
 from plasmacloud.flaredb.node.router import PAGE_SAMPLES
+from plasmacloud.flaredb.patterns import PatternBudget
 from plasmacloud.flaredb.promql.reader import SampleSource
-from plasmacloud.flaredb.promql.syntax import checked
 from plasmacloud.flaredb.sites.comparison import PageAnswer, PageRequest
 from plasmacloud.flaredb.sites.roles import SiteInfo
 from plasmacloud.flaredb.sites.sample_sets import PackedSet, digest
@@ -36,11 +36,10 @@ async def samples(request: MetricsRequest) -> web.Response:
         asked = msgspec.msgpack.decode(await request.body(1 << 16), type=PageRequest)
     except (msgspec.MsgspecError, UnicodeError) as error:
         raise BadData(f"the request is invalid: {error}") from None
-    selection = _validated(asked.selection)
 
     def work(source: SampleSource) -> bytes:
         try:
-            page = source.select(selection)
+            page = source.select(_validated(asked.selection))
         except TooManySamples:
             return encode(PageAnswer(too_large=True))
         return encode(PageAnswer(None if asked.digest and digest(page) == asked.digest else PackedSet.of(page)))
@@ -54,5 +53,5 @@ def _validated(given: Selection) -> Selection:
         raise BadData("the range of times or slots is invalid")
     if any(matcher.op not in ("=", "!=", "=~", "!~") for selector in given.selectors for matcher in selector):
         raise BadData("a label matcher has an invalid operator")
-    selectors = [checked(selector) for selector in given.selectors]
+    selectors = [*map(PatternBudget().checked, given.selectors)]
     return Selection(selectors, given.start, given.end, max(1, min(given.most, PAGE_SAMPLES)), slots=given.slots)

@@ -2,8 +2,10 @@
 
 import asyncio
 import functools
-import threading
-from typing import Any, Final
+import os
+import signal
+import subprocess
+import sys
 
 import msgspec
 import numpy as np
@@ -19,19 +21,10 @@ from plasmacloud.flaredb.promql.vectors import MAX_SAMPLES
 from plasmacloud.flaredb.storage.commands import Selection
 from plasmacloud.flaredb.storage.samples import SeriesSet, is_reference
 
-_MAX_ROWS: Final = 100_000
-_SANDBOX: Final = {
-    "autoinstall_known_extensions": False,
-    "autoload_known_extensions": False,
-    "python_enable_replacements": False,
-    "memory_limit": "1GB",
-    "threads": 1,
-}
-
 
 async def sql(request: MetricsRequest) -> web.Response:
     """Run one SELECT on the table ``samples``, which holds the floats chosen by ``match[]``, ``start`` and ``end``."""
-    text, selection = request.text("query"), request.selection(MAX_SAMPLES)
+    text, selection = request.text("query"), await request.selection(MAX_SAMPLES)
 
     def work(source: SampleSource) -> msgspec.Raw:
         source.reserve(MAX_SAMPLES)  # A join can need much more memory than its input.
@@ -41,29 +34,16 @@ async def sql(request: MetricsRequest) -> web.Response:
 
 
 def _ask(text: str, found: SeriesSet) -> msgspec.Raw:
-    import duckdb
-
-    from plasmacloud.flaredb.formats.tables import to_table
-
-    found = found.without(np.flatnonzero(is_reference(found.values)))
-    with duckdb.connect(config=dict[str, Any](_SANDBOX)) as database:
-        database.register("samples", to_table(found.without_stale()))
-        database.execute("SET temp_directory = ''; SET enable_external_access = false; SET lock_configuration = true")
-        timer = threading.Timer(QUERY_S, database.interrupt)
-        timer.daemon = True
-        timer.start()
-        try:
-            if [each.type for each in database.extract_statements(text)] != [duckdb.StatementType.SELECT]:
-                raise BadData("the query must be a single SELECT statement")
-            table = database.sql(text).limit(_MAX_ROWS + 1).to_arrow_table()
-            if len(table) > _MAX_ROWS:
-                raise BadData(f"the result exceeds {_MAX_ROWS} rows; export the samples instead")
-            rows = list(zip(*(column.to_pylist() for column in table), strict=True))
-        except (duckdb.Error, ValueError, OverflowError) as error:
-            raise BadData(str(error)) from None
-        finally:
-            timer.cancel()
-    return msgspec.Raw(msgspec.json.encode({"columns": table.column_names, "rows": rows}, enc_hook=str))
+    floats = found.without(np.flatnonzero(is_reference(found.values))).without_stale()
+    command = [sys.executable, "-P", "-m", f"{__package__}.sql_process", str(int(QUERY_S))]
+    # Arrow's own allocator and further threads would reserve memory that counts against the limit.
+    environment = os.environ | {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1"}
+    request = b"%b\n%b" % (msgspec.json.encode(text), _encode(floats))
+    done = subprocess.run(command, input=request, env=environment, capture_output=True, check=False)
+    if done.returncode:
+        problem = "the query timed out" if done.returncode == -signal.SIGALRM else "the query's process has crashed"
+        raise BadData(done.stderr.decode(errors="replace").strip() or problem)
+    return msgspec.Raw(done.stdout)
 
 
 async def export(request: MetricsRequest) -> web.StreamResponse:
@@ -72,7 +52,7 @@ async def export(request: MetricsRequest) -> web.StreamResponse:
     A length of 0 ends the response. Without it, the export is incomplete. Each page is read and encoded as a query of
     its own, within the memory budget, so that a slow client holds no reservation.
     """
-    next_page, answer = functools.partial(_next_page, [request.selection(PAGE_SAMPLES)]), web.StreamResponse()
+    next_page, answer = functools.partial(_next_page, [await request.selection(PAGE_SAMPLES)]), web.StreamResponse()
     if request.warnings:
         raise RegionUnavailable(request.warnings[0])
     try:

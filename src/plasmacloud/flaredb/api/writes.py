@@ -34,7 +34,8 @@ async def remote_write(request: MetricsRequest) -> web.Response:
         or headers.get("Content-Encoding", "snappy") != "snappy"
     ):
         return web.Response(status=415, text="remote write must be version 1 or 2, as snappy application/x-protobuf\n")
-    decoded = read_remote_write(unsnap(await request.body()), second=_VERSIONS[message])
+    request.hold(len(body := unsnap(await request.body())))
+    decoded = read_remote_write(body, second=_VERSIONS[message])
     batch, not_kept, _ = await asyncio.to_thread(with_histograms, decoded) if decoded.histograms else decoded
     written, refusal, histograms, merged = await _write(request, batch)
     invalid = len(decoded.batch.run.ids) + len(decoded.histograms) - len(batch.run.ids)
@@ -83,7 +84,7 @@ async def delete_series(request: MetricsRequest) -> web.Response:
     """Delete samples and their rollups. They disappear from queries at once, and from disk at later checkpoints."""
     await request.read_form()
     request.text("match[]")
-    meant = request.selection(0)
+    meant = await request.selection(0)
     deletion = Deletion(meant.selectors, meant.start, meant.end)
     await delete_samples(request.backend.client, request.backend.router, request.tenant, deletion)
     return web.Response(status=204)

@@ -2,13 +2,14 @@
 
 import asyncio
 import contextlib
-import threading
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from plasmacloud.base.shared_budget import SharedBudget
 from plasmacloud.flaredb.errors import MetricsError, RegionUnavailable, TooManySamples
 from plasmacloud.flaredb.node.query_memory import SMALL_SAMPLES
 from plasmacloud.flaredb.node.rollup_coverage import RollupCoverage
@@ -21,31 +22,32 @@ from plasmacloud.flaredb.storage.samples import SeriesSet
 T = TypeVar("T")
 QUERY_S: Final = 120.0
 _QUICK_S: Final = 0.5
-_WAITING: Final = 200
+_WAITING: Final = 250
 
 
 class Querier:
     """A pool that runs ``quick`` and ``slow`` queries at a time, and accepts ``most`` including the queued ones.
 
     Every query starts as a quick one. Once it has run for half a second or needs a large share of `QueryMemory`, it
-    gives up its place, and waits for one among the slow queries before it reads more samples.
+    gives up its place, and waits for one among the slow queries before it reads more samples. Tenants take turns at
+    the quick places, and everything else is a `SharedBudget`.
     """
 
-    def __init__(self, router: RegionRouter, *, quick: int = 3, slow: int = 2, most: float = _WAITING) -> None:
-        self._router, self._coverage, self._most = router, RollupCoverage(router), most
-        self._quick, self._slow = asyncio.Semaphore(quick), threading.Semaphore(slow)
+    def __init__(self, router: RegionRouter, *, quick: int = 3, slow: int = 3, most: float = _WAITING) -> None:
+        self._router, self._coverage, self._accepted = router, RollupCoverage(router), SharedBudget(most)
+        self._quick, self._slow = asyncio.Semaphore(quick), SharedBudget(slow)
         self._threads = ThreadPoolExecutor(_WAITING, "query")
-        self._running = 0
+        self._turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     async def run(self, tenant: str, work: Callable[[SampleSource], T], *, slow: bool = False) -> T:
         """Run ``work`` on a pool thread, where it may block and read the tenant's samples. May raise `MetricsError`."""
-        if self._running >= self._most:
-            raise RegionUnavailable(f"the store is overloaded: {self._running} queries are already queued")
-        self._running += 1
+        if not self._accepted.take(tenant):
+            raise RegionUnavailable("the store is overloaded: too many queries are already queued")
         try:
-            query = _Query(self._router, self._coverage, self._quick, self._slow)
+            query = _Query(tenant, self._router, self._coverage, self._quick, self._slow)
             source = await self._coverage.source(tenant, query.select)
-            await self._quick.acquire()
+            async with self._turns[tenant]:
+                await self._quick.acquire()
             timer = query.loop.call_later(_QUICK_S, query.demote)
             try:
                 if slow:
@@ -56,19 +58,19 @@ class Querier:
                 query.demote()
                 query.abandoned = True
         finally:
-            self._running -= 1
+            self._accepted.give_back(tenant)
 
 
 class _Query:
     """The place of one query in the lanes, and its memory."""
 
     def __init__(
-        self, router: RegionRouter, coverage: RollupCoverage, quick: asyncio.Semaphore, slow: threading.Semaphore
+        self, tenant: str, router: RegionRouter, coverage: RollupCoverage, quick: asyncio.Semaphore, slow: SharedBudget
     ) -> None:
         self.loop, self.abandoned = asyncio.get_running_loop(), False
         self._router, self._coverage, self._quick, self._slow = router, coverage, quick, slow
         self._is_quick, self._reserved, self._memory = True, 0, router.query_memory
-        self._held: list[threading.Semaphore] = []
+        self._tenant, self._held, self._reads = tenant, list[SharedBudget](), list[int]()
 
     def demote(self) -> None:
         """Give up the place among the quick queries. Call this on the event loop."""
@@ -78,17 +80,17 @@ class _Query:
 
     def run(self, work: Callable[[SampleSource], T], source: SampleSource) -> T:
         try:
-            return work(source._replace(reserve=self.reserve))
+            return work(source._replace(reserve=self.reserve, reads=self._reads))
         finally:
             self._give_back(self._reserved)
             for each in self._held:
-                each.release()
+                each.give_back(self._tenant)
 
     def reserve(self, samples: int) -> None:
         """Wait until the query may use memory for this many more samples."""
-        if self._memory.large in self._held:
+        if not samples or self._memory.large in self._held:
             return
-        if self._reserved + samples <= SMALL_SAMPLES and self._memory.take(samples):
+        if self._reserved + samples <= SMALL_SAMPLES and self._memory.pool.take(self._tenant, samples):
             self._reserved += samples
             return
         self.loop.call_soon_threadsafe(self.demote)
@@ -118,15 +120,15 @@ class _Query:
 
     def _give_back(self, samples: int) -> None:
         self._reserved -= samples
-        self._memory.give_back(samples)
+        self._memory.pool.give_back(self._tenant, samples)
 
-    def _acquire(self, places: threading.Semaphore) -> None:
+    def _acquire(self, places: SharedBudget) -> None:
         for _ in range(int(QUERY_S)):
             if self.abandoned:
                 raise MetricsError("the query was cancelled")
             if places in self._held:
                 return
-            if places.acquire(timeout=1):
+            if places.take(self._tenant, timeout_s=1):
                 self._held.append(places)
                 return
         raise RegionUnavailable("the store is overloaded: the query timed out behind other slow queries")
@@ -147,5 +149,6 @@ class _Query:
 
     async def _select(self, tenant: str, selection: Selection) -> SeriesSet:
         samples = await self._router.select(tenant, selection)
+        self._reads.append(len(samples.times))
         await self._coverage.recheck(tenant, selection.start)
         return samples

@@ -7,7 +7,7 @@ import numpy as np
 
 from plasmacloud.flaredb.errors import MetricsError
 from plasmacloud.flaredb.histogram import Histogram, summed
-from plasmacloud.flaredb.labels import NAME, make_key, projection, read_key
+from plasmacloud.flaredb.labels import NAME, projection
 from plasmacloud.flaredb.promql import tree, windows
 from plasmacloud.flaredb.promql.context import MIXED_KINDS, MIXED_SCHEMAS, Context
 from plasmacloud.flaredb.promql.vectors import Vector, check_size, format_short, format_value, group_rows, new_vector
@@ -103,7 +103,8 @@ def _count_values(context: Context, vector: Vector, label: str, project: Callabl
         for bits in np.unique(values.view(np.int64)[present]):
             value = context.value(bits.view(np.float64))
             text = describe_histogram(value) if isinstance(value, Histogram) else format_value(value)
-            group = project(make_key(read_key(key) | {label: text}))
+            group = project(context.with_labels(key, {label: text}))
+            context.reserve(0 if group in counts else steps)
             counts[group] = counts.get(group, 0) + (present & (values.view(np.int64) == bits))
             check_size(len(counts), steps)
     found = np.array([*counts.values()], float).reshape(len(counts), steps)

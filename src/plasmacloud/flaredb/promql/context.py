@@ -8,11 +8,15 @@ import numpy as np
 
 from plasmacloud.flaredb.errors import MetricsError, TooManySamples
 from plasmacloud.flaredb.histogram import Histogram
+from plasmacloud.flaredb.labels import MAX_KEY_BYTES, make_key, read_key
 from plasmacloud.flaredb.promql.vectors import Vector
 from plasmacloud.flaredb.storage.native import Array
 from plasmacloud.flaredb.storage.samples import is_reference, referenced, references
 
 MAX_HISTOGRAMS: Final = 250_000
+MAX_LABEL_BYTES: Final = 2 * MAX_KEY_BYTES
+_ORDINARY_GROWTH_BYTES: Final = 256
+_MAX_GROWTH_BYTES: Final = 64 << 20
 MIXED_KINDS: Final = "a mix of floats and histograms was left out of the result"
 MIXED_SCHEMAS: Final = "a mix of histograms with exponential and custom buckets was left out of the result"
 Value = float | Histogram
@@ -22,7 +26,8 @@ _FIRST: Final = int(references(np.zeros(1)).view(np.int64)[0])
 class Context:
     """The state of one query. The histogram references in all of its vectors point into ``histograms``."""
 
-    def __init__(self, timeout_s: float) -> None:
+    def __init__(self, timeout_s: float, reserve: Callable[[int], None]) -> None:
+        self.reserve, self._grown_bytes = reserve, 0
         self.histograms: list[Histogram] = []
         self.warnings: dict[str, None] = {}
         self.infos: dict[str, None] = {}
@@ -35,6 +40,18 @@ class Context:
             raise MetricsError("the query was cancelled")
         if time.monotonic() > self._deadline_s:
             raise MetricsError("the query timed out")
+
+    def with_labels(self, key: bytes, labels: dict[str, str]) -> bytes:
+        """Return a key with other labels. Long ones are charged, because a query can copy them to every series."""
+        self.check_time()
+        if len(new := make_key(read_key(key) | labels)) > MAX_LABEL_BYTES:
+            raise MetricsError("the new labels are too long")
+        if (growth := len(new) - len(key) - _ORDINARY_GROWTH_BYTES) > 0:
+            self._grown_bytes += growth
+            if self._grown_bytes > _MAX_GROWTH_BYTES:
+                raise MetricsError(f"the query adds more than {_MAX_GROWTH_BYTES >> 20} MiB of long labels")
+            self.reserve(growth // 8)
+        return new
 
     def warn(self, text: str) -> None:
         """Add a warning to the response."""

@@ -49,11 +49,12 @@ class Evaluation:
     def __init__(
         self, source: SampleSource, steps: Array, *, timeout_s: float, lookback_ms: int = LOOKBACK_MS, step_ms: int = 0
     ) -> None:
-        self.context = Context(timeout_s)
+        self.context = Context(timeout_s, source.reserve)
         self._source = source
         self._steps, self._step_ms = steps, step_ms
         self._lookback_ms = lookback_ms
         self._held = 0  # cells of left operands that wait for the right ones
+        self._reads_names = False  # whether a label function uses the metric names
 
     def run(self, query: str | tree.Node) -> QueryResult:
         """Evaluate a query. Failures raise `MetricsError`."""
@@ -83,6 +84,7 @@ class Evaluation:
 
     @contextlib.contextmanager
     def _parsed(self, query: str | tree.Node) -> Iterator[tree.Node]:
+        self._source.reserve(4 * len(query) if isinstance(query, str) else 0)  # for the syntax tree
         node = tree.bare(parse(query) if isinstance(query, str) else query)
         try:
             self._source = self._source.ignoring(tree.label_names(node))
@@ -141,7 +143,7 @@ class Evaluation:
                 return self._binary(node, steps)
             case tree.Aggregation():
                 *parameter, vector = [self._evaluate(each, steps) for each in node.arguments]
-                return aggregate(self.context, node, vector, *parameter)
+                return aggregate(self.context, node, self._for_grouping(node, vector), *parameter)
             case tree.Call():
                 return self._call(node.name, [*map(tree.bare, node.arguments)], steps)
         return self._over_time(range_functions.INSTANT, node, steps)
@@ -153,7 +155,12 @@ class Evaluation:
         check_size(1, self._held)
         right = self._evaluate(node.right, steps)
         self._held -= cells
-        return binary(self.context, node, left, right)
+        return binary(self.context, node, self._for_grouping(node, left), self._for_grouping(node, right))
+
+    def _for_grouping(self, node: tree.Aggregation | tree.Binary, operand: Any) -> Any:
+        """Remove dropped metric names before series are grouped by name. Prometheus has removed them by then."""
+        is_listed = not node.without if isinstance(node, tree.Aggregation) else node.matching == "on"
+        return operand.finished() if is_listed and NAME in node.labels and not self._reads_names else operand
 
     def _call(self, name: str, nodes: list[tree.Node], steps: Array) -> Any:
         match name:
@@ -176,6 +183,7 @@ class Evaluation:
                 return steps / 1000 if name == "time" else np.full(len(steps), np.pi)
             case _ if tree.FUNCTIONS[name] == "m":
                 return self._over_time(name, nodes[0], steps)
+        self._reads_names |= tree.String(NAME) in nodes
         given = [self._evaluate(each, steps) for each in nodes]
         if name == "timestamp":
             return given[0].computed(np.zeros_like(given[0].values) + steps / 1000)

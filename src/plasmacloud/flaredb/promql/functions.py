@@ -1,20 +1,21 @@
 """PromQL functions on instant vectors that depend only on their arguments."""
 
+import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import numpy as np
 
 from plasmacloud.flaredb.errors import BadData, MetricsError
 from plasmacloud.flaredb.histogram import Histogram
-from plasmacloud.flaredb.labels import MAX_KEY_BYTES, NAME, make_key, read_key
+from plasmacloud.flaredb.labels import NAME, read_key
+from plasmacloud.flaredb.patterns import compile_regex
 from plasmacloud.flaredb.promql import estimates
-from plasmacloud.flaredb.promql.context import Context
+from plasmacloud.flaredb.promql.context import MAX_LABEL_BYTES, Context
 from plasmacloud.flaredb.promql.histograms import histogram_fraction, histogram_quantile
 from plasmacloud.flaredb.promql.vectors import Vector, single
 from plasmacloud.flaredb.storage.native import Array
-from plasmacloud.flaredb.storage.series_table import compile_regex
 
 _REFERENCE: Final = re.compile(r"\$(?:\$|\{(\w+)\}|(\w+))")
 
@@ -51,41 +52,52 @@ _OF_VALUES: Final[dict[str, Callable[..., Array]]] = {
 }
 
 
-def expand_groups(template: str, found: Any) -> str:
-    """Replace ``$1``, ``${name}`` and the like with the groups of a match of UTF-8 bytes, as Go does."""
-    groups: dict[str | None, bytes | None] = {
-        None: b"$",
-        **{str(at): text for at, text in enumerate((found[0], *found.groups()))},
-    }
-    groups |= {name if isinstance(name, str) else name.decode(): text for name, text in found.groupdict().items()}
-    return _REFERENCE.sub(lambda each: (groups.get(each[1] or each[2]) or b"").decode(errors="replace"), template)
+def joined_within(pieces: Iterable[str], most_chars: int, between: str = "") -> str:
+    """Join texts, or raise `MetricsError` as soon as the result would be too long."""
+    kept, left = [], most_chars + len(between)
+    for piece in pieces:
+        if (left := left - len(piece) - len(between)) < 0:
+            raise MetricsError(f"the new value is too long: it exceeds {most_chars} characters")
+        kept.append(piece)
+    return between.join(kept)
 
 
-def _label_replace(vector: Vector, target: str, template: str, source: str, pattern: str) -> Vector:
+def expand_groups(template: str, found: Any) -> Iterator[str]:
+    """Yield a template in pieces, with the groups of a match of UTF-8 bytes for ``$1`` and ``${name}``, as in Go."""
+    at = 0
+    for each in _REFERENCE.finditer(template):
+        text = b"" if (name := each[1] or each[2]) else b"$"
+        with contextlib.suppress(IndexError):  # An unknown group is empty.
+            text = text or found[int(name) if re.fullmatch("0|[1-9][0-9]{0,8}", name) else name.encode()] or b""
+        yield template[at : each.start()] + text.decode(errors="replace")
+        at = each.end()
+    yield template[at:]
+
+
+def _label_replace(context: Context, vector: Vector, target: str, template: str, source: str, pattern: str) -> Vector:
     try:
         compiled = compile_regex(pattern)
     except BadData:
         raise MetricsError(f"invalid regular expression in label_replace(): {pattern}") from None
 
-    def replaced(labels: dict[str, str]) -> str:
+    def replaced(labels: dict[str, str]) -> Iterable[str]:
         found = compiled.fullmatch(labels.get(source, "").encode())
-        return labels.get(target, "") if found is None else expand_groups(template, found)
+        return [labels.get(target, "")] if found is None else expand_groups(template, found)
 
-    return _with_label(vector, target, replaced)
-
-
-def _label_join(vector: Vector, target: str, between: str, *sources: str) -> Vector:
-    return _with_label(vector, target, lambda labels: between.join(labels.get(each, "") for each in sources))
+    return _with_label(context, vector, target, replaced)
 
 
-def _with_label(vector: Vector, name: str, value: Callable[[dict[str, str]], str]) -> Vector:
+def _label_join(context: Context, vector: Vector, target: str, between: str, *sources: str) -> Vector:
+    return _with_label(context, vector, target, lambda labels: (labels.get(each, "") for each in sources), between)
+
+
+def _with_label(
+    context: Context, vector: Vector, name: str, pieces: Callable[[dict[str, str]], Iterable[str]], between: str = ""
+) -> Vector:
     if not name:
         raise MetricsError("the destination label name must not be empty")
-    keys = []
-    for labels in map(read_key, vector.keys):
-        keys.append(make_key(labels | {name: value(labels)}))
-        if len(keys[-1]) > 2 * MAX_KEY_BYTES:
-            raise MetricsError(f"the new value of label {name} is too long")
+    values = (joined_within(pieces(read_key(key)), MAX_LABEL_BYTES, between) for key in vector.keys)
+    keys = [context.with_labels(key, {name: value}) for key, value in zip(vector.keys, values, strict=True)]
     return vector._replace(nameless=vector.nameless & (name != NAME)).relabelled(keys)
 
 
@@ -113,14 +125,14 @@ _OF_HISTOGRAMS: Final[dict[str, Callable[[Histogram], float]]] = {
 _OF_ANY: Final[dict[str, Callable[..., Vector]]] = {
     "label_join": _label_join,
     "label_replace": _label_replace,
-    "vector": single,
+    "vector": lambda _, values: single(values),
 }
 
 
 def call(context: Context, name: str, given: list[Any]) -> Any:
     """Apply a function to its evaluated arguments. Functions on floats leave out native histograms."""
     if name in _OF_ANY:
-        return _OF_ANY[name](*given)
+        return _OF_ANY[name](context, *given)
     if name in ("histogram_quantile", "histogram_fraction"):
         return (histogram_quantile if name == "histogram_quantile" else histogram_fraction)(context, *given)
     if name in _OF_HISTOGRAMS:

@@ -7,7 +7,7 @@ import numpy as np
 from plasmacloud.flaredb import histogram
 from plasmacloud.flaredb.errors import MetricsError
 from plasmacloud.flaredb.histogram import Histogram
-from plasmacloud.flaredb.labels import NAME, describe, make_key, projection, read_key
+from plasmacloud.flaredb.labels import NAME, describe, projection, read_key
 from plasmacloud.flaredb.promql import tree
 from plasmacloud.flaredb.promql.context import MIXED_SCHEMAS, Context, Value
 from plasmacloud.flaredb.promql.estimates import trimmed
@@ -110,7 +110,7 @@ def _of_vectors(context: Context, node: tree.Binary, left: Vector, right: Vector
         keys = [*map(projection(names, keep=on), keys)]
     elif included := node.included:
         taken = ({name: labels.get(name, "") for name in included} for labels in map(read_key, one.keys))
-        keys = [make_key(read_key(key) | more) for key, more in zip(keys, taken, strict=True)]
+        keys = [context.with_labels(key, more) for key, more in zip(keys, taken, strict=True)]
     result = _computed(context, node, Vector(keys, first.values, present, many.nameless), first.values, second.values)
     result = result._replace(nameless=many.nameless & filters).only(result.present)
     return result.relabelled(result.keys)

@@ -47,6 +47,7 @@ class SampleSource(NamedTuple):
     latest_floor_ms: Callable[[], int] = lambda: 0
     reserve: Callable[[int], None] = lambda _: None
     begins_ms: int = 0
+    reads: Sequence[int] = ()  # the number of samples in each read so far
 
     @property
     def complete_ms(self) -> int:

@@ -13,9 +13,9 @@ from typing import Final, NoReturn, TypeVar
 
 from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import NAME, LabelMatcher
+from plasmacloud.flaredb.patterns import PatternBudget, compile_regex
 from plasmacloud.flaredb.promql import tree
 from plasmacloud.flaredb.promql.tree import Duration, Node, ValueType, type_of
-from plasmacloud.flaredb.storage.series_table import compile_regex
 
 T = TypeVar("T")
 _MAX_CHARS: Final = 256 << 10
@@ -52,11 +52,11 @@ _PRECEDENCE: Final = {op: level for level, ops in enumerate(_LEVELS) for op in o
 _RESERVED: Final = ("atan2", "bool", "on", "ignoring", "group_left", "group_right")
 
 
-def parse(text: str) -> Node:
+def parse(text: str, patterns: PatternBudget | None = None) -> Node:
     """Parse and type-check a query. An invalid or oversized query raises `BadData`."""
     if len(text) > _MAX_CHARS:
         raise BadData(f"the query exceeds {_MAX_CHARS} characters")
-    parser = _Parser(text)
+    parser = _Parser(text, patterns or PatternBudget())
     try:
         node = parser.expression()
     except RecursionError:
@@ -72,12 +72,9 @@ def matchers_of(selector: Node) -> list[LabelMatcher]:
     return [*selector.matchers]
 
 
-def checked(matchers: list[LabelMatcher]) -> list[LabelMatcher]:
-    """Validate the matchers' regular expressions, so that errors surface before any region is queried."""
-    for each in matchers:
-        if "~" in each.op:
-            compile_regex(each.value)
-    return matchers
+def parse_selectors(texts: list[str]) -> list[list[LabelMatcher]]:
+    patterns = PatternBudget()
+    return [matchers_of(parse(each, patterns)) for each in texts]
 
 
 def read_duration(text: str, what: str, *, unit_required: bool = False) -> int:
@@ -139,8 +136,8 @@ def unquote(text: str) -> str:
 class _Parser:
     """A recursive descent parser. It has no separate lexer, because the meaning of a word depends on its position."""
 
-    def __init__(self, text: str) -> None:
-        self._text, self._at = text, 0
+    def __init__(self, text: str, patterns: PatternBudget) -> None:
+        self._text, self._at, self._patterns = text, 0, patterns
         self._depths: dict[int, tuple[int, Node]] = {}
 
     def fail(self, why: str) -> NoReturn:
@@ -279,7 +276,7 @@ class _Parser:
         return LabelMatcher(name, self.expect("=~|!~|!=|=", "=, !=, =~ or !~"), self._string())
 
     def _selector(self, name: str) -> Node:
-        matchers = checked([*self._list("{", self._matcher, "}")]) if self._peek("{") else []
+        matchers = self._patterns.checked([*self._list("{", self._matcher, "}")]) if self._peek("{") else []
         if name and any(each.name == NAME for each in matchers):
             self.fail("the metric name must not be set twice")
 

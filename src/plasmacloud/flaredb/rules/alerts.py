@@ -14,6 +14,7 @@ from plasmacloud.flaredb.rules.templates import Template
 
 MAX_ALERTS: Final = 500_000
 """The maximum number of alerts of one rule."""
+_MAX_CHARS: Final = 1000 * MAX_ALERTS
 RESEND_MS: Final = 60_000
 
 
@@ -64,7 +65,7 @@ class RuleAlerts:
 
         After a `MetricsError`, nothing has changed.
         """
-        rule, active, now = self.rule, dict[bytes, Alert](), at_ms / 1000
+        rule, active, now, chars = self.rule, dict[bytes, Alert](), at_ms / 1000, 0
         if len(found) > (most := min(limit or MAX_ALERTS, MAX_ALERTS)):
             raise MetricsError(f"exceeded the limit of {most} with {len(found)} alerts")
         same_labels = not self._edited and not any(each.changes for each in self._labels.values())
@@ -83,6 +84,8 @@ class RuleAlerts:
                 for name, each in (changing if known else self._annotations).items()
             }
             annotations = texts if not known else before.annotations | texts if texts else before.annotations
+            if (chars := chars + len(key) + sum(map(len, annotations.values()))) > _MAX_CHARS:
+                raise MetricsError(f"the alerts' labels and annotations exceed {_MAX_CHARS} characters")
             firing = before.firing or at_ms - before.active_ms >= rule.for_ms
             active[key] = Alert(source, annotations, value, before.active_ms, firing, None, before.sent_ms)
         for key, alert in self.active.items():

@@ -2,15 +2,16 @@
 
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import dropwhile, islice
 from typing import Any
 
 import msgspec
 
-from plasmacloud.flaredb.labels import read_key
+from plasmacloud.flaredb.labels import LabelMatcher, make_key, read_key
 from plasmacloud.flaredb.promql.vectors import format_value
 from plasmacloud.flaredb.rules.alerts import Alert
 from plasmacloud.flaredb.rules.group_task import GroupTask, RuleState
+from plasmacloud.flaredb.storage.series_table import LabelColumns
 
 
 class RuleQuery(msgspec.Struct, frozen=True):
@@ -22,6 +23,10 @@ class RuleQuery(msgspec.Struct, frozen=True):
     groups: list[str] = []
     names: list[str] = []
     most_alerts: int | None = None
+    files: list[str] = []
+    selectors: list[list[LabelMatcher]] = []
+    most_groups: int | None = None
+    first_group: str = ""
 
 
 def describe_group(task: GroupTask, most_alerts: int | None) -> dict[str, Any]:
@@ -44,6 +49,8 @@ def answer(query: RuleQuery, groups: Iterable[dict[str, Any]]) -> bytes:
     """Filter described groups, and return the ``data`` of the response as JSON."""
 
     def selected(rule: dict[str, Any]) -> bool:
+        if any(query.selectors) and not LabelColumns([make_key(rule["labels"])]).match(query.selectors, 1)[0]:
+            return False
         return rule["type"].startswith(query.kind) and (not query.names or rule["name"] in query.names)
 
     if query.only_alerts:
@@ -51,10 +58,13 @@ def answer(query: RuleQuery, groups: Iterable[dict[str, Any]]) -> bytes:
         return msgspec.json.encode({"alerts": alerts})
     shown = [
         group | {"rules": rules}
-        for group in groups
+        for group in dropwhile(lambda each: query.first_group not in ("", each["name"]), groups)
+        if not query.files or group["file"] in query.files
         if (not query.groups or group["name"] in query.groups) and (rules := [*filter(selected, group["rules"])])
     ]
-    return msgspec.json.encode({"groups": shown})
+    page = shown[: query.most_groups]
+    following = {"groupNextToken": shown[len(page)]["name"]} if len(page) < len(shown) else {}
+    return msgspec.json.encode({"groups": page, **following})
 
 
 def _rule(state: RuleState, most_alerts: int | None) -> dict[str, Any]:

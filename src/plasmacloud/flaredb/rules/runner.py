@@ -192,7 +192,7 @@ class RuleRunner:
 
     async def _services(self, name: str) -> RuleServices:
         inherited = await take_active_alerts(self._client, name)
-        querier = Querier(self._router, quick=2, slow=2, most=math.inf)
+        querier = Querier(self._router, quick=2, most=math.inf)
         notify, input_of = functools.partial(self._notify, name), functools.partial(self._input_of, name)
         return RuleServices(name, querier, SeriesFeed(self._writer), notify, inherited, input_of)
 

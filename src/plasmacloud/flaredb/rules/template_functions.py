@@ -6,7 +6,7 @@ import json
 import math
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -14,12 +14,13 @@ from typing import Any, Final
 from urllib.parse import quote_plus
 
 from plasmacloud.flaredb.histogram import Histogram
+from plasmacloud.flaredb.patterns import compile_regex
 from plasmacloud.flaredb.promql.aggregations import describe_histogram
-from plasmacloud.flaredb.promql.functions import expand_groups
+from plasmacloud.flaredb.promql.functions import expand_groups, joined_within
 from plasmacloud.flaredb.promql.syntax import read_duration
 from plasmacloud.flaredb.promql.vectors import format_short
-from plasmacloud.flaredb.storage.series_table import compile_regex
 
+MAX_CHARS: Final = 1 << 20
 _VERB: Final = re.compile(r"%([-+# 0]*)([0-9]{0,4})(?:\.([0-9]{0,3}))?(.?)", re.DOTALL)
 _LAYOUT: Final = {
     "2006": "%Y",
@@ -204,13 +205,14 @@ def _to_time(value: Any) -> Moment:
     return Moment(datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=int(float(value) * 1e9) // 10**6))
 
 
-def _replace_all(pattern: str, template: str, text: str) -> str:
-    data, parts, at = text.encode(), list[str](), -1
+def _replace_all(pattern: str, template: str, text: str) -> Iterator[str]:
+    data, at = text.encode(), -1
     for found in compile_regex(pattern, dot_all=False).finditer(data):
         if found.end() > at:  # Go skips an empty match that directly follows another match.
-            parts += data[max(at, 0) : found.start()].decode(errors="replace"), expand_groups(template, found)
+            yield data[max(at, 0) : found.start()].decode(errors="replace")
+            yield from expand_groups(template, found)
             at = found.end()
-    return "".join(parts) + data[max(at, 0) :].decode(errors="replace")
+    yield data[max(at, 0) :].decode(errors="replace")
 
 
 def _split_port(text: str) -> tuple[str, str]:
@@ -254,7 +256,7 @@ FUNCTIONS: Final[dict[str, Callable[..., Any]]] = {
     "strvalue": lambda sample: sample.Labels.get("__value__", ""),
     "sortByLabel": lambda name, samples: sorted(samples, key=lambda each: each.Labels.get(name, "")),
     "args": lambda *given: {f"arg{at}": each for at, each in enumerate(given)},
-    "reReplaceAll": _replace_all,
+    "reReplaceAll": lambda *given: joined_within(_replace_all(*given), MAX_CHARS),
     "match": lambda pattern, text: compile_regex(pattern, dot_all=False).search(text.encode()) is not None,
     "safeHtml": str,
     "title": lambda text: re.sub(r"\w+(?:['.]\w+)*", lambda word: word[0][0].upper() + word[0][1:], text),

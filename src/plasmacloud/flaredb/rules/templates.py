@@ -8,9 +8,9 @@ from typing import Any, Final, NoReturn
 from plasmacloud.flaredb.errors import BadData, MetricsError
 from plasmacloud.flaredb.promql.context import Value
 from plasmacloud.flaredb.promql.syntax import unquote
-from plasmacloud.flaredb.rules.template_functions import FUNCTIONS, Sample, text_of
+from plasmacloud.flaredb.rules.template_functions import FUNCTIONS, MAX_CHARS, Sample, text_of
 
-_MAX_CHARS: Final = 1 << 20
+_MAX_ARGUMENTS: Final = 1000
 _MAX_TURNS: Final = 100_000
 _OPENING: Final = re.compile(r"\{\{(-[ \t\r\n])?(/\*.*?\*/)?", re.DOTALL)
 _TOKEN: Final = re.compile(
@@ -45,11 +45,19 @@ class _Run:
     output: list[str] = field(default_factory=list)
     chars: int = 0
     turns: int = 0
+    passed_chars: int = 0
+
+    def passed(self, value: Any) -> Any:
+        """Count a function's argument or result, because a loop can double a variable without writing anything."""
+        self.passed_chars += 8 * len(value) if isinstance(value, list) else len(text_of(value))
+        if self.passed_chars > 16 * MAX_CHARS:
+            raise ValueError("the intermediate results are too long")
+        return value
 
     def write(self, text: str) -> None:
         self.output.append(text)
         self.chars += len(text)
-        if self.chars > _MAX_CHARS:
+        if self.chars > MAX_CHARS:
             raise ValueError("the result is too long")
 
     def count_turn(self) -> None:
@@ -279,6 +287,8 @@ class _Compiler:
         literal = code.__name__ == "constant"
         while self._words and self._words[-1][0] not in "|)":
             arguments.append(self._operand([]))
+        if len(arguments) > _MAX_ARGUMENTS:
+            self._fail(f"a function has more than {_MAX_ARGUMENTS} arguments")
         if piped and literal:
             self._fail("a constant cannot take the result of a pipeline")
         arguments += piped
@@ -331,7 +341,7 @@ class _Compiler:
             case "now":
                 return lambda run, _: run.now
         function = FUNCTIONS.get(name) or self._fail(f'function "{name}" not defined')
-        return lambda run, dot: function(*[each(run, dot) for each in arguments])
+        return lambda run, dot: run.passed(function(*[run.passed(each(run, dot)) for each in arguments]))
 
     def _literal(self, word: str) -> Any:
         try:

@@ -4,16 +4,14 @@ There is no index to maintain: the first query that uses a label builds a column
 distinct value, and the result is then looked up for all series at once.
 """
 
-import functools
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
-import re2
 
-from plasmacloud.flaredb.errors import BadData
 from plasmacloud.flaredb.labels import LabelMatcher, slot_of
+from plasmacloud.flaredb.patterns import compile_regex
 from plasmacloud.flaredb.storage.native import Array
 
 GONE: Final = -1
@@ -112,15 +110,3 @@ class LabelColumns:
         if len(self._columns) > _COLUMNS:
             del self._columns[next(iter(self._columns))]
         return values, codes[:size]
-
-
-@functools.lru_cache(_PATTERNS)
-def compile_regex(pattern: str, *, dot_all: bool = True) -> Any:
-    """Compile an RE2 pattern that matches UTF-8 bytes. An invalid pattern raises `BadData`."""
-    options = re2.Options()
-    options.log_errors, options.dot_nl = False, dot_all
-    try:
-        return re2.compile(pattern.encode(), options)
-    except re2.error as error:
-        why = error.args[0].decode(errors="replace") if isinstance(error.args[0], bytes) else error
-        raise BadData(f"invalid regular expression {pattern[:200]!r}: {why}") from None

@@ -11,6 +11,7 @@ from plasmacloud.base.files.machine_roster import roster_of
 from plasmacloud.base.logging import get_logger
 from plasmacloud.base.metrics import CONTENT_TYPE
 from plasmacloud.base.release_levels import LevelError
+from plasmacloud.base.shared_budget import SharedBudget
 from plasmacloud.client import ClientError, OutcomeUnknown
 from plasmacloud.common.audit.entries import AuditOutcome, Event
 from plasmacloud.common.audit.writer import UNRECORDED, Audit
@@ -28,7 +29,8 @@ from plasmacloud.lightningstor.metadata.limits import check_hold
 from plasmacloud.lightningstor.records import Hold
 from plasmacloud.lightningstor.rules.cors import cors_headers
 
-MOST_REQUESTS: Final = 512
+MOST_REQUESTS: Final = 640
+"""One user gets four fifths of these."""
 _LIVE: Final = ("/livez", "/minio/health/live")
 _CLUSTER: Final = "/minio/health/cluster"
 _READ: Final = "/minio/health/cluster/read"
@@ -50,16 +52,17 @@ class S3Gateway:
         self._audit = audit
         self._metrics = metrics
         self._log_objects = log_objects
-        self._at_work = 0
+        self._at_work, self._places = 0, SharedBudget(MOST_REQUESTS)
         self._ids = itertools.count(secrets.randbits(63))
 
     async def handle(self, http: Exchange) -> None:
         """Serve one request. Any failure before the status line is sent becomes an S3 error document."""
         request, why = S3Request(http, self._backend, f"{next(self._ids):016x}"), ""
+        holders: list[str] = []  # the user whose place this request takes, once it is admitted
         self._at_work += 1
         try:
             try:
-                answer = await self._answer(request)
+                answer = await self._answer(request, holders)
             except Exception as failure:  # noqa: BLE001 - logged there
                 error, path = _as_s3_error(request, failure), http.target.partition("?")[0]
                 told = fields(Code=error.code, Message=str(error), Resource=path, RequestId=request.id)
@@ -77,8 +80,10 @@ class S3Gateway:
             )
         finally:
             self._at_work -= 1
+            for user in holders:
+                self._places.give_back(user)
 
-    async def _answer(self, request: S3Request) -> Response:
+    async def _answer(self, request: S3Request, holders: list[str]) -> Response:
         http = request.http
         if "authorization" not in request.headers and not request.host_bucket:
             path, _, query = http.target.partition("?")
@@ -93,6 +98,9 @@ class S3Gateway:
             await load(request, "")
             return _preflight(request)
         route = await self._admission.admit(request)
+        if not self._places.take(user := request.user):
+            raise S3Error("SlowDown", "this user has too many requests in progress", {"Retry-After": "1"})
+        holders.append(user)
         # An anonymous CreateBucket is always denied by its handler, and must not cause writes to the store.
         if (
             request.key
