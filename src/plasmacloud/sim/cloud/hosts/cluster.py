@@ -48,7 +48,7 @@ class HostCloud(ServerCloud):
         self.qemus = qemus or Guests(self.note)
         self._backups: list[Backup] = []
         self._frozen: list[Process] = []
-        self._has_old_records = False
+        self.has_old_records = False
 
     async def start(self) -> None:
         rng = self.kernel.rng
@@ -212,7 +212,7 @@ class HostCloud(ServerCloud):
 
     def _old_backup(self, rng: random.Random, state: str) -> Backup:
         self.note(state)
-        self._has_old_records = True
+        self.has_old_records = True
         self.void_leases(math.inf)
         return self._backups[int(rng.random() ** 2 * len(self._backups))]
 
@@ -231,7 +231,7 @@ class HostCloud(ServerCloud):
     # Checks
 
     def _check_replicas(self) -> None:
-        if not self._has_old_records:  # Otherwise the store does not know which replicas are in sync.
+        if not self.has_old_records:  # Otherwise the store does not know which replicas are in sync.
             super()._check_replicas()
 
     def _end_faults(self) -> None:

@@ -16,9 +16,23 @@ from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.oracle import DISK_BYTES
 from plasmacloud.sim.cloud.storage import IMAGE_NAME
 from plasmacloud.sim.cloud.storage_steps import duration_s
-from plasmacloud.vmc.model.records import DRAINS, OWNERS, VMS, Drain, Owner, Phase, VmSpec
+from plasmacloud.sim.cloud.store_client import StoreClient
+from plasmacloud.vmc.model.records import (
+    COPIES,
+    DRAINS,
+    OWNERS,
+    SERVERS,
+    VMS,
+    Copies,
+    DiskServer,
+    Drain,
+    Owner,
+    Phase,
+    VmSpec,
+)
 from plasmacloud.vmc.service import failover, hosts, vms
 from plasmacloud.vmc.service.confirm_dead import confirm_dead
+from plasmacloud.vmc.service.promotion import promote_replica
 
 if TYPE_CHECKING:
     from plasmacloud.sim.cloud.hosts.cluster import HostCloud
@@ -65,6 +79,17 @@ async def _confirm_dead(cloud: "HostCloud", rng: random.Random) -> str:
     cloud.void_leases(2 * max(_LEASES_S))  # The command revokes the lease of a host that is merely silent.
     cloud.command(lambda client: confirm_dead(client, name, operator="operator", reason="a guess"))
     return name
+
+
+async def _promote_replica(cloud: "HostCloud", rng: random.Random) -> str:
+    """Promote any server although an up-to-date replica is online, so that no loss of data would be justified."""
+    name, server = rng.choice(list(cloud.oracles)), rng.choice(cloud.servers).name
+    online = {it.name for it in cloud.records(SERVERS, DiskServer).values()}
+    if cloud.has_old_records or any(it.server not in online for it in cloud.records(COPIES, Copies).values()):
+        return "not attempted"
+    with contextlib.suppress(PlasmaError):  # This client has no delay, so the servers are still online.
+        return f"accepted for {await promote_replica(StoreClient(cloud.store), name, server)}"
+    return "refused"
 
 
 async def _set_lease(cloud: "HostCloud", rng: random.Random) -> str:
@@ -114,6 +139,7 @@ STEPS: dict[str, tuple[float, Action]] = {
     "undrain": (0.5, _on_host(lambda client, host, _: hosts.undrain(client, host))),
     "remove-host": (0.5, _on_host(lambda client, host, _: hosts.remove(client, host))),
     "confirm-dead": (1, _confirm_dead),
+    "promote-replica": (0.5, _promote_replica),
     "set-lease": (0.5, _set_lease),
     "suspend-failover": (0.3, _suspend_failover),
 }

@@ -1,0 +1,52 @@
+"""Plans, steering, reduction and known failures, without running a cloud."""
+
+import itertools
+from collections import Counter
+
+import pytest
+
+from plasmacloud.base.errors import ConfigError
+from plasmacloud.sim.cloud.search.campaign import Campaign, reduce
+from plasmacloud.sim.cloud.search.known_failures import KNOWN_FAILURES, KnownFailure, known_failure
+from plasmacloud.sim.cloud.search.plan import PROFILES, Plan, Step, goal_of_seed, plan_of_seed, read_plan
+from plasmacloud.sim.cloud.search.run import Outcome
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_seeds_draw_exactly_the_steps_of_their_profile(profile):
+    drawn = {step.kind for seed in range(300) for step in plan_of_seed(profile, seed).steps}
+    assert drawn == set(PROFILES[profile].steps)
+
+
+def test_a_case_file_keeps_its_plan_and_names_an_unknown_step(tmp_path):
+    (path := tmp_path / "case.json").write_bytes(plan_of_seed("hosts", 7).encode())
+    assert read_plan(path) == plan_of_seed("hosts", 7)
+    path.write_bytes(Plan("disks", 1, (Step("migrate"),)).encode())
+    with pytest.raises(ConfigError, match="unknown step 'migrate'"):
+        read_plan(path)
+
+
+def test_a_campaign_prefers_replayable_seeds_that_aim_at_an_unreached_state():
+    campaign, (unreached, *reached) = Campaign(["hosts"]), PROFILES["hosts"].rare_states
+    for _ in range(50):
+        campaign.add(Outcome(Plan("hosts", 0, ()), states=dict.fromkeys(reached, 1)))
+    plans = list(itertools.islice(campaign.steered_plans(1), 200))
+    goals = Counter(goal_of_seed("hosts", plan.seed) for plan in plans)
+    assert campaign.unreached("hosts") == [unreached]
+    assert goals[unreached] > 3 * max(goals[state] for state in reached)
+    assert plans == [plan_of_seed("hosts", plan.seed) for plan in plans]
+
+
+def test_reduction_keeps_the_steps_of_a_new_failure_and_does_not_drift_to_a_known_one():
+    def run(plan):
+        kinds = [step.kind for step in plan.steps]
+        return Outcome(plan, rule="lost" * ("c" in kinds), known="old" * ("f" not in kinds), steps=kinds)
+
+    assert reduce(run(Plan("disks", 1, tuple(map(Step, "abcdefgh")))), run).steps == ["c", "f"]
+
+
+def test_a_failure_is_known_only_with_both_its_rule_and_its_cause(monkeypatch):
+    monkeypatch.setitem(KNOWN_FAILURES, "defect", KnownFailure(("rule",), "cause"))
+    assert known_failure("rule", ["cause", "other"]) == "defect"
+    assert not known_failure("rule", ["other"])
+    assert not known_failure("other", ["cause"])

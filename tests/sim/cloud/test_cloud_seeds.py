@@ -1,0 +1,52 @@
+"""The real VM plane under fixed seeds, and the cases of its known and fixed failures."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from plasmacloud.sim.cloud.search.known_failures import KNOWN_FAILURES
+from plasmacloud.sim.cloud.search.plan import PROFILES, plan_of_seed, read_plan
+from plasmacloud.sim.cloud.search.workers import workers
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1800)]
+
+SEEDS = {"disks": 50, "hosts": 12, "sites": 4}
+CASES = Path(__file__).parent
+SCHEDULES = 30
+"""Any change of the product shifts the schedule, so a known failure may need its steps under another seed."""
+
+
+@pytest.fixture(scope="module")
+def run():
+    with workers() as run:
+        yield run
+
+
+def report(outcome):
+    return "\n".join((*outcome.steps, outcome.text))
+
+
+@pytest.mark.parametrize(("profile", "seed"), [(name, seed + 1) for name in PROFILES for seed in range(SEEDS[name])])
+def test_a_seed_has_no_new_failure(run, profile, seed):
+    outcome = run(plan_of_seed(profile, seed))
+    assert outcome.known or not outcome.rule, f"plasma sim cloud --profile {profile} --seed {seed}\n{report(outcome)}"
+
+
+def test_a_seed_replays_exactly_in_another_process(run):
+    with workers() as other:
+        for plan in (plan_of_seed(profile, 1) for profile in PROFILES):
+            assert replace(run(plan), cpu_s=0) == replace(other(plan), cpu_s=0)
+
+
+@pytest.mark.parametrize("name", KNOWN_FAILURES)
+def test_a_known_failure_still_occurs(run, name):
+    plan = read_plan(CASES / "known" / f"{name}.json")
+    outcomes = (run(replace(plan, seed=plan.seed + shift)) for shift in range(SCHEDULES))
+    assert any(outcome.known == name for outcome in outcomes), "if it is fixed, remove its entry and move its case"
+
+
+@pytest.mark.parametrize("path", sorted(CASES.glob("fixed/*.json")), ids=lambda path: path.stem)
+def test_a_fixed_failure_does_not_return(run, path):
+    outcome = run(read_plan(path))
+    assert not outcome.rule, report(outcome)
