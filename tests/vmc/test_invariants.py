@@ -26,6 +26,7 @@ from plasmacloud.vmc.model.records import (
     VmSpec,
     encode_record,
 )
+from plasmacloud.vmc.model.site_roles import Role, SiteLink
 from plasmacloud.vmc.service import promotion
 from plasmacloud.vmc.storage.builtin.decisions.state import PoolView, ReplicaState
 from plasmacloud.vmc.storage.builtin.decisions.steps import next_step
@@ -53,6 +54,9 @@ ABORTED = replace(RUNNING, next_generation=4)
 FENCING = replace(RUNNING, phase=Phase.FENCING, host="h2", generation=4)
 STARTING = replace(FENCING, phase=Phase.STARTING)
 PROOF, PAUSED = Export(uuid="u", generation=4, name="e"), Departure(uuid="u", generation=4, host="h1", complete=True)
+PRIMARY = SiteLink(role=Role.PRIMARY, promotions=("p",), term="a", hosts=("1",))
+STANDBY, DRAINING = replace(PRIMARY, role=Role.STANDBY, term="b"), replace(PRIMARY, role=Role.DRAINING)
+HANDED_OVER = replace(PRIMARY, role=Role.STANDBY, promotions=("p", "a"), successor="b")
 
 
 def verdict(before, after, **grounds):
@@ -81,6 +85,9 @@ def verdict(before, after, **grounds):
         ("one-host-per-generation", ABORTED, FENCING),
         ("one-host-per-generation", MIGRATING, replace(FENCING, host="h3")),
         ("fenced-before-start", None, RUNNING),
+        ("role-in-table", STANDBY, PRIMARY),
+        ("promotions-remembered", PRIMARY, None),
+        ("promotions-remembered", PRIMARY, replace(PRIMARY, promotions=("q",))),
     ],
 )
 def test_no_grounds_justify_these_changes(invariant, before, after):
@@ -113,6 +120,28 @@ def test_no_grounds_justify_these_changes(invariant, before, after):
             {"server": "a", "resynced": {"c"}},
             [{"server": "c"}, {"resynced": {"b"}}],
         ),
+        (
+            "drained-before-standby",
+            DRAINING,
+            HANDED_OVER,
+            {"peer": STANDBY, "drained": "a"},
+            [{"drained": "earlier"}, {"peer": replace(STANDBY, role=Role.FENCED)}],
+        ),
+        (
+            "takeover-on-request",
+            STANDBY,
+            replace(STANDBY, role=Role.PROMOTING),
+            {"peer": HANDED_OVER},
+            [{"peer": DRAINING}, {"peer": replace(HANDED_OVER, successor="earlier")}],
+        ),
+        (
+            "cleared-by-evidence",
+            PRIMARY,
+            replace(PRIMARY, hosts=("2",)),
+            {"peer": STANDBY},
+            [{"peer": it} for it in (None, HANDED_OVER, replace(STANDBY, is_restored=True))],
+        ),
+        ("cleared-by-evidence", PRIMARY, replace(PRIMARY, role=Role.DETACHED), {"live": ["1"]}, [{"live": ["2"]}]),
         ("resync-spares-data", DIVERGED, DISK, {"server": "c"}, [{"server": "a"}]),
         ("deleted-on-request", DISK, deleted(DISK), {"may_delete": True}, [{"may_delete": False}]),
         (

@@ -31,7 +31,6 @@ def endpoints(tmp_path_factory):
 @pytest.fixture
 def invited(endpoints, monkeypatch):
     """Run a test against an unpaired site that has issued a token and replicates one VM."""
-    monkeypatch.setattr(pairing, "require", AsyncMock())
     monkeypatch.setattr(routes.operations, "read_report", AsyncMock())
     monkeypatch.setattr(routes, "linked_vms", lambda _: [(SimpleNamespace(uuid="u"), None)])
     monkeypatch.setattr(routes, "require_handshake", Mock())

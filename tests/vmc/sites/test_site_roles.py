@@ -63,6 +63,7 @@ after_seeing, confirms, advise = site_roles._after_seeing, site_roles._confirms,
 )
 def test_the_model_finds_a_broken_rule(monkeypatch, rule, mutant, problem):
     monkeypatch.setattr(site_roles, rule, mutant)
+    monkeypatch.setattr("plasmacloud.sim.vms.sites.judge", lambda *_: None)
     with pytest.raises(Violation, match=problem):
         explore(2)
 
@@ -87,5 +88,6 @@ def test_the_model_finds_wrong_advice(monkeypatch, wrong, problem):
 )
 def test_the_model_finds_a_start_that_a_missing_record_permits(monkeypatch, rule, mutant):
     monkeypatch.setattr(site_roles, rule, mutant)
+    monkeypatch.setattr("plasmacloud.sim.vms.sites.judge", lambda *_: None)
     with pytest.raises(Violation, match="returning"):
         explore(3)

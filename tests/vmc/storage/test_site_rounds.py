@@ -154,6 +154,32 @@ def test_a_full_standby_keeps_its_last_round(disks, monkeypatch):
     assert content(disks[1]) == (NOISE, NOISE)
 
 
+def test_a_first_copy_that_cannot_fit_writes_nothing(disks, monkeypatch):
+    monkeypatch.setattr(reserve, "space", lambda _: (SIZE * 3 // 2, 0))  # Either volume alone would fit.
+    with Connection(*disks) as connection, pytest.raises(OSError, match="too full for the first copy"):
+        connection.round()
+    assert content(disks[1]) == (bytes(SIZE), bytes(SIZE))
+
+
+def test_an_incomplete_first_copy_gives_its_space_back_when_the_pool_fills_up(disks, monkeypatch):
+    with Connection(*disks, before_call=cut_at(rounds.Commit)) as connection, pytest.raises(ConnectionError):
+        connection.round()
+    monkeypatch.setattr(reserve, "space", lambda _: (SIZE, SIZE))
+    with Connection(*disks) as connection, pytest.raises(OSError, match="too full for the first copy"):
+        connection.round()
+    assert all(disks[1].volumes[name].path.stat().st_blocks * 512 < CHUNK_BYTES for name in NAMES)
+
+
+def test_an_empty_round_counts_only_if_the_replicas_of_the_standby_answer(disks):
+    with Connection(*disks) as connection:
+        for _ in range(2):
+            connection.round()
+        confirmed_ns = connection.progress.data_ns
+        with mock.patch.object(Journal, "flush", side_effect=OSError("gone")), pytest.raises(OSError, match="gone"):
+            connection.round()
+    assert connection.progress.data_ns == confirmed_ns
+
+
 def test_a_round_that_is_larger_than_the_journal_grows_it(disks):
     for disk in disks:
         disk.grow(disk.volumes[""], 20 << 20)

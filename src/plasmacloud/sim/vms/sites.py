@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from plasmacloud.vmc.model import site_roles as rules
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.site_roles import ACTIVE, GONE, PASSIVE, SOURCES, Event, Role, SiteLink
 from plasmacloud.vmc.sites import advice
 
@@ -97,6 +98,8 @@ def _successors(world: World, events: int) -> Iterator[tuple[str, World]]:
         if world.events < events:
             steps += [(step, site, 1) for step, site in _events(own, other, f"{name}{world.events}")]
         for step, site, cost in steps:
+            if site.link != own.link and step not in ("restore", "create"):
+                _judge(step, own, site, is_requested=bool(cost))
             peer = other._replace(report=None) if step == "restore" else other
             if step == "pair":
                 peer = peer._replace(is_paired=True)
@@ -106,6 +109,16 @@ def _successors(world: World, events: int) -> Iterator[tuple[str, World]]:
             changed = site._replace(backups=backups)
             sites = (changed, peer) if order == 1 else (peer, changed)
             yield f"{name}:{step}", World(sites, world.events + cost, world.is_forced or step in (*_CLAIMS, *_YIELDS))
+
+
+def _judge(step: str, own: Site, changed: Site, *, is_requested: bool) -> None:
+    """Require that production's invariants accept every step of the rules."""
+    peer, drained = own.report if own.report and step == "apply" else (None, "")
+    grounds = Grounds(
+        has_consent=is_requested, peer=peer, drained=drained, live=(own.host,) if step == "detach" else ()
+    )
+    if violation := judge("the VM", own.link, changed.link, grounds):
+        raise Violation(f"{step} is {violation}: {violation.change}")
 
 
 def _automatic_steps(own: Site, other: Site, new_id: str) -> Iterator[tuple[str, Site]]:

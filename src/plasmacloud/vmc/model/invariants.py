@@ -15,8 +15,10 @@ import msgspec
 
 from plasmacloud.vmc.model.disk_history import History, includes
 from plasmacloud.vmc.model.records import HAS_GUEST, Copies, Departure, Export, Owner, Phase
+from plasmacloud.vmc.model.site_roles import ACTIVE, PASSIVE, TABLE, Role, SiteLink, is_ahead
 
-Judged = TypeVar("Judged", Copies, Owner)
+Judged = TypeVar("Judged", Copies, Owner, SiteLink)
+_ROLE_CHANGES = {(role, following) for (role, _), following in TABLE.items()}
 
 
 class Invariant(Enum):
@@ -34,6 +36,12 @@ class Invariant(Enum):
     FENCED_BEFORE_START = "fenced-before-start"
     PAUSED_BEFORE_HANDOVER = "paused-before-handover"
 
+    ROLE_IN_TABLE = "role-in-table"
+    PROMOTIONS_REMEMBERED = "promotions-remembered"
+    DRAINED_BEFORE_STANDBY = "drained-before-standby"
+    TAKEOVER_ON_REQUEST = "takeover-on-request"
+    CLEARED_BY_EVIDENCE = "cleared-by-evidence"
+
 
 class Grounds(msgspec.Struct, frozen=True, kw_only=True):
     """What the writer knew when it chose a change. The defaults justify nothing."""
@@ -50,6 +58,12 @@ class Grounds(msgspec.Struct, frozen=True, kw_only=True):
     """The secondaries whose resync is complete."""
     export: Export | None = None
     departure: Departure | None = None
+    peer: SiteLink | None = None
+    """The other site's link, from a report that has just arrived."""
+    drained: str = ""
+    """The switchover whose last round that site has committed."""
+    live: Collection[str] = ()
+    """The incarnations of this site's live hosts."""
 
 
 class Violation(msgspec.Struct, frozen=True):
@@ -68,6 +82,8 @@ def judge(vm: str, before: Judged | None, after: Judged | None, grounds: Grounds
     rules: Iterable[tuple[Invariant, bool]] = ()
     if isinstance(before, Copies):
         rules = _replica_rules(before, after, grounds)
+    elif isinstance(before, SiteLink):
+        rules = _site_rules(before, after, grounds)
     elif isinstance(after, Owner):
         rules = _owner_rules(before, after, grounds)
     elif isinstance(before, Owner):
@@ -134,6 +150,31 @@ def _owner_rules(before: Owner | None, after: Owner, grounds: Grounds) -> Iterat
     if after.phase in HAS_GUEST and (is_new or before.phase not in HAS_GUEST):
         proof = grounds.export
         yield Invariant.FENCED_BEFORE_START, bool(proof and proof.name and (proof.uuid, proof.generation) == generation)
+
+
+def _site_rules(before: SiteLink, after: SiteLink | None, grounds: Grounds) -> Iterator[tuple[Invariant, bool]]:
+    if after is None:
+        yield Invariant.PROMOTIONS_REMEMBERED, False
+        return
+    yield Invariant.ROLE_IN_TABLE, (before.role, after.role) in _ROLE_CHANGES
+    is_released = grounds.has_consent and after.role in PASSIVE
+    kept = (before.withdraws_to if after.is_restored else ()) or before.promotions
+    yield Invariant.PROMOTIONS_REMEMBERED, is_released or set(kept[-1:]) <= set(after.promotions)
+    if grounds.has_consent:
+        return
+    peer = grounds.peer if grounds.peer and not grounds.peer.is_restored else None
+    standby = peer if peer and peer.role is Role.STANDBY else None
+    if after.role is Role.STANDBY and before.role is not Role.STANDBY:
+        is_drained = before.role is Role.DRAINING and grounds.drained == before.term
+        yield Invariant.DRAINED_BEFORE_STANDBY, is_drained and standby is not None and after.successor == standby.term
+    if before.role in PASSIVE and after.role in ACTIVE:
+        is_successor = standby is not None and standby.successor == before.term
+        yield Invariant.TAKEOVER_ON_REQUEST, is_successor and before.role is Role.STANDBY
+    is_same_store = after.store_id == before.store_id
+    clears = after.role is Role.DETACHED or not is_same_store or not set(after.hosts) <= set(before.hosts)
+    if clears and before.role is not Role.DETACHED:
+        has_survivor = is_same_store and not set(before.hosts).isdisjoint(grounds.live)
+        yield Invariant.CLEARED_BY_EVIDENCE, has_survivor or (peer is not None and not is_ahead(peer, after))
 
 
 def _describe(before: msgspec.Struct | None, after: msgspec.Struct | None) -> str:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from plasmacloud.base.errors import PlasmaError
 from plasmacloud.base.logging import get_logger
@@ -91,6 +92,11 @@ class _Follower:
             async with open_disk_channel(site.client, site.tls, spec, link) as standby:
                 committed = await call(standby, rounds.Describe(), rounds.Contents)
                 progress.data_ns = max(progress.data_ns, committed.began_ns) if committed.sizes else 0
+                if gone := await standbys.replaced_volumes(site.client, spec, committed, offered):
+                    sizes = {name: size for name, size in committed.sizes.items() if name not in gone}
+                    await call(standby, rounds.Commit(replace(committed, sizes=sizes)), rounds.Contents)
+                    await standbys.update(site.client, spec, lambda now: standbys.without_volumes(now, gone))
+                    return  # The next connection creates them again.
                 transfer = Transfer(source, standby, offered, committed, progress, site.throttle)
                 if not committed.sizes:
                     progress.activity, progress.problem = "first copy: waiting for its turn", ""

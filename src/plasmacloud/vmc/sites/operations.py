@@ -13,6 +13,7 @@ from plasmacloud.base.waiting import Polling
 from plasmacloud.client import Client, OutcomeUnknown
 from plasmacloud.common.http_api.discovery import read_servers
 from plasmacloud.vmc.model import site_roles
+from plasmacloud.vmc.model.invariants import Grounds
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.records import ALIVE, OWNERS, REPORTS, VMS, VmSpec
 from plasmacloud.vmc.model.site_roles import ACTIVE, FORMER, PASSIVE, SOURCES, TOMBSTONES, Event, Role, SiteLink
@@ -40,6 +41,7 @@ from plasmacloud.vmc.sites.status import vm_status
 _REPORT_S: Final = 10.0
 """A change at the other site reaches this site's records within this time."""
 _POLL_S: Final = 0.5
+_REQUESTED: Final = Grounds(has_consent=True)
 
 _Selected = Sequence[tuple[VmSpec, SiteLink]]
 _Change = Callable[[VmSpec, SiteLink], SiteLink]
@@ -175,7 +177,7 @@ async def remove(client: Client, selection: SiteSelection) -> list[str]:
             raise SiteError(f"{item.name} cannot be removed now: {item.problem}")
     await change_settings(client, without_rules)
     for spec, link in removed:
-        await standbys.set_link(client, spec, site_roles.after(link, Event.REMOVED))
+        await standbys.set_link(client, spec, site_roles.after(link, Event.REMOVED), _REQUESTED)
     return [spec.name for spec, _ in removed]
 
 
@@ -364,7 +366,7 @@ async def _change(
     for done, (spec, link) in enumerate(() if dry_run else changes):
         try:
             if link != spec.site:
-                await standbys.set_link(client, spec, link, view.inventory.vms[spec.name].owner)
+                await standbys.set_link(client, spec, link, _REQUESTED, view.inventory.vms[spec.name].owner)
         except PlasmaError as error:
             if not done:
                 raise

@@ -23,6 +23,8 @@ from plasmacloud.common.network_model.topology import Topology
 from plasmacloud.control.cluster_level import require, require_settings
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model.admission import BLANK
+from plasmacloud.vmc.model.invariant_alerts import refuse
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.lifecycle import has_powered_off
 from plasmacloud.vmc.model.network_names import network_of, stored
 from plasmacloud.vmc.model.records import COPIES, NO_IMAGE, SEEDS, VMS, Copies, Owner, VmSpec, Volume, encode_record
@@ -45,14 +47,21 @@ _OF_THIS_SITE: Final = (
 """The fields of `VmSpec` that are not replicated, because they describe this cluster or requests to it."""
 _VOLUMES_S: Final = 60.0
 _ATTEMPTS: Final = 5
+_NO_GROUNDS: Final = Grounds()
 
 
 class RoleChanged(SiteError):
     """A VM no longer has the link on which a decision was based."""
 
 
-async def update(client: Client, seen: VmSpec, change: Callable[[VmSpec], VmSpec], also: Txn | None = None) -> VmSpec:
-    """Change a spec if it still has the role and the history of ``seen``. Raises `RoleChanged`."""
+async def update(
+    client: Client,
+    seen: VmSpec,
+    change: Callable[[VmSpec], VmSpec],
+    also: Txn | None = None,
+    grounds: Grounds = _NO_GROUNDS,
+) -> VmSpec:
+    """Change a spec that still has the role and history of ``seen``. Raises `RoleChanged` and `InvariantError`."""
 
     def basis(spec: VmSpec) -> object:
         link = spec.site_link
@@ -65,6 +74,14 @@ async def update(client: Client, seen: VmSpec, change: Callable[[VmSpec], VmSpec
             break
         if (changed := change(spec)) == spec:
             return spec
+        if changed.site_link != spec.site_link:
+            before = spec.site_link
+            if (
+                before is not None and seen.site is not None
+            ):  # A host that was cleared when it was seen is evidence too.
+                before = replace(before, hosts=(*before.hosts, *seen.site.hosts))
+            if violation := judge(spec.name, before, changed.site_link, grounds):
+                await refuse(client, violation)
         await require_settings(client, spec, changed)
         txn = (also or Txn()).when(mod_revision(key) == record.mod_revision).then(put(key, rewrite(record, changed)))
         if (await client.txn(txn)).succeeded:
@@ -72,7 +89,9 @@ async def update(client: Client, seen: VmSpec, change: Callable[[VmSpec], VmSpec
     raise RoleChanged(f"{seen.name} was changed meanwhile", hint="try again")
 
 
-async def set_link(client: Client, seen: VmSpec, link: SiteLink, owner: Owner | None = None) -> VmSpec:
+async def set_link(
+    client: Client, seen: VmSpec, link: SiteLink, grounds: Grounds = _NO_GROUNDS, owner: Owner | None = None
+) -> VmSpec:
     """Replace the link of ``seen``. Fields that this does not change keep any newer value.
 
     A guest whose ``owner`` shows that it has powered itself off stays off after a switchover.
@@ -88,7 +107,7 @@ async def set_link(client: Client, seen: VmSpec, link: SiteLink, owner: Owner | 
 
     if link.role is Role.RETIRED:
         await require(client, "retired-standbys")
-    return await update(client, seen, change)
+    return await update(client, seen, change, grounds=grounds)
 
 
 async def delete_copy(client: Client, copy: VmSpec) -> None:
@@ -153,6 +172,19 @@ async def prepare_volumes(client: Client, spec: VmSpec, sizes: Mapping[str, int]
         if JOURNAL in existing and all(existing.get(name, -1) >= size for name, size in sizes.items()):
             return spec
     raise SiteError(f"the pool has not created the volumes of the standby; see `plasma vm show {spec.name}` there")
+
+
+async def replaced_volumes(client: Client, spec: VmSpec, committed: Contents, offered: Contents) -> set[str]:
+    """Return the volumes that the source has deleted and replaced by smaller ones, because a volume cannot shrink."""
+    sizes = _sizes_of(decode((await client.get(COPIES + spec.disk)).first, Copies))
+    larger = {name for name, size in offered.sizes.items() if name != ROOT and sizes.get(name, 0) > size}
+    replaced = {name for name, known in committed.volume_ids.items() if offered.volume_ids.get(name, known) != known}
+    return larger - (committed.sizes.keys() - replaced) if committed.definition else larger
+
+
+def without_volumes(spec: VmSpec, names: set[str]) -> VmSpec:
+    volumes = tuple(replace(it, deleted=True) if it.name in names else it for it in spec.volumes)
+    return replace(spec, volumes=volumes, devices=attached_to(spec.devices, {it.name for it in volumes} - names))
 
 
 def _sizes_of(copies: Copies | None) -> dict[str, int]:

@@ -22,6 +22,8 @@ from plasmacloud.common.network_model.state import NetworkState, read_state
 from plasmacloud.common.network_model.topology import SecurityGroup
 from plasmacloud.control.record_rewrite import rewrite
 from plasmacloud.vmc.model import records, site_roles
+from plasmacloud.vmc.model.invariant_alerts import refuse
+from plasmacloud.vmc.model.invariants import Grounds, judge
 from plasmacloud.vmc.model.records import VmSpec
 from plasmacloud.vmc.service.vms.associations import end_associations, record_associations
 from plasmacloud.vmc.service.vms.errors import Busy, VmError
@@ -41,6 +43,8 @@ async def release_references(client: "Client", spec: VmSpec) -> Txn:
     txn = await end_associations(client, state, spec)
     if spec.site_link is not None and not spec.is_temporary:
         tombstone = site_roles.deleted(spec.site_link, time.time_ns())
+        if violation := judge(spec.name, spec.site_link, tombstone, Grounds()):
+            await refuse(client, violation)
         txn = txn.then(put(site_roles.TOMBSTONES + spec.uuid, msgspec.json.encode(tombstone)))
     return _release_followers(state, spec.name, txn)
 

@@ -31,6 +31,7 @@ class Contents(Message, frozen=True):
     definition: bytes = b""
     checkpoints: dict[str, list[int]] = {}
     began_ns: int = 0
+    volume_ids: dict[str, str] = {}  # the source's `Copies.volume_ids`
 
 
 class Begin(Message, frozen=True):
