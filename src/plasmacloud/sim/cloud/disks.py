@@ -1,5 +1,7 @@
 """The profile ``disks``: real storage servers under scripted hosts, which is the fastest way to search VM storage."""
 
+import asyncio
+import functools
 import random
 from collections.abc import Mapping
 from typing import ClassVar
@@ -8,7 +10,7 @@ from plasmacloud.sim.cloud.cloud import Action
 from plasmacloud.sim.cloud.guest import Guest
 from plasmacloud.sim.cloud.scripted_vm import ScriptedVm
 from plasmacloud.sim.cloud.server_cloud import ServerCloud
-from plasmacloud.sim.cloud.storage_steps import duration_s
+from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_server, duration_s
 
 
 class DiskCloud(ServerCloud):
@@ -23,6 +25,7 @@ class DiskCloud(ServerCloud):
         names = ("db", "web") if rng.random() < 0.25 else ("db",)
         self.vms = [ScriptedVm(self, self._client, name, self._hosts) for name in names]
         for vm in self.vms:
+            vm.oracle.on_flush = functools.partial(check_flushed_writes, self)
             self.in_background(vm.run())
         if rng.random() < 0.9:
             await self._await_redundancy()
@@ -37,6 +40,18 @@ class DiskCloud(ServerCloud):
             self.note("fence-during-request")
         await vm.restart()
         return vm.spec.name
+
+    async def _isolate(self, rng: random.Random) -> str:
+        """Cut off a server together with the guests, which fail over, as on a machine that has both roles."""
+        machine, lasts_s = choose_server(self, rng).machine, 3 + duration_s(rng)
+        for other in (self.store_machine, *(server.machine for server in self.servers)):
+            self.kernel.network.cut(machine, other)
+            self._loop.call_later(lasts_s, self.kernel.network.heal, machine, other)
+        await self._burst(rng)
+        await asyncio.sleep(rng.uniform(0, 3))
+        for vm in self.vms:
+            await vm.restart()
+        return f"{machine.name} for {lasts_s:g} s"
 
     async def _stop_vm(self, rng: random.Random) -> str:
         await self._aim(rng)
@@ -54,10 +69,11 @@ class DiskCloud(ServerCloud):
     steps: ClassVar[Mapping[str, tuple[float, Action]]] = {
         **ServerCloud.steps,
         "fail-over": (3, _fail_over),
+        "isolate": (2, _isolate),
         "stop-vm": (1, _stop_vm),
     }
     rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
-        "takeover": ("partition", "fail-over", "recover"),
+        "takeover": ("isolate", "burst", "recover"),
         "handover": ("hang-drive", "fill-drive", "burst"),
         "fence-during-request": ("hang-drive", "fail-over", "read-all"),
         "power-cut-during-resync": ("power-cut", "kill-server"),

@@ -84,6 +84,8 @@ class Guest:
     def hurry(self, requests: int) -> None:
         """Make this many requests in quick succession."""
         self._burst = requests
+        if self._rng.random() < 0.3:
+            self._change_habits()
         self._signal(self._due)
 
     def read_all(self) -> None:
@@ -194,5 +196,4 @@ class Guest:
         elif data and self.generation >= self.oracle.generation:
             self.oracle.check_read(self, request.offset, data)
             self.unread = [area for area in self.unread if area != (request.offset, request.length)]
-        for write in request.flushes:
-            write.flushed_s = min(write.flushed_s, self._world.now_s)
+        self.oracle.flush(request.flushes)

@@ -5,7 +5,7 @@ own guest once it was acknowledged. What a guest has read is firm for that guest
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from plasmacloud.sim.kernel import current_process
@@ -44,6 +44,7 @@ class Write:
     began_s: float
     acknowledged_s: float = math.inf
     flushed_s: float = math.inf
+    extent: tuple[int, int] = (0, 0)
 
 
 class DiskOracle:
@@ -59,6 +60,7 @@ class DiskOracle:
         """The blocks of which a replica has had a bit flipped. Guests only read them, so the others stay current."""
         self.latest: Write | None = None
         """The last write that was acknowledged."""
+        self.on_flush: Callable[[list[tuple[int, int]]], None] = lambda _extents: None
         created = Write(None, -math.inf, -math.inf, -math.inf)
         self._history = {
             sector: [(created, data)]
@@ -74,7 +76,7 @@ class DiskOracle:
         self.writes += 1
         if generation < self.generation:
             return None
-        write = Write(guest, self.world.now_s)
+        write = Write(guest, self.world.now_s, extent=(offset, len(data)))
         for sector, part in _split(offset, data):
             self._history[sector].append((write, part))
         return write
@@ -84,6 +86,13 @@ class DiskOracle:
             raise Violation("one-writer", f"a guest of {self.name} wrote after the fence of {self.generation}")
         write.acknowledged_s, self.latest = self.world.now_s, write
         return write
+
+    def flush(self, writes: Iterable[Write]) -> None:
+        """Record that a guest was told that these writes are durable."""
+        if new := [write for write in writes if write.flushed_s == math.inf]:
+            for write in new:
+                write.flushed_s = self.world.now_s
+            self.on_flush([write.extent for write in new])
 
     def flushed_s(self, offset: int, length: int) -> float:
         """Return since when a range has been at rest, which is minus infinity if no guest has written to it."""

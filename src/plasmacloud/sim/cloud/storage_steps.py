@@ -2,13 +2,13 @@
 
 import asyncio
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from plasmacloud.sim.cloud import disk_copies
 from plasmacloud.sim.cloud.cloud import Action, Cloud
-from plasmacloud.sim.cloud.oracle import DiskOracle
+from plasmacloud.sim.cloud.oracle import AREAS, DiskOracle
 from plasmacloud.sim.cloud.storage import StorageServer
-from plasmacloud.sim.kernel.drive import Inode
+from plasmacloud.sim.kernel.drive import Contents, Inode
 from plasmacloud.vmc.model.records import COPIES, Copies
 
 
@@ -77,11 +77,16 @@ def heal(cloud: Cloud) -> None:
         server.machine.drive.heal()
 
 
-def check_flushed_writes(cloud: Cloud) -> None:
-    """Check that every replica that may take over has all flushed writes. The store must not have gone back."""
+def check_flushed_writes(cloud: Cloud, extents: Sequence[tuple[int, int]] = AREAS) -> None:
+    """Check that a power cut would leave all flushed writes on every replica that may take over.
+
+    The store must not have gone back in time.
+    """
     for disk, oracle, servers in replicas(cloud):
         for server in servers:
-            oracle.check_replica(f"the in-sync replica on {server.name}", server.contents(disk))
+            durable = file.durable if (file := server.volume(disk)) else Contents()
+            data = {offset: durable.read(offset, length).ljust(length, b"\0") for offset, length in sorted(extents)}
+            oracle.check_replica(f"the synced data of the in-sync replica on {server.name}", data)
 
 
 def missing_redundancy(cloud: Cloud, wanted: int) -> str:
