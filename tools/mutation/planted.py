@@ -47,10 +47,10 @@ def search(name: str, run_correct: Run, first_seed: int, limit_s: float) -> bool
             outcome = run(plan := plan_of_seed("disks", next(seeds)))
             runs, cpu_s = runs + 1, cpu_s + outcome.cpu_s
             if outcome.rule and not outcome.known:
-                if not run_correct(plan).rule:
+                if not (control := run_correct(plan)).rule:
                     print(f"found {name} in {runs} runs, {cpu_s:.0f} CPU s; seed {plan.seed} breaks {outcome.text}")
                     return True
-                print(f"seed {plan.seed} also fails without a planted bug: {outcome.text}")
+                print(f"seed {plan.seed} also fails without a planted bug: {control.known or control.text}")
     print(f"SURVIVED: {name}, for {runs} runs")
     return False
 

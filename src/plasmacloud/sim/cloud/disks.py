@@ -16,6 +16,8 @@ from plasmacloud.sim.cloud.storage_steps import check_flushed_writes, choose_ser
 class DiskCloud(ServerCloud):
     """Up to three servers with one or two disks."""
 
+    vms: list[ScriptedVm]
+
     async def start(self) -> None:
         kernel, rng = self.kernel, self.kernel.rng
         count, self._replicas = rng.choice(((1, 1), (2, 2), (2, 2), (2, 2), (2, 2), (3, 2), (3, 3)))
@@ -60,6 +62,16 @@ class DiskCloud(ServerCloud):
         self._loop.call_later(lasts_s, lambda: vm.is_stopped and self.in_background(vm.restart()))
         return f"{vm.spec.name} for {lasts_s} s"
 
+    async def _roll_back(self, rng: random.Random) -> str:
+        vm = rng.choice(self.vms)
+        self.in_background(vm.roll_back(rng.uniform(0, 8)))
+        return vm.spec.name
+
+    async def _grow(self, rng: random.Random) -> str:
+        vm = rng.choice(self.vms)
+        await vm.change(disk_bytes=vm.spec.disk_bytes + rng.choice((512, 1 << 20, 64 << 20)))
+        return f"{vm.spec.name} to {vm.spec.disk_bytes} bytes"
+
     async def _recover(self) -> None:
         for vm in self.vms:
             if vm.is_stopped:
@@ -70,6 +82,8 @@ class DiskCloud(ServerCloud):
         **ServerCloud.steps,
         "fail-over": (3, _fail_over),
         "isolate": (2, _isolate),
+        "roll-back": (1, _roll_back),
+        "grow": (0.5, _grow),
         "stop-vm": (1, _stop_vm),
     }
     rare_states: ClassVar[Mapping[str, tuple[str, ...]]] = {
@@ -81,6 +95,7 @@ class DiskCloud(ServerCloud):
         "resync-in-place": ("fill-drive", "kill-server"),
         "change-log-lost": ("fill-drive", "backup", "power-cut"),
         "incremental-backup": ("backup", "burst", "power-cut"),
+        "rollback": ("roll-back", "burst", "power-cut"),
         "snapshot-read": ("snapshot", "slow-drive", "burst"),
         "damage-repaired": ("flip-bit", "stop-server", "scrub"),
     }

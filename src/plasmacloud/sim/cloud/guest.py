@@ -46,7 +46,7 @@ class Guest:
     def __init__(self, oracle: DiskOracle, generation: int, rng: random.Random) -> None:
         self.oracle, self.generation = oracle, generation
         self.is_quiet = False
-        """Whether it makes no requests but those of `read_all`."""
+        """Whether it makes no requests but those of `read_all`, with a flush."""
         self.unread = list(AREAS) if rng.random() < 0.5 else []
         self._rng, self._world = rng, oracle.world
         self._export: tuple[str, str] | None = None
@@ -128,6 +128,7 @@ class Guest:
             is_ready = not self._is_paused and len(self._pending) < _QUEUE_DEPTH
             if is_ready:
                 messages = [self._begin(_READ, *area) for area in self.unread]
+                messages += [self._begin(_FLUSH, 0, 0)] if self.is_quiet and any(messages) else []
                 messages += [self._choose() for _ in range(0 if self.is_quiet else rng.choice((1, 1, 1, 3)))]
                 writer.write(b"".join(messages))
             self._burst = max(0, self._burst - 1)

@@ -2,14 +2,25 @@
 
 import asyncio
 import random
+import time
 
-from plasmacloud.client import Client
+from msgspec.structs import replace
+
+from plasmacloud.base.errors import PlasmaError
+from plasmacloud.base.waiting import Polling
+from plasmacloud.client import Client, ClientError
 from plasmacloud.sim.cloud.cloud import Cloud
+from plasmacloud.sim.cloud.disk_copies import read_areas
 from plasmacloud.sim.cloud.guest import Guest
-from plasmacloud.sim.cloud.oracle import DISK_BYTES, DiskOracle
+from plasmacloud.sim.cloud.oracle import DISK_BYTES, DiskOracle, Write
 from plasmacloud.sim.cloud.storage import IMAGE_NAME
 from plasmacloud.sim.kernel import Machine, Process
 from plasmacloud.vmc.model.records import EXPORTS, OWNERS, VMS, Export, Owner, Phase, VmSpec, encode_record
+from plasmacloud.vmc.model.snapshots import next_rollback
+from plasmacloud.vmc.service.disk_reader import open_snapshot
+from plasmacloud.vmc.service.snapshots.operations import create_snapshot, find_snapshot
+
+_FENCE_S, _POLL_S = 10.0, 0.05
 
 
 class ScriptedVm:
@@ -22,13 +33,15 @@ class ScriptedVm:
         self.oracle = cloud.oracles[name] = DiskOracle(name)
         self.guest = Guest(self.oracle, 0, self._rng)
         self.is_stopped = False
+        self._owner = Owner(uuid=self.spec.uuid, generation=0, phase=Phase.STOPPED)
         self._process: Process | None = None
         self._export: Export | None = None
-        self._assigning = asyncio.Lock()
+        self._assigning, self._changing = asyncio.Lock(), asyncio.Lock()
+        self._restoring: list[Write | None] = []  # what the pending rollback has to write
 
     async def run(self) -> None:
         """Create the VM, and connect its guests to their exports until cancelled."""
-        await self._client.put(VMS + self.spec.name, encode_record(self.spec))
+        await self.change()
         await self.restart()
         async with self._client.mirror([EXPORTS]) as mirror:
             while True:
@@ -43,8 +56,47 @@ class ScriptedVm:
         if export.generation > self.guest.generation:
             self._cloud.note("unflushed-writes-lost")
             await self.restart(stopped=self.is_stopped)
-        elif export.generation == self.guest.generation and export.name:
+        async with self._assigning:
+            if export.generation != self.guest.generation or not export.name:
+                return
+            if self._restoring:
+                self._cloud.note("rollback")
+                self.oracle.flush(filter(None, self._restoring))
+                self._restoring = []
+            if self._owner.phase is Phase.FENCING:  # Servers assume that no guest runs in this phase.
+                await self._assign(phase=Phase.RUNNING)
             self.guest.attach(export.address, export.name)
+
+    async def change(self, **fields: object) -> None:
+        """Change the VM's spec."""
+        async with self._changing:
+            self.spec = replace(self.spec, **fields)
+            await self._client.put(VMS + self.spec.name, encode_record(self.spec))
+
+    async def roll_back(self, after_s: float) -> None:
+        """Take a snapshot, and return to it later, unless a fault or another step interferes."""
+        name, oracle, world = f"r{self._rng.getrandbits(24)}", self.oracle, self.oracle.world
+        try:
+            began_s = world.now_s
+            await create_snapshot(self._client, self.spec.name, name, None)
+            snapshot = await find_snapshot(self._client, self.spec, name)
+            async with open_snapshot(self._client, snapshot, None) as volumes:
+                areas = await read_areas(volumes, {})
+        except (PlasmaError, ClientError):
+            return
+        oracle.check_copy(f"the snapshot {name}", areas, began_s, world.now_s)
+        await asyncio.sleep(after_s)
+        await self.restart(stopped=True)
+        async for _ in Polling(_FENCE_S, _POLL_S):
+            if oracle.generation >= self.guest.generation:
+                break
+        async with self._assigning:
+            is_fenced = self.is_stopped and oracle.generation >= self.guest.generation
+            if is_fenced and not (oracle.damaged or self._restoring):
+                self._restoring = [oracle.begin_write(None, oracle.generation, *area) for area in areas.items()]
+                rollback = next_rollback(self.spec.rollback, snapshot.id, time.time_ns() // 10**6)
+                await self.change(rollback=rollback, last_rollback=rollback)
+        await self.restart()
 
     async def restart(self, *, stopped: bool = False) -> None:
         """Begin a generation, which has no guest if the VM is to be ``stopped``."""
@@ -56,5 +108,8 @@ class ScriptedVm:
             host = self._hosts[generation % len(self._hosts)]
             self._process, self.is_stopped = host.spawn(self.spec.name, self.guest.run), stopped
             phase, host_name = (Phase.STOPPED, "") if stopped else (Phase.FENCING, host.name)
-            owner = Owner(uuid=self.spec.uuid, generation=generation, phase=phase, host=host_name)
-            await self._client.put(OWNERS + self.spec.name, encode_record(owner))
+            await self._assign(generation=generation, phase=phase, host=host_name)
+
+    async def _assign(self, **fields: object) -> None:
+        self._owner = replace(self._owner, **fields)
+        await self._client.put(OWNERS + self.spec.name, encode_record(self._owner))

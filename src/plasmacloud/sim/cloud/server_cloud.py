@@ -161,6 +161,7 @@ class ServerCloud(Cloud):
             process.resume()
         await self._await_redundancy()
         await self._expect("disk-usable", self._waiting_guest)
+        await self._await_redundancy()  # The flush may have revealed a broken link.
         await self._expect("replicas-equal", lambda: self._waiting_guest() or storage_steps.differing_replicas(self))
         for guest in self.guests():
             guest.is_quiet = False

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from plasmacloud.sim.kernel.kernel import Kernel
 
 T = TypeVar("T")
+_FIRST_UPTIME_NS = 1000 * NS_PER_S
 _ORDINARY_ERRORS = (PlasmaError, ClientError, OSError, asyncio.CancelledError, SystemExit)
 
 
@@ -42,6 +43,7 @@ class Machine:
         self._world, self._booted_ns = kernel.world, 0
         self.drive.install("/tmp/.keep", b"")
         self.power_on()
+        self._booted_ns -= _FIRST_UPTIME_NS
 
     def monotonic(self) -> float:
         return (self._world.now_ns - self._booted_ns) / NS_PER_S

@@ -16,7 +16,7 @@ class KnownFailure(NamedTuple):
 
 KNOWN_FAILURES: dict[str, KnownFailure] = {
     # A volume that is made from an image computes its checksums later, from the drive.
-    "new-volume-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-in-new-volume"),
+    "new-volume-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-without-checksum"),
     # After a crash, a damaged block passes for an interrupted write, and is copied over the intact one.
     "crash-approves-damage": KnownFailure(("damage-detected", "damage-repaired"), "damage-and-crash"),
     # An outdated replica's intact block is refused if its chunk was written, and the bad block then stops the resync.
