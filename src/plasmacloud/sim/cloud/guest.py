@@ -127,7 +127,9 @@ class Guest:
                 self._change_habits()
             is_ready = not self._is_paused and len(self._pending) < _QUEUE_DEPTH
             if is_ready:
-                messages = [self._begin(_READ, *area) for area in self.unread]
+                is_installing = not self.oracle.writes and rng.random() < 0.7  # Lost data shows only in a full disk.
+                messages = [self._begin(_WRITE, *area) for area in AREAS[1:] if is_installing]
+                messages += [self._begin(_READ, *area) for area in self.unread]
                 messages += [self._begin(_FLUSH, 0, 0)] if self.is_quiet and any(messages) else []
                 messages += [self._choose() for _ in range(0 if self.is_quiet else rng.choice((1, 1, 1, 3)))]
                 writer.write(b"".join(messages))

@@ -21,9 +21,9 @@ from plasmacloud.vmc.service.requests.pool_requests import scrub_pool
 from plasmacloud.vmc.storage.builtin.settings import PoolSettings
 
 _RECOVERY_S = 180.0
-_RATES = (128 << 10, 1 << 20, 100 << 20)
+_RATES = (256 << 10, 2 << 20, 100 << 20)
 """Low rates stretch a resync or a scrub of these small disks, so that writes and faults fall into it."""
-_BUSY_SHARE = 0.1
+_BUSY_SHARE, _BUSY_IN_RESYNC_SHARE = 0.05, 0.6
 """The share of the logged events at which guests become busy."""
 _LOGGED_STATES = {
     "taking over as the primary of a disk": "takeover",
@@ -71,7 +71,7 @@ class ServerCloud(Cloud):
             self.note(_LOGGED_STATES[event])
         if event == "the secondary replica is in sync":
             self._loop.call_soon_threadsafe(self._check_replicas)
-        if self.kernel.rng.random() < _BUSY_SHARE:
+        if self.kernel.rng.random() < (_BUSY_IN_RESYNC_SHARE if event == "starting a replica resync" else _BUSY_SHARE):
             for guest in self.guests():
                 guest.hurry(10)
         self._rot.observe()
