@@ -70,6 +70,11 @@ class Cloud(ABC):
         stored = self.store.records(prefix)
         return {key.removeprefix(prefix): decode_record(value, kind) for key, value in stored.items()}
 
+    def log_records(self) -> None:
+        """Add the store's records to the log, to show what a cloud that is stuck waits for."""
+        for key, value in self.store.records().items():
+            self.kernel.trace.note(self.store_machine.name, f"{key} {value.decode(errors='replace')}")
+
     def note(self, state: str) -> None:
         """Count that the run has reached a state."""
         self.kernel.trace.count(state)
@@ -90,5 +95,6 @@ class Cloud(ABC):
         deadline_s = self.kernel.world.now_s + within_s
         while text := problem():
             if self.kernel.world.now_s > deadline_s:
+                self.log_records()
                 raise Violation(rule, f"after {within_s:g} s, {text}")
             await asyncio.sleep(0.25)

@@ -115,6 +115,10 @@ class SiteCloud(Cloud):
                 site.api.start()
             await asyncio.sleep(2.0)
 
+    def log_records(self) -> None:
+        for site in self._sites:
+            site.log_records()
+
     def by_role(self) -> list[_Site]:
         """Return the primary site first."""
         return sorted(self._sites, key=lambda site: site.role is not Role.PRIMARY)
@@ -224,10 +228,18 @@ class SiteCloud(Cloud):
         await asyncio.wait([asyncio.create_task(keep_demoting())], timeout=_RECOVERY_S)
         await self.eventually("standby-returns", self._unsettled, 0.0)
 
+    async def _resume_without_standby(self) -> None:
+        """After an outage, a primary needs the operator's word if the other site has no record of it yet."""
+        while self._sites[1].role is None:
+            with contextlib.suppress(PlasmaError):
+                await operations.resume(self._sites[0].client, _SELECTION, dry_run=False)
+            await asyncio.sleep(10.0)
+
     async def finish(self) -> None:
         self.kernel.network.heal_all()
         for site in self._sites:
             site.repair()
+        self.in_background(self._resume_without_standby())
         await self.eventually("standby-returns", self._unsettled, _RECOVERY_S)
         for site in self.by_role():
             await site.finish()
