@@ -1,10 +1,13 @@
 """Situations to judge: what happens to a cluster in memory, seen through the console's eyes."""
 
+from unittest import mock
+
 import msgspec
 from vm_cluster import Cluster
 
 from plasmacloud.operations.health.overview import Overview, build_overview
 from plasmacloud.operations.health.snapshot import Member, Snapshot, SnapshotReader, StoreHealth
+from plasmacloud.vmc.controller import reconciler
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.records import Copies, DiskServer
 
@@ -29,10 +32,11 @@ class Story:
         self.health = health or store()
 
     def run(self, **gib: int) -> None:
-        """Launch VMs of these sizes, one by one."""
+        """Launch VMs of these sizes, one by one. Each goes to the least loaded host, even if that creates a risk."""
         for name, size in gib.items():
             self.cluster.launch(name, memory_mib=size * GIB)
-            self.cluster.settle()
+            with mock.patch.object(reconciler, "spare_failover_capacity", return_value={}):
+                self.cluster.settle()
 
     def pass_time(self, seconds: float) -> None:
         """Nothing else happens."""

@@ -140,3 +140,11 @@ def test_the_metrics_of_another_tenant_are_neither_listed_nor_queried(monkeypatc
     assert query_routes.list_tenants.fn(request, flaredb) == ["shop"]
     with pytest.raises(Problem, match="has no role"):
         asyncio.run(query_routes.run_query.fn(request, flaredb, "rival", "up"))
+
+
+@pytest.mark.parametrize("permission", ["vm.read vault@rival", f"vm.read {WHOLE_CLUSTER}"])
+def test_the_drain_dialog_has_an_estimate_only_for_a_user_who_sees_all_vms(story, permission):
+    values = {"name": story.cluster.owner("web@shop").host}
+    assert_needs(
+        permission, lambda: "will take about" in render_dialog(FORMS["host drain"], seen_by(story, "root"), values)
+    )

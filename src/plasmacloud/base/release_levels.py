@@ -30,6 +30,7 @@ FEATURE_LEVELS: Final[Mapping[str, int]] = {
     "SiteSettings.adopted_ns": 6,
     "stored-backup-secrets": 6,
     "JobSettings.vms": 6,
+    "VmSpec.balance": 6,
 }
 """The level of each setting and format that the previous release would misread, ignore or erase.
 

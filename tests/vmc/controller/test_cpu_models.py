@@ -5,11 +5,12 @@ import pytest
 from vm_cluster import Cluster
 
 from plasmacloud.base.errors import ConfigError
+from plasmacloud.vmc.controller.drain import plan_failover
 from plasmacloud.vmc.controller.migration import incompatibility, transfer
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.cpu_models import check_model, cpu_option, default_model
 from plasmacloud.vmc.model.devices import Devices
-from plasmacloud.vmc.model.inventory import Host
+from plasmacloud.vmc.model.inventory import Host, InventoryReader
 from plasmacloud.vmc.model.records import Departure, HostRecord, MigrationTarget, Owner, Phase
 
 OLD = HostRecord(name="h", incarnation="1", boot_id="b", accelerator="kvm", qemu="7.2", cpus=4, memory_mib=1000)
@@ -87,3 +88,33 @@ def test_a_vm_is_not_handed_over_to_a_target_that_has_failed() -> None:
     owner = Owner(uuid="u", generation=1, phase=Phase.MIGRATING, next_generation=2)
     sent = Departure(uuid="u", generation=2, host="h1", complete=True)
     assert not transfer(owner, MigrationTarget(uuid="u", generation=2, host="h2", problem="signal 9"), sent).complete
+
+
+FLAGGED = "Skylake-Server-v4,+fb-clear,+md-clear"
+NEWER = msgspec.structs.replace(SKYLAKE, cpu_flags=("md-clear",))
+
+
+@pytest.mark.parametrize(
+    ("model", "default", "survivor", "boots_with", "history"),
+    [
+        (FLAGGED, FLAGGED, NEWER, "Skylake-Server-v4,+md-clear", "without the CPU flag fb-clear"),
+        (FLAGGED, None, NEWER, "Skylake-Server-v4,+md-clear", "without the CPU flag fb-clear"),
+        (FLAGGED, FLAGGED, HASWELL, "Haswell-v4", "its host lacks Skylake-Server-v4"),
+        (FLAGGED, FLAGGED, msgspec.structs.replace(HASWELL, accelerator="tcg"), "", ""),
+        (FLAGGED, "", NEWER, "", ""),
+        ("Skylake-Server-v4,+fb-clear", None, NEWER, "", ""),
+    ],
+)
+def test_only_a_default_model_falls_back_in_a_failover_and_in_its_plan(model, default, survivor, boots_with, history):
+    cluster = Cluster(2)
+    cluster.put(records.HOSTS + "h1", msgspec.structs.replace(survivor, name="h1"))
+    cluster.put(records.HOSTS + "h2", msgspec.structs.replace(SKYLAKE, name="h2", cpu_flags=("fb-clear", "md-clear")))
+    cluster.launch("db", cpu_model=model, default_cpu_model=default)
+    cluster.settle()
+    assert bool(plan_failover(InventoryReader().read(cluster.store.view), "h2")["db"].host) == bool(boots_with)
+    cluster.lose("h2")
+    cluster.settle(1)
+    owner = cluster.owner("db")
+    assert (owner.host, owner.cpu_model) == (("h1", boots_with) if boots_with else ("h2", model))
+    assert history in cluster.moves("db")[-1].cpu_fallback
+    assert cluster.vm("db").spec.cpu_model == model

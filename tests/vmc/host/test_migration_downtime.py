@@ -1,26 +1,82 @@
-"""The allowed downtime of a live migration follows QEMU's passes over memory."""
+"""A migration's allowed downtime and its early end follow the bytes that QEMU has scanned."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+
+import pytest
 
 from plasmacloud.vmc.host.agent import migration_source
+from plasmacloud.vmc.host.qemu.multifd import offered_channels
+from plasmacloud.vmc.model.records import NOT_CONVERGING, HostRecord
+from support.virtual_time import in_virtual_time
 
 
-def test_slow_passes_do_not_raise_the_downtime_but_many_do(monkeypatch):
-    monkeypatch.setattr(migration_source, "time", Mock(monotonic=Mock(side_effect=range(0, 10_000, 100))))
-    passes = [{"status": "active", "ram": {"dirty-sync-count": count}} for count in (1, 1, 4, 5, 9, 10)]
-    monitor, limits = Mock(migration_status=AsyncMock(side_effect=[*passes, {"status": "completed"}])), {}
+class ScriptedQemu:
+    """Sends 1 GiB/s in passes of these sizes in GiB, and raises ``dirty-sync-count`` on a timer."""
 
-    async def execute(command, arguments=None):
+    def __init__(self, passes, throttles=()):
+        self.limits, self.commands, self.number = {}, [], 0
+        self._statuses = self._run(passes, dict(throttles))
+
+    def _run(self, passes, throttles):
+        sent = percent = 0
+        for number, size in enumerate(passes, 1):
+            self.number, percent = number, throttles.get(number, percent)
+            for left in range(size, 0, -1):
+                memory = {"total": passes[0] << 30, "remaining": left << 30, "page-size": 4096, "mbps": 8590}
+                memory |= {"normal": sent << 17, "duplicate": sent << 17, "dirty-sync-count": sent // 5}
+                yield {"status": "active", "ram": memory, "cpu-throttle-percentage": percent}
+                sent += 1
+        yield {"status": "completed"}
+
+    async def migration_status(self, within_s):
+        await asyncio.sleep(within_s)
+        return {"status": "cancelled"} if "migrate_cancel" in self.commands else next(self._statuses)
+
+    async def break_migration(self):
+        self.commands.append("yank")
+
+    async def execute(self, command, arguments=None):
         if command == "migrate-set-parameters":
-            limits[passes[monitor.migration_status.await_count - 1]["ram"]["dirty-sync-count"]] = arguments[
-                "downtime-limit"
-            ]
+            self.limits[self.number] = arguments["downtime-limit"]
+        elif command != "query-status":
+            self.commands.append(command)
         return {"status": "running"}
 
-    async def follow():
-        return [status async for status in migration_source._follow(monitor)]
 
-    monitor.execute = execute
-    assert asyncio.run(follow())[:-1] == passes
-    assert limits == {5: 300, 10: 2000}
+@pytest.mark.parametrize(
+    ("passes", "throttles", "limits", "aborted_in"),
+    [
+        ([256, 200], {}, {}, None),
+        ([256, 200, 150, 100, 70, 50, 30, 20, 10, 5, 2], {}, {5: 300, 10: 2000}, None),
+        ([64] * 10 + [20, 5], {3: 30, 5: 50, 7: 70, 9: 90}, {5: 300, 10: 2000}, None),
+        ([64] * 50, {3: 30, 5: 99}, {5: 300}, 8),
+        ([256] * 50, None, {}, 4),
+        ([1] * 20, None, {5: 300}, None),
+        ([1] * 50, None, {5: 300}, 32),
+    ],
+)
+@in_virtual_time
+async def test_passes_raise_the_downtime_and_futile_ones_end_the_migration(passes, throttles, limits, aborted_in):
+    qemu = ScriptedQemu(passes, throttles or ())
+    *_, last = [status async for status in migration_source._follow(qemu, throttle=throttles is not None)]
+    assert qemu.limits == limits
+    if aborted_in:
+        assert (qemu.number, qemu.commands) == (aborted_in, ["yank", "migrate_cancel"])
+        assert last["error-desc"].startswith(NOT_CONVERGING)
+    else:
+        assert last == {"status": "completed"}
+
+
+@pytest.mark.parametrize(
+    ("qemu", "multifd", "cpus", "channels"),
+    [
+        ("10.0.2", True, 128, 8),
+        ("10.0.2", True, 4, 2),
+        ("10.0.2", False, 4, 0),
+        ("7.2.22", True, 4, 0),
+        ("", True, 4, 0),
+    ],
+)
+def test_multifd_needs_a_guest_on_qemu_10_and_an_agent_that_knows_it(qemu, multifd, cpus, channels):
+    host = {"name": "h", "incarnation": "1", "boot_id": "", "accelerator": "kvm", "qemu": "10.0.2", "memory_mib": 1}
+    assert offered_channels(HostRecord(**host, cpus=cpus, multifd=multifd), qemu) == channels

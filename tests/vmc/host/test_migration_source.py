@@ -235,7 +235,8 @@ async def test_a_migration_is_complete_only_when_the_target_has_confirmed_every_
     monkeypatch.setattr(migration_source, "connect", lambda _: contextlib.nullcontext(monitor))
     async with asyncio.TaskGroup() as tasks:
         source = OutgoingMigrations(store, "h1", str, asyncio.Event(), accelerator=accelerator, tls=PLAIN)
-        source.begin(GUEST, ARRIVAL, None, tasks)
+        source.begin(GUEST, ARRIVAL, None, tasks, throttle=pauses)
     assert [each.complete for each in store.said] == [False] * 4 + [end == "completed"]
     assert {"capability": "return-path", "state": True} in commands["migrate-set-capabilities"]["capabilities"]
+    assert {"capability": "auto-converge", "state": pauses} in commands["migrate-set-capabilities"]["capabilities"]
     assert ("stop" in commands) == pauses, "an emulator before version 9 loses the pages that a running guest writes"

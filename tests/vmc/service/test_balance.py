@@ -97,10 +97,12 @@ def test_hosts_with_small_vms_end_up_equally_full(where: list[int]) -> None:
     assert max(full.values()) - min(full.values()) <= TOLERANCE
 
 
-def test_balancing_moves_the_fewest_vms_and_reports_the_host_loads() -> None:
+def test_balancing_moves_the_smallest_vms_and_reports_the_host_loads() -> None:
     moves, after = plan(cloud((1000, 1000), PlacedVm(1, 300), PlacedVm(1, 100), PlacedVm(1, 100), PlacedVm(1, 100)))
     assert [(move.vm, move.source, move.target, move.source_full, move.target_full) for move in moves] == [
-        ("v0", "h1", "h2", 0.6, 0.0)
+        ("v1", "h1", "h2", 0.6, 0.0),
+        ("v2", "h1", "h2", 0.5, 0.1),
+        ("v3", "h1", "h2", 0.4, 0.2),
     ]
     assert how_full(after) == {"h1": 0.3, "h2": 0.3}
 

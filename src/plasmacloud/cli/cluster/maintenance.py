@@ -67,7 +67,7 @@ def upgrade(
     from plasmacloud.cluster.supervisor.releases import LINK, PACKAGED, accepted_release, check_release, read_version
     from plasmacloud.operations.maintenance.installation import install, remove_unused
     from plasmacloud.operations.maintenance.upgrade import Upgrade
-    from plasmacloud.vmc.controller.drain import departures, planned_restarts
+    from plasmacloud.vmc.service.drain_forecast import forecast_drain
 
     machine = own_machine(config)
     if back and source is None:
@@ -97,12 +97,15 @@ def upgrade(
             click.echo(f"{site.name} runs {job.name}{command}")
             return
         await job.check()
-        inventory = site.cloud.current().inventory
-        choices = departures(inventory, site.name) if site.name in inventory.hosts else {}
-        for vm, choice in choices.items():
+        forecast = forecast_drain(site.cloud.current().inventory, site.name)
+        for vm, choice in forecast.choices.items():
             click.echo(safe(f"{vm} would move to {choice.host}, and back" if choice.host else f"{vm}: {choice.why}"))
-        for vm in planned_restarts(inventory, choices):
+        for vm in forecast.restarts:
             click.echo(safe(f"{vm} would be restarted, because it cannot migrate"))
+        for vm in forecast.busy:
+            click.echo(safe(f"{vm} might be restarted, because its last migration did not converge"))
+        if forecast.seconds:
+            click.echo(f"in each direction, the live migrations would take {forecast.describe_duration()}")
         click.echo(
             f"{site.name} would go back to {job.name}" if back else f"{site.name} would start {job.name} on trial"
         )

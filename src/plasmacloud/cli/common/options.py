@@ -39,3 +39,8 @@ def options(*decorators: Callable[[Any], Any]) -> Decorator:
         return command
 
     return decorate
+
+
+def is_default(parameter: str) -> bool:
+    """Return whether the user has left a parameter of the current command unset."""
+    return click.get_current_context().get_parameter_source(parameter) is click.core.ParameterSource.DEFAULT

@@ -14,8 +14,8 @@ from plasmacloud.cli.vm.progress import Arrived, WaitTimeout, follow
 if TYPE_CHECKING:
     from plasmacloud.vmc.model.inventory import Inventory
 
-_MIGRATION_TIMEOUT_S = 3600.0
-"""Timeout for one migration. The controller aborts a memory copy that does not converge much earlier."""
+_STALL_S = 600.0
+"""How long to wait without progress. The controller aborts a stalled copy earlier."""
 
 
 @click.command(epilog=examples("plasma host balance --dry-run", "plasma host balance"))
@@ -71,27 +71,32 @@ def _carry_out(settings: CloudSettings) -> tuple[dict[str, str], dict[str, str]]
 
     moved: dict[str, str] = {}
     stayed: dict[str, str] = {}
+    move = None
     while True:
         inventory = settings.run(lambda cloud: cloud.inventory())
         if others := vms_in_transition(inventory):
             named = ", ".join(map(safe, others[:5]))
             raise Incomplete(f"other VMs are still starting or moving: {named}", hint="try again when they are running")
-        move = next_move(inventory, without=stayed)
+        move = next_move(inventory, without=stayed, previous=move)
         if move is None:
             return moved, stayed
         errors.say(f"migrating {safe(move.vm)} from {safe(move.source)} to {safe(move.target)}: {safe(move.why)}")
-        if problem := try_migration(settings, move.vm, move.target, has_moved):
+        if problem := try_migration(settings, move.vm, move.target, has_moved, throttle=move.throttle):
             stayed[move.vm] = problem
         else:
             moved[move.vm] = move.target
 
 
-def try_migration(settings: CloudSettings, vm: str, target: str, arrived: Arrived) -> str:
+def try_migration(settings: CloudSettings, vm: str, target: str, arrived: Arrived, *, throttle: bool = True) -> str:
     """Migrate a VM and wait for it. Return why it has not moved, or an empty string."""
     from plasmacloud.vmc.service.vms import VmError
 
     try:
-        settings.run(lambda it: follow(it, vm, lambda cloud: cloud.migrate(vm, target), _MIGRATION_TIMEOUT_S, arrived))
+        settings.run(
+            lambda it: follow(
+                it, vm, lambda cloud: cloud.migrate(vm, target, throttle=throttle), _STALL_S, arrived, by_progress=True
+            )
+        )
     except (WaitTimeout, VmError) as error:  # it was stopped or deleted meanwhile, or cannot move
         return str(error)
     return ""

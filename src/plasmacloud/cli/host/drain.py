@@ -11,7 +11,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, cloud_command
 from plasmacloud.cli.common.errors import Incomplete
 from plasmacloud.cli.common.lazy import examples
-from plasmacloud.cli.common.options import option
+from plasmacloud.cli.common.options import is_default, option
 from plasmacloud.cli.common.output import emit, print_result, safe, table
 from plasmacloud.cli.common.settings import Duration
 from plasmacloud.cli.vm.progress import WaitTimeout
@@ -41,20 +41,20 @@ class _Wait(Duration):
 @click.argument("name", shell_complete=completion.hosts)
 @option("--reason", default="", metavar="TEXT", help="Reason for the drain; shown with the host.")
 @option("--keep-disks", is_flag=True, help="Do not move disks off the host; for short outages.")
-@option("--dry-run", is_flag=True, help="Only show where each VM would go.")
+@option("--dry-run", is_flag=True, help="Only show where each VM would go, and how long that takes.")
 @option(
     "--wait",
     "wait_s",
     type=_Wait(),
     default="1h",
     metavar="SECONDS",
-    help="How long to wait for the host to become empty.",
+    help="How long to wait for the host to become empty. The default counts from the last progress.",
 )
 @cloud_command
 def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry_run: bool, wait_s: float) -> int:
     """Move all VMs off a host, and place no new VMs on it.
 
-    VMs are live-migrated one at a time. A VM that cannot be migrated is shut down and restarted on another host,
+    VMs are live-migrated two at a time. A VM that cannot be migrated is shut down and restarted on another host,
     unless it has the setting require-live-migration. The disks that the host serves move last. If a VM cannot move, it
     keeps running here and the exit code is 9. The host stays drained until `plasma host undrain`, even if this command
     is interrupted.
@@ -65,7 +65,7 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
         settings.run(lambda cloud: cloud.drain(name, reason, keep_disks=keep_disks))
         print_result({"name": name, "state": "ordered"}, settings.output, f"{name}: drain requested")
         return ExitCode.OK
-    following = _DrainWatcher(name)
+    following = _DrainWatcher(name, by_progress=is_default("wait_s"))
     try:
         progress = settings.run(lambda cloud: following.run(cloud, reason, wait_s, keep_disks=keep_disks))
     except KeyboardInterrupt:
@@ -76,8 +76,8 @@ def drain(settings: CloudSettings, name: str, reason: str, keep_disks: bool, dry
 
 
 def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
-    from plasmacloud.vmc.controller.drain import departures, planned_restarts
     from plasmacloud.vmc.model.replica_status import replica_status_in
+    from plasmacloud.vmc.service.drain_forecast import forecast_drain
     from plasmacloud.vmc.service.hosts import no_such_host
     from plasmacloud.vmc.service.vms import VmError
     from plasmacloud.vmc.storage.shared.disks.placement import Placement
@@ -88,21 +88,24 @@ def _print_plan(settings: CloudSettings, name: str, *, keep_disks: bool) -> int:
     inventory = state.inventory
     if name not in inventory.hosts:
         raise no_such_host(name, inventory.hosts)
-    choices = departures(inventory, name)
-    restarts = planned_restarts(inventory, choices)
+    forecast = forecast_drain(inventory, name)
+    choices = forecast.choices
     disks = sorted(Placement(inventory, replica_status_in(state.view)).on_host(name))
     staying = sum(not choice.host for choice in choices.values())
     if settings.output != "table":
         vms = [{"name": vm, "to": choice.host or None, "why": choice.why} for vm, choice in choices.items()]
-        emit({"name": name, "empty": not staying, "vms": vms, "restarts": restarts}, settings.output)
+        rate = forecast.rate
+        estimate = {"seconds": forecast.seconds, "bytes_per_second": round(rate.total), "measured": bool(rate.samples)}
+        outcome = {"restarts": forecast.restarts, "may_restart": forecast.busy, "estimate": estimate}
+        emit({"name": name, "empty": not staying, "vms": vms, **outcome}, settings.output)
     elif not choices:
         click.echo(f"{name} has no VMs")
     else:
         table(
             ["VM", "GOES TO", "WHY"], [[safe(vm), safe(it.host) or "stays", safe(it.why)] for vm, it in choices.items()]
         )
-        if restarts:
-            errors.say(f"VMs that will be restarted, because they cannot migrate: {', '.join(map(safe, restarts))}")
+        for sentence in forecast.sentences():
+            errors.say(safe(sentence))
     if disks and not keep_disks and settings.output == "table":
         click.echo(f"disks that will move if their pool has another server: {', '.join(map(safe, disks))}")
     return ExitCode.INCOMPLETE if staying else ExitCode.OK
@@ -134,8 +137,9 @@ def _print_result(settings: CloudSettings, name: str, progress: "Progress", took
 class _DrainWatcher:
     """Starts a drain and prints the events of the host's VMs until it has finished."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, by_progress: bool) -> None:
         self._name = name
+        self._by_progress = by_progress
         self._began_with: set[str] = set()
         self.ordered = False
         self.passed_s = 0.0
@@ -144,12 +148,13 @@ class _DrainWatcher:
         """Return the final progress of the drain. Raises `WaitTimeout` on timeout."""
         from plasmacloud.cli.vm.disk_wait import wait_for_drained_disks
         from plasmacloud.vmc.controller.drain import DrainWait, progress
+        from plasmacloud.vmc.controller.migration import MigrationWatch
         from plasmacloud.vmc.model.inventory import InventoryReader
 
         clock = asyncio.get_running_loop().time
         began_s = clock()
         reader, wait = InventoryReader(), DrainWait()
-        in_force = False
+        in_force, stall_s, migrations, moved = False, wait_s, MigrationWatch(), 0
         async with cloud.mirror("inventory") as mirror:
             before = reader.read(mirror.view)
             self._note_vms(before)  # A VM may leave before the request is answered.
@@ -161,6 +166,8 @@ class _DrainWatcher:
                 self._note_vms(now)
                 drained = self._name in now.hosts and now.hosts[self._name].drained
                 so_far = progress(now, self._name, self._began_with)
+                if self._by_progress and (migrations.has_advanced(now) or len(so_far.moved) > moved):
+                    wait_s, moved = self.passed_s + stall_s, len(so_far.moved)
                 if drained and not in_force:
                     to_move = sorted([*so_far.leaving, *so_far.moved])
                     self._say(self._name, f"draining; VMs to move: {', '.join(to_move) or 'none'}")
@@ -169,7 +176,9 @@ class _DrainWatcher:
                     raise PlasmaError(f"the drain of {self._name} was cancelled by another request")
                 before, in_force = now, drained
                 if in_force and (wait.is_over(so_far, clock()) or (self.passed_s >= wait_s and not so_far.leaving)):
-                    if needed := await wait_for_drained_disks(cloud, self._name, wait_s - self.passed_s):
+                    if needed := await wait_for_drained_disks(
+                        cloud, self._name, wait_s - self.passed_s, by_progress=self._by_progress
+                    ):
                         self._say(
                             self._name,
                             f"must stay powered on: it has the only copy of the disks of {', '.join(needed)}",

@@ -24,8 +24,9 @@ def doctor(settings: CloudSettings, bundle: Path | None = None) -> int:
     """Find problems that will cause trouble if left alone, and suggest a fix for each.
 
     Checks for ports that need no credentials, old or unverified backups, disks that are filling up, clock skew,
-    certificates that are not being renewed, unfinished upgrades and crash-looping roles. It also includes the current
-    advice of `plasma status`. The exit code is 0 only if no problem is found; a suggested setting is not a problem.
+    certificates that are not being renewed, unfinished upgrades, crash-looping roles, swap, overcommitted memory, slow
+    bonds and hosts that a reboot cannot empty. It also includes the current advice of `plasma status`. The exit code
+    is 0 only if no problem is found; a suggested setting is not a problem.
     """
     if bundle is not None:
         from plasmacloud.cli.status.bundle import write_bundle

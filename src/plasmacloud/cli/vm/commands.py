@@ -15,6 +15,7 @@ from plasmacloud.cli.common import completion, errors
 from plasmacloud.cli.common.cloud.command import CloudSettings, project_command
 from plasmacloud.cli.common.confirmation import confirm_loss, yes_option
 from plasmacloud.cli.common.lazy import Lazy, LazyGroup, examples
+from plasmacloud.cli.common.options import is_default
 from plasmacloud.cli.common.output import emit, print_result, safe
 from plasmacloud.cli.vm import losses
 from plasmacloud.cli.vm.options import (
@@ -244,7 +245,8 @@ def migrate(settings: CloudSettings, name: str, to: str, with_disk: bool, cancel
     """Live-migrate a VM to another host.
 
     Its memory is copied, then the guest is paused briefly and resumes on the target. If anything fails before the
-    switchover, the VM keeps running on the source. Ctrl-C ends the command but not the migration.
+    switchover, the VM keeps running on the source. Ctrl-C ends the command but not the migration. Without --within,
+    the command waits for as long as the copy advances.
     """
     from plasmacloud.vmc.service.convergence import has_moved, has_stayed
 
@@ -253,11 +255,12 @@ def migrate(settings: CloudSettings, name: str, to: str, with_disk: bool, cancel
     if cancel:
         carry_out(settings, name, lambda cloud: cloud.cancel_migration(name), arrived=has_stayed, **waiting)
         return
+    waiting["by_progress"] = is_default("within")
     carry_out(settings, name, lambda cloud: cloud.migrate(name, to, with_disk=with_disk), arrived=has_moved, **waiting)
     if with_disk and waiting["wait"]:
         from plasmacloud.cli.vm.disk_wait import follow_disk
 
-        settings.run(lambda cloud: follow_disk(cloud, name, waiting["within"]))
+        settings.run(lambda cloud: follow_disk(cloud, name, waiting["within"], by_progress=waiting["by_progress"]))
 
 
 @vm.command(epilog=examples("plasma vm stop web1 && plasma vm rename web1 shop1"))
@@ -321,6 +324,7 @@ async def _complete(
     within: float,
     arrived: Arrived | None = None,
     shuts_down: bool = False,
+    by_progress: bool = False,
     began_s: float | None = None,
 ) -> dict[str, object]:
     """Submit a request and follow it. Return the result as plain data, and print it if the output is a table.
@@ -332,7 +336,9 @@ async def _complete(
     result: dict[str, object]
     if wait:
         add_stop_timeout = shuts_down and within == DEFAULT_WITHIN_S  # Scripts also spell out the default.
-        inventory, took_s = await follow(cloud, name, order, within, arrived, add_stop_timeout=add_stop_timeout)
+        inventory, took_s = await follow(
+            cloud, name, order, within, arrived, add_stop_timeout=add_stop_timeout, by_progress=by_progress
+        )
         took_s = took_s if began_s is None else time.monotonic() - began_s
         vm = inventory.vms.get(name)
         state = "deleted" if vm is None else state_of(vm, inventory)

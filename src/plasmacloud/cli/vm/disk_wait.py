@@ -7,16 +7,25 @@ from plasmacloud.cli.common.cloud.interface import Cloud
 from plasmacloud.cli.common.errors import Incomplete, say
 from plasmacloud.cli.common.output import safe
 from plasmacloud.cli.vm.progress import WaitTimeout
+from plasmacloud.operations.maintenance.machine import ResyncWatch
 from plasmacloud.vmc.model.inventory import InventoryReader
 from plasmacloud.vmc.model.replica_status import replica_status_in
 from plasmacloud.vmc.storage.shared.disks.placement import Placement
 
 
 async def wait_for_disks(
-    cloud: Cloud, which: Callable[[Placement], Iterable[str]], within_s: float, drained: str = ""
+    cloud: Cloud,
+    which: Callable[[Placement], Iterable[str]],
+    within_s: float,
+    drained: str = "",
+    *,
+    by_progress: bool = False,
 ) -> Placement:
-    """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout."""
-    reader, said = InventoryReader(), dict[str, str]()
+    """Wait until the selected disks have moved and are replicated again. Raises `WaitTimeout` on timeout.
+
+    With ``by_progress``, the time counts from the last progress of a resync.
+    """
+    reader, said, resyncs = InventoryReader(), dict[str, str](), ResyncWatch()
     deadline_s = asyncio.get_running_loop().time() + within_s
     async with cloud.mirror("inventory", "replicas") as mirror:
         while True:
@@ -35,19 +44,21 @@ async def wait_for_disks(
             ]
             if not left:
                 return moves
+            if by_progress and resyncs.has_advanced(moves.places.servers.values()):
+                deadline_s = asyncio.get_running_loop().time() + within_s
             if not await mirror.changed(mirror.revision, deadline_s - asyncio.get_running_loop().time()):
                 raise WaitTimeout(
                     f"the disks of {', '.join(left)} are still being moved", hint="see `plasma pool list`"
                 )
 
 
-async def follow_disk(cloud: Cloud, vm: str, within_s: float) -> None:
+async def follow_disk(cloud: Cloud, vm: str, within_s: float, *, by_progress: bool = False) -> None:
     """Wait until a VM's disk is on the VM's host. Raises `WaitTimeout` or `Incomplete`."""
 
     def own(moves: Placement) -> list[str]:
         return [disk for disk, copies in moves.places.copies.items() if copies.vm == vm]
 
-    moves = await wait_for_disks(cloud, own, within_s)
+    moves = await wait_for_disks(cloud, own, within_s, by_progress=by_progress)
     for copies in (moves.places.copies[disk] for disk in own(moves)):
         owner = moves.inventory.vms[vm].owner if vm in moves.inventory.vms else None
         if owner is not None and moves.machines.get(copies.server) != owner.host:
@@ -60,12 +71,12 @@ async def follow_disk(cloud: Cloud, vm: str, within_s: float) -> None:
             )
 
 
-async def wait_for_drained_disks(cloud: Cloud, host: str, within_s: float) -> list[str]:
+async def wait_for_drained_disks(cloud: Cloud, host: str, within_s: float, *, by_progress: bool = False) -> list[str]:
     """Wait until the disks have left a drained host. Return the VMs whose disks only that host can serve.
 
     Raises `WaitTimeout` on timeout.
     """
-    moves = await wait_for_disks(cloud, lambda moves: moves.on_host(host), within_s, host)
+    moves = await wait_for_disks(cloud, lambda moves: moves.on_host(host), within_s, host, by_progress=by_progress)
     for lack in filter(None, map(moves.lack_of_room, moves.left_by_drain(host))):
         say(safe(f"a replica stays on {host}: {lack}"))
     return sorted(

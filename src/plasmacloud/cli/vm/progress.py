@@ -46,15 +46,18 @@ async def follow(
     unfinished: str = "",
     *,
     add_stop_timeout: bool = False,
+    by_progress: bool = False,
 ) -> "tuple[Inventory, float]":
     """Submit a request, unless it is a stored spec, and wait for it. Return the inventory and the elapsed seconds.
 
     Raises `WaitTimeout` on timeout, or if the request can no longer complete. ``unfinished`` then describes the VM.
     ``add_stop_timeout`` extends the wait by the time that the guest has to shut down.
+    With ``by_progress``, the time counts from the last progress of a migration.
     """
+    from plasmacloud.vmc.controller.migration import MigrationWatch
     from plasmacloud.vmc.service.convergence import NotConverging, has_converged
 
-    has_ended = arrived or has_converged
+    has_ended, stall_s, migrations = arrived or has_converged, within_s, MigrationWatch()
     async with cloud.mirror("inventory") as mirror:
         progress = _Progress(mirror, name)
         telling = asyncio.create_task(progress.run())
@@ -66,6 +69,8 @@ async def follow(
                 revision, now = mirror.revision, progress.tell()
                 if has_ended(now.vms.get(name), ordered):
                     return now, progress.passed_s
+                if by_progress and migrations.has_advanced(now):
+                    within_s = progress.passed_s + stall_s
                 if progress.passed_s >= within_s:
                     state = f"{name} {unfinished}" if unfinished else _how_far(now, name)
                     hint = _power_off_notice(now.vms.get(name)) + _see(name)

@@ -74,6 +74,8 @@ def show(settings: CloudSettings, name: str) -> None:
             map(_cells, moves[::-1]),
             details=("PROOF", "PLACE", "FENCE", "START", "BOOT"),
         )
+        for move in (move for move in moves[::-1] if move.cpu_fallback):
+            click.echo(f"generation {move.generation} {safe(move.cpu_fallback)}")
 
 
 async def _read(cloud: "Cloud", name: str) -> "tuple[Protections, tuple[Move, ...], dict[str, Any] | None]":
@@ -128,6 +130,8 @@ def _facts(vm: "Vm", protections: "Protections", moves: "tuple[Move, ...]") -> l
         size = format_size(spec.disk_bytes) if spec.disk_bytes else "as large as its image"
         facts.append(("size", f"{spec.cpus} CPU, {format_size(spec.memory_mib * MIB)} memory"))
         facts.append(("cpu model", safe(spec.cpu_model or "host")))
+        if owner is not None and owner.host and owner.cpu_model not in (None, spec.cpu_model):
+            facts.append(("running as", safe(owner.cpu_model or "host")))
         hardware = describe_version(spec.hardware)
         if vm.running_hardware not in (None, spec.hardware):
             hardware += f" after the next start; now running version {vm.running_hardware}"
@@ -206,6 +210,7 @@ def _device_facts(vm: "Vm", spec: "VmSpec") -> list[tuple[str, str]]:
         ("only on", ", ".join(spec.hosts)),
         ("prefers", ", ".join(spec.prefer_hosts)),
         ("on drain", "live migration only" if spec.require_live_migration else ""),
+        ("balancing", "" if spec.balance else "off"),
         ("deletion", "protected" if spec.deletion_protection else ""),
         ("on restart", ", ".join(needs_restart(vm))),
         ("tags", ", ".join(spec.tags)),
@@ -318,6 +323,7 @@ def _move_plain(move: "Move") -> dict[str, Any]:
         "from": move.from_host or None,
         "to": move.to_host or None,
         "why": move.why,
+        "cpu_fallback": move.cpu_fallback or None,
         "confirmed": move.confirmed or None,
         "proof": move.proof or None,
         "closed": list(move.closed),

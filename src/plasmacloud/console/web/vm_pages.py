@@ -115,7 +115,9 @@ def _moves(moves: tuple[Move, ...]) -> Markup:
     rows: list[list[Child]] = [
         [
             components.moment(move.detected_ns) if move.detected_ns else "–",
-            f"{move.cause}, not done: {move.problem}" if move.problem else move.cause,
+            f"{move.cause}, not done: {move.problem}"
+            if move.problem
+            else "; ".join(filter(None, (move.cause, move.cpu_fallback))),
             f"{move.from_host} → {move.to_host}" if move.from_host else move.to_host,
             format_elapsed(move.running_ns - move.detected_ns) if move.running_ns and move.detected_ns else "–",
         ]

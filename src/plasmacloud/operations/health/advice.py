@@ -155,6 +155,8 @@ def find_remedy(inventory: Inventory) -> tuple[str, str]:
             if not vms_without_failover(msgspec.structs.replace(inventory, hosts=taken_back)):
                 return f"undrain {host.name}", f"plasma host undrain {quote(host.name)}"
     move = find_move(once_placed(inventory), Scope(goals=frozenset({Goal.FAILOVER}), work_limit=_WORK))
+    if move and move.then:
+        return f"make {len(move.then) + 1} live migrations", "plasma host balance"
     return (f"move {move.vm} from {move.source} to {move.target}", _migration(move)) if move else ("", "")
 
 

@@ -15,6 +15,8 @@ from plasmacloud.operations.backup.coverage import Coverage, find_uncovered, nam
 from plasmacloud.operations.backup.jobs.model import REPORTER
 from plasmacloud.operations.backup.records import MachineAccess, Report
 from plasmacloud.operations.health.advice import Advice
+from plasmacloud.operations.health.host_setups import check_hosts
+from plasmacloud.vmc.model.inventory import Inventory
 from plasmacloud.vmc.model.records import DiskServer
 from plasmacloud.vmc.service.protection import join_names
 
@@ -60,6 +62,10 @@ class DoctorInputs(msgspec.Struct, frozen=True, kw_only=True):
     unscoped_keys: tuple[str, ...] = ()
     hosts_without_kvm: tuple[str, ...] = ()
     lacks_host_stop_setting: bool = False
+    inventory: Inventory = Inventory(hosts={}, pools={}, vms={})
+    lease_s: int = 0
+    with_second_link: tuple[str, ...] = ()
+    stops_migrate: bool = False
 
 
 def run_checks(facts: DoctorInputs) -> list[Advice]:
@@ -72,6 +78,7 @@ def run_checks(facts: DoctorInputs) -> list[Advice]:
         *_of_space(facts),
         *_of_machines(facts),
         *_of_emulation(facts),
+        *check_hosts(facts.inventory, facts.lease_s, facts.with_second_link, stops_migrate=facts.stops_migrate),
         *_of_clocks(facts),
         *_of_authority(facts),
         *_of_certificates(facts),

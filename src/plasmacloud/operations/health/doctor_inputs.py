@@ -19,9 +19,11 @@ from plasmacloud.lightningstor.recovery.store_link import metadata_store
 from plasmacloud.operations.backup.inventory import read_coverage, read_sources
 from plasmacloud.operations.backup.records import ACCESS, REPORTS, MachineAccess, Report
 from plasmacloud.operations.health.doctor_checks import DoctorInputs, Space
-from plasmacloud.vmc.model.migration_settings import lacks_host_stop
-from plasmacloud.vmc.model.records import HOSTS, SERVERS, DiskServer, HostRecord
+from plasmacloud.vmc.model.failover_settings import LEASE_KEY, failover_settings_in
+from plasmacloud.vmc.model.migration_settings import HostStop, lacks_host_stop, read_host_stop
+from plasmacloud.vmc.model.records import SERVERS, DiskServer
 from plasmacloud.vmc.service.store_health import store_health_if_known
+from plasmacloud.vmc.service.vms import read_inventory
 
 if TYPE_CHECKING:
     from plasmacloud.base.tls import TlsFiles
@@ -37,6 +39,7 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
     store = await store_health_if_known(client)
     can_report = store is None or not store.obstacle()  # Otherwise a machine's silence says nothing about it.
     clocks = await asyncio.gather(*(_ahead_s(machine, tls) for machine in machines))
+    inventory = await read_inventory(client)
     return DoctorInputs(
         now_s=time.time(),
         machines=machines,
@@ -53,7 +56,11 @@ async def gather_inputs(client: Client, tls: "TlsFiles | None") -> DoctorInputs:
         shut_down=bool((await client.get(cluster_records.SHUTDOWN)).kvs),
         unscoped_keys=await _unscoped_keys(client, tls),
         lacks_host_stop_setting=await lacks_host_stop(client),
-        hosts_without_kvm=tuple(host.name for host in await _read(client, HOSTS, HostRecord) if host.kvm_unusable),
+        hosts_without_kvm=tuple(name for name, it in inventory.hosts.items() if it.record and it.record.kvm_unusable),
+        inventory=inventory,
+        with_second_link=tuple(machine.name for machine in listed if machine.second_address),
+        lease_s=failover_settings_in({each.key.decode(): each for each in await client.get(LEASE_KEY)}).lease_s,
+        stops_migrate=await read_host_stop(client) is HostStop.MIGRATE,
     )
 
 

@@ -18,6 +18,7 @@ from plasmacloud.operations.health.risks import Kind, find_risks
 from plasmacloud.operations.health.snapshot import Snapshot
 from plasmacloud.operations.health.snapshot_watcher import SnapshotWatcher
 from plasmacloud.operations.health.verdict import unsafe_data
+from plasmacloud.vmc.controller.migration import MigrationWatch
 from plasmacloud.vmc.model.records import HAS_GUEST, DiskServer
 
 LAPSE_S: Final = 30.0
@@ -108,17 +109,21 @@ class Site:
         steady_s: float = 0.0,
         *,
         while_resyncing: bool = False,
+        while_migrating: bool = False,
         every_s: float = _LOOK_S,
     ) -> str:
         """Wait until ``why_not`` has reported no problem for ``steady_s``. After ``within_s``, return its problem.
 
         With ``while_resyncing``, the time counts from the last progress of a resync, whose length depends on the data.
+        ``while_migrating`` does the same for live migrations.
         """
         good_since_s = time.monotonic()
-        deadline_s, resyncs = good_since_s + within_s, ResyncWatch()
+        deadline_s, resyncs, migrations = good_since_s + within_s, ResyncWatch(), MigrationWatch()
         while True:
             problem, now_s = why_not(), time.monotonic()
             if while_resyncing and problem and resyncs.has_advanced(self.cloud.current().disks.servers.values()):
+                deadline_s = now_s + within_s
+            if while_migrating and migrations.has_advanced(self.cloud.current().inventory):
                 deadline_s = now_s + within_s
             if problem:
                 good_since_s = now_s

@@ -27,6 +27,7 @@ from plasmacloud.common.tasks.recorder import recording
 from plasmacloud.operations.maintenance.machine import LAPSE_S, NotNow, Site
 from plasmacloud.operations.maintenance.upgrade_path import require_path
 from plasmacloud.vmc.controller.drain import DrainWait, progress
+from plasmacloud.vmc.controller.migration import MIGRATIONS_PER_HOST
 from plasmacloud.vmc.service import hosts
 from plasmacloud.vmc.service import vms as vm_service
 from plasmacloud.vmc.service.convergence import NotConverging, has_moved, has_stayed
@@ -36,7 +37,9 @@ from plasmacloud.vmc.service.protection import join_names
 REASON: Final = "plasma upgrade"
 """The reason recorded for an upgrade's drain. A drain with any other reason is the operator's, and is kept."""
 _TURN_S: Final = 24 * 3600.0
-_MOVES_S: Final = 3600.0
+"""How long to wait for each machine that may be ahead in the queue."""
+_STALL_S: Final = 3600.0
+"""How long to wait for VMs while no migration advances."""
 _RESTART_S: Final = 120.0
 _SETTLE_S: Final = 2.0
 _RETRY_S: Final = 1.0
@@ -102,7 +105,7 @@ class Upgrade:
 
     async def _run_in_turn(self) -> None:
         site = self._site
-        async with site.turn("upgrade", _TURN_S) as turn:
+        async with site.turn("upgrade", _TURN_S * max(1, len(site.cloud.current().inventory.hosts))) as turn:
             problem = ""
             if not self.done:
                 await self.check()
@@ -127,14 +130,15 @@ class Upgrade:
         if not host.drained:
             await _insist(lambda: hosts.drain(site.client, site.name, reason=REASON, disks=False))
         site.say(f"draining: {join_names(vms) or 'no VMs'}")
-        wait = DrainWait()
+        wait, known = DrainWait(), site.cloud.current().inventory.vms
+        shutdowns_s = sum(vm.spec.guest_timeout_s() for name, vm in known.items() if name in vms and vm.spec)
 
         def leaving() -> str:
             now = site.cloud.current().inventory
             is_over = now.hosts[site.name].drained and wait.is_over(progress(now, site.name, vms), time.monotonic())
             return "" if is_over else "its VMs did not move in time"
 
-        late = await site.wait(leaving, _MOVES_S)
+        late = await site.wait(leaving, _STALL_S + shutdowns_s, while_migrating=True)
         end = progress(site.cloud.current().inventory, site.name, vms)
         for vm in end.restarted:
             site.say(f"{vm} could not migrate, and was {'powered off and ' if vm in end.powered_off else ''}restarted")
@@ -207,10 +211,15 @@ class Upgrade:
             return
         away = await _insist(lambda: read_evacuated_vms(site.client, site.name))
         await _insist(lambda: hosts.undrain(site.client, site.name))
-        for vm in away:
-            if problem := await self._bring_back(vm):
-                site.say(problem)
-            site.say(f"{vm} is back" if vm in site.guests() else f"{vm} stays where it is")
+        queue = iter(away)
+
+        async def bring_back() -> None:
+            for vm in queue:
+                if problem := await self._bring_back(vm):
+                    site.say(problem)
+                site.say(f"{vm} is back" if vm in site.guests() else f"{vm} stays where it is")
+
+        await asyncio.gather(*(bring_back() for _ in range(MIGRATIONS_PER_HOST)))
 
     async def _bring_back(self, name: str) -> str:
         """Migrate a VM to this machine, and once more if a lapse of leases may have interfered. Return any error."""
@@ -238,7 +247,7 @@ class Upgrade:
             vm = self._site.cloud.current().inventory.vms.get(name)
             return "" if vm is None or has_stayed(vm, ordered) or has_moved(vm, ordered) else "it is migrating"
 
-        await self._site.wait(moving, _MOVES_S)
+        await self._site.wait(moving, _STALL_S, while_migrating=True)
 
 
 async def _insist(request: Callable[[], Awaitable[T]]) -> T:

@@ -170,7 +170,7 @@ class Cluster:
 
     def decide(self) -> None:
         """The controller looks, and looks again after its own writes, until it has nothing to write."""
-        for _ in range(5):
+        for _ in range(20):
             decision = self.controller.decide(self.store.view, self.now_s)
             for write in decision.writes:
                 is_committed = self.store.commit(write.txn)

@@ -12,6 +12,7 @@ from plasmacloud.vmc.controller.capacity import host_capacities
 from plasmacloud.vmc.controller.placement import fullness
 from plasmacloud.vmc.controller.repair.planner import Scope, find_move
 from plasmacloud.vmc.controller.repair.scheduler import RETRY_S
+from plasmacloud.vmc.controller.repair.starts import FREES_CAPACITY
 from plasmacloud.vmc.model import records
 from plasmacloud.vmc.model.inventory import Inventory, InventoryReader
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -20,7 +21,8 @@ from plasmacloud.vmc.model.records import Departure, Phase
 from plasmacloud.vmc.service.protection import vms_without_failover
 
 _FAULTS: Final = 12
-_CALM_ROUNDS: Final = 400
+_CALM_ROUNDS: Final = 10_000
+"""Most of these rounds are slices of a search."""
 _IDLE_ROUNDS: Final = 5
 _REPAIRS: Final = (Cause.REPAIRED.value, Cause.HOST_RETURNED.value)
 
@@ -79,7 +81,10 @@ class LayoutWalk:
             revision = self._cluster.store.revision
             if problem := self._round(RETRY_S[-1] if idle else 1, failure_rate=0.0):
                 return problem
-            idle = idle + 1 if self._cluster.store.revision == revision else 0
+            if self._cluster.store.revision != revision:
+                idle = 0
+            elif not self._cluster.controller.repairs.is_searching:
+                idle += 1
             if idle == _IDLE_ROUNDS:
                 move = find_move(self._inventory, Scope())
                 return f"{move.vm} stays on {move.source} although {move.why}" if move else ""
@@ -133,12 +138,14 @@ class LayoutWalk:
             if (move := cluster.moves(name)[-1]).cause not in _REPAIRS:
                 continue
             self.steps.append(f"{name} migrates to {move.to_host}: {move.why}")
-            if len(migrating) > 1:
+            is_repair = move.why != FREES_CAPACITY
+            if is_repair and len(migrating) > 1:
                 return f"a repair has begun beside another migration: {', '.join(migrating)}"
             is_quiet = not any(each.phase is Phase.STOPPING for each in owners.values())
-            if is_quiet and not score(_ended(inventory, name, move.to_host)) < score(
-                _ended(inventory, name, owner.host)
-            ):
+            result = _ended(inventory, name, move.to_host)
+            for later in cluster.controller.repairs.pending[1:] if is_repair else ():
+                result = _ended(result, *later)
+            if is_repair and is_quiet and not score(result) < score(_ended(inventory, name, owner.host)):
                 return f"the move of {name} does not improve the layout"
             if self._rng.random() < failure_rate:
                 failure = Departure(uuid=owner.uuid, generation=move.generation, host=owner.host, problem="broken off")

@@ -46,6 +46,7 @@ ShutdownTimeout = Annotated[
     str, QueryParameter(name="shutdown_timeout", description="Do not power the guest off before this time, such as 5m.")
 ]
 WithDisk = Annotated[bool, QueryParameter(name="with_disk", description="Also move the disk, in the background.")]
+Throttle = Annotated[bool, QueryParameter(name="throttle", description="Slow a busy guest down rather than give up.")]
 Tags = Annotated[list[str] | None, QueryParameter(name="tag", description="A tag that the VM must have.")]
 Target = Annotated[str, QueryParameter(name="to", description="Target host. Default: the least loaded one.")]
 
@@ -257,13 +258,19 @@ class VmRoutes(Controller):
         orders: VmActions,
         to: Target = "",
         with_disk: WithDisk = False,
+        throttle: Throttle = True,
         key: IdempotencyKey = "",
         wait: Wait = "",
     ) -> Response[VmAnswer]:
         """Move a running VM to another host. If that fails, it keeps running in place and its status says why."""
-        what = f"migrate to {to} {with_disk}"
+        what = f"migrate to {to} {with_disk}" + ("" if throttle else " unthrottled")
         return await orders.once(
-            key, what, name, lambda: vm_service.migrate(client, name, to, with_disk=with_disk), wait, has_moved
+            key,
+            what,
+            name,
+            lambda: vm_service.migrate(client, name, to, with_disk=with_disk, throttle=throttle),
+            wait,
+            has_moved,
         )
 
 

@@ -1,10 +1,12 @@
 """Build the inputs of `placement` from the inventory: the capacity of hosts and the demands of VMs."""
 
+import functools
 from collections import Counter
 from collections.abc import Collection, Mapping
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.controller.placement import Choice, Demand, HostCapacity, place
+from plasmacloud.vmc.model.cpu_models import Processor, fallback_models
 from plasmacloud.vmc.model.host_health import affecting
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.records import Owner, VmSpec
@@ -65,6 +67,12 @@ def reservation(spec: VmSpec, owner: Owner) -> Demand:
 
 def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...]:
     """Return the demands of the VMs in ``avoid`` whose pool is online. Its values name a host to avoid, or ""."""
+    processors = {
+        name: Processor(it.cpu_models, it.cpu_flags, it.cpu_implied_flags, it.accelerator)
+        for name, host in inventory.hosts.items()
+        if (it := host.record)
+    }
+    fallbacks = functools.cache(lambda model, default: fallback_models(model, default, processors))
     return tuple(
         Demand(
             vm=name,
@@ -81,6 +89,7 @@ def demands(inventory: Inventory, avoid: Mapping[str, str]) -> tuple[Demand, ...
             pool_hosts=inventory.pools[vm.spec.pool].hosts,
             hardware=vm.spec.hardware,
             cpu_model=vm.spec.cpu_model,
+            cpu_fallbacks=fallbacks(vm.spec.cpu_model, vm.spec.default_cpu_model),
             devices=vm.spec.devices,
             disk_hosts=_disk_hosts(inventory, vm.spec),
         )

@@ -1,6 +1,6 @@
 """Plan where a host's VMs go when it is drained or lost, using the same placement as a failover.
 
-A drained host's VMs leave one at a time, by live migration if possible. A move starts only when another host has
+A drained host's VMs leave by live migration if possible, a few at once. A move starts only when another host has
 capacity for the VM, and that capacity stays reserved until the VM runs there. A VM that fits nowhere else therefore
 keeps running where it is. A shutdown may take hours, so live migrations continue meanwhile, but drains never shut down
 two guests at once. `host_stops` uses the same plan for a host that is stopping.
@@ -13,7 +13,13 @@ import msgspec
 
 from plasmacloud.base.failure_timeouts import failure_timeout_s
 from plasmacloud.vmc.controller.capacity import cleared_hosts, demands, host_capacities, reasons_to_leave
-from plasmacloud.vmc.controller.migration import can_migrate, guest_incompatibility, was_booted
+from plasmacloud.vmc.controller.migration import (
+    MIGRATIONS_PER_HOST,
+    MigrationSlots,
+    can_migrate,
+    guest_incompatibility,
+    was_booted,
+)
 from plasmacloud.vmc.controller.placement import Choice, Demand, place
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause, restarts_in_place
@@ -49,20 +55,55 @@ def planned_restarts(inventory: Inventory, choices: Mapping[str, Choice]) -> lis
     return [name for name, host in allowed.items() if host and not can_migrate(inventory.vms[name], inventory, host)]
 
 
-def next_departure(inventory: Inventory, settled: Collection[str]) -> Choice | None:
-    """Choose the next VM to leave a drained host, and its target. Only the idle VMs in ``settled`` are eligible."""
-    moving = [vm for vm in inventory.vms.values() if is_moving(vm) and not restarts_in_place(vm.spec, vm.owner)]
-    if any(vm.owner is not None and vm.owner.phase is not Phase.STOPPING for vm in moving):
-        return None
-    for host in inventory.hosts.values():
-        if host.drain is None or host.lease is None or host.stopping:
+def next_departures(inventory: Inventory, settled: Collection[str]) -> tuple[list[Choice], Choice | None]:
+    """Choose the next live migrations off a drained host, and the next VM to restart, among the idle ``settled``.
+
+    The migrations are those of one host, so that the plan of the next host accounts for them.
+    """
+    hosts = {name: it.lease for name, it in inventory.hosts.items() if it.drain and it.lease and not it.stopping}
+    if not hosts:
+        return [], None
+    slots, restart = MigrationSlots(inventory), None
+    may_restart = not any(_is_restarting_elsewhere(vm) for vm in inventory.vms.values())
+    for host, lease in hosts.items():
+        if slots.sending[host] >= MIGRATIONS_PER_HOST:
             continue
-        for name, choice in departures(inventory, host.name).items():
+        live = []
+        for name, choice in departures(inventory, host).items():
             vm = inventory.vms[name]
-            is_ready = choice.host and name in settled and _runs(vm, host.lease.incarnation)
-            if is_ready and (not moving or can_migrate(vm, inventory, choice.host)):
-                return choice
-    return None
+            if not (choice.host and name in settled and _runs(vm, lease.incarnation)):
+                continue
+            if can_migrate(vm, inventory, choice.host):
+                live += [choice] if slots.take(host, choice.host) else []
+            elif may_restart:
+                restart = restart or choice
+        if live:
+            return live, restart
+    return [], restart
+
+
+def stranded(inventory: Inventory) -> list[Demand]:
+    """Return the demands of the VMs that finished drains have left behind, for the hosts that they can migrate to.
+
+    These VMs are running, so they rank below all that are not.
+    """
+    left: dict[str, str] = {}
+    for host in inventory.hosts.values():
+        if host.drain and host.lease and not (host.stopping or host.agent_is_silent):
+            choices = departures(inventory, host.name)
+            left |= {} if any(each.host for each in choices.values()) else dict.fromkeys(choices, "")
+    wishes = (_prefer_live(each, inventory) for each in demands(inventory, left)) if left else ()
+    hosts = frozenset(inventory.hosts)
+    return [
+        msgspec.structs.replace(it, priority=it.priority - 3 * MAX_PRIORITY, among=hosts - it.needs_restart_on)
+        for it in wishes
+    ]
+
+
+def _is_restarting_elsewhere(vm: Vm) -> bool:
+    if vm.owner is None or not is_moving(vm) or restarts_in_place(vm.spec, vm.owner):
+        return False
+    return vm.owner.phase is Phase.STOPPING or was_booted(vm.owner)
 
 
 def lapse_s() -> float:

@@ -5,7 +5,6 @@ comes first, and is retried for as long as the condition lasts. Under `Effect.EV
 unmanaged is restarted. That does not rely on the unhealthy host: as in a failover, the next generation fences the disk.
 """
 
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
@@ -13,7 +12,13 @@ from msgspec.structs import replace
 
 from plasmacloud.control.conditions import Condition, Effect
 from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host_capacities, reasons_to_leave
-from plasmacloud.vmc.controller.migration import guest_incompatibility, reaches_disk, transfer, was_booted
+from plasmacloud.vmc.controller.migration import (
+    MigrationSlots,
+    guest_incompatibility,
+    reaches_disk,
+    transfer,
+    was_booted,
+)
 from plasmacloud.vmc.controller.next_step import Change, NeedHost, Rules
 from plasmacloud.vmc.controller.observed_times import Moment, ObservedDurations
 from plasmacloud.vmc.controller.ownership import OwnerEditor
@@ -26,7 +31,6 @@ from plasmacloud.vmc.model.lifecycle import Cause, Event
 from plasmacloud.vmc.model.records import Phase, RunState
 from plasmacloud.vmc.model.transactions import Edit
 
-MIGRATIONS_PER_HOST: Final = 2
 _MIGRATION_BEGINS_WITHIN_S: Final = 10.0
 _LONGEST_RETRY_S: Final = 300.0
 _TICK_S: Final = 1.0
@@ -72,8 +76,7 @@ class Evacuations:
         if not leaving:
             return None
         capacities = host_capacities(inventory)
-        owners = (vm.owner for vm in inventory.vms.values() if vm.owner is not None)
-        migrating = Counter(owner.host for owner in owners if owner.phase is Phase.MIGRATING)
+        slots = MigrationSlots(inventory)
         for vm, reasons in sorted(leaving, key=lambda each: -each[0].spec.priority if each[0].spec else 0):
             owner = vm.owner
             assert owner is not None
@@ -87,9 +90,10 @@ class Evacuations:
             if must_restart and (choice := self._restart_target(vm, inventory, targets)):
                 need = NeedHost(cause=Cause.HOST_UNHEALTHY, failures=owner.failures)
                 return editor.begin(vm, need, _explained(choice, reasons), since=now, host_lost=False)
-            if migrating[host.name] < MIGRATIONS_PER_HOST and (live := _live_target(vm, inventory, targets)):
+            if live := _live_target(vm, inventory, targets):
                 failures = len(owner.evacuation_targets) if live.host in owner.evacuation_targets else 0
-                if settled[vm.name] >= min(failures * self._rules.evacuation_retry_s, _LONGEST_RETRY_S):
+                is_due = settled[vm.name] >= min(failures * self._rules.evacuation_retry_s, _LONGEST_RETRY_S)
+                if is_due and slots.take(host.name, live.host):
                     return editor.migrate(vm, _explained(live, reasons), Cause.HOST_UNHEALTHY)
         return None
 

@@ -9,8 +9,7 @@ from collections.abc import Collection
 from typing import Final
 
 from plasmacloud.vmc.controller.drain import departures, is_unsettled
-from plasmacloud.vmc.controller.evacuation import MIGRATIONS_PER_HOST
-from plasmacloud.vmc.controller.migration import can_migrate
+from plasmacloud.vmc.controller.migration import MigrationSlots, can_migrate
 from plasmacloud.vmc.controller.next_step import Change, Rules
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
@@ -67,8 +66,8 @@ class HostStops:
             now,
         )
         for host, plan in plans.items():
-            slots = max(0, MIGRATIONS_PER_HOST - _count(inventory, host, Phase.MIGRATING))
-            live = [choice for choice in plan if choice.vm not in unmigratable][:slots]
+            slots = MigrationSlots(inventory)
+            live = [choice for choice in plan if choice.vm not in unmigratable and slots.take(host, choice.host)]
             edits = [editor.migrate(inventory.vms[choice.vm], choice, Cause.HOST_DRAINED) for choice in live]
             for choice in (choice for choice in plan if choice.vm in unmigratable):
                 vm = inventory.vms[choice.vm]

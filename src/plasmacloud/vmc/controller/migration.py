@@ -4,6 +4,7 @@ A migration is always optional: if anything fails before its last step, the VM k
 step is the same as in any failover: the next generation is committed, and the previous one is fenced from the disk.
 """
 
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -18,6 +19,26 @@ ATTEMPTS: Final = 3
 """How often a drain tries to live-migrate a VM before it shuts the VM down and restarts it elsewhere."""
 MAX_ATTEMPTS: Final = 10
 """The higher limit that applies while there are compatible hosts which the drain has not tried."""
+MIGRATIONS_PER_HOST: Final = 2
+"""How many migrations a host sends at once, and how many it receives. The second fills the gaps of the first."""
+_MAX_COPIES: Final = 30
+
+
+class MigrationSlots:
+    """Counts the migrations that each host sends and receives."""
+
+    def __init__(self, inventory: Inventory) -> None:
+        owners = [vm.owner for vm in inventory.vms.values() if vm.owner and vm.owner.phase is Phase.MIGRATING]
+        self.sending = Counter(owner.host for owner in owners)
+        self._receiving = Counter(owner.next_host for owner in owners)
+
+    def take(self, source: str, target: str) -> bool:
+        """Count another migration if both hosts can take part in it, and return whether they can."""
+        if max(self.sending[source], self._receiving[target]) >= MIGRATIONS_PER_HOST:
+            return False
+        self.sending[source] += 1
+        self._receiving[target] += 1
+        return True
 
 
 def incompatibility(source: Host, target: Host, cpu_model: str = "", qemu: str = "") -> str:
@@ -123,8 +144,30 @@ def was_booted(owner: Owner) -> bool:
 
 
 def time_limit_s(memory_mib: int) -> float:
-    """Return the timeout of a memory copy."""
-    return 120.0 + memory_mib / 10
+    """Return how long a migration may make no progress. Its preparation takes longer for a large guest."""
+    return 120.0 + memory_mib / 4096
+
+
+def progress_bytes(vm: Vm) -> int:
+    """Return what a VM's current migration has sent. The figure is capped, in case its source never gives up."""
+    if vm.owner is None or vm.owner.phase is not Phase.MIGRATING:
+        return 0
+    departure = transfer(vm.owner, vm.arrival, vm.departure).departure
+    return min(departure.copied_bytes, _MAX_COPIES * vm.owner.memory_mib << 20) if departure else 0
+
+
+class MigrationWatch:
+    """Tells a waiting command whether migrations advance. All of them count, because its own may be queued."""
+
+    def __init__(self) -> None:
+        self._sent: dict[str, int] = {}
+
+    def has_advanced(self, inventory: Inventory) -> bool:
+        before, self._sent = (
+            self._sent,
+            {name: sent for name, vm in inventory.vms.items() if (sent := progress_bytes(vm))},
+        )
+        return self._sent != before
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -163,6 +206,6 @@ def explain_timeout(owner: Owner, state: Transfer) -> str:
         return f"it has reported no data sent to {owner.next_host}"
     if state.departure.complete:
         return f"{owner.next_host} did not confirm that it had loaded the memory"
-    if state.departure.throttle_percent or state.departure.copied_bytes > owner.memory_mib << 20:
+    if state.departure.copied_bytes >= _MAX_COPIES * owner.memory_mib << 20:
         return "the guest dirties it too fast, or the network is too slow"
-    return f"only {state.departure.copied_bytes >> 20} MiB were sent; check {owner.next_host} and the network"
+    return f"the copy stalled after {state.departure.copied_bytes >> 20} MiB; check {owner.next_host} and the network"

@@ -9,6 +9,8 @@ to the zone with the fewest. Ties are broken by host name, so the result is dete
 The host that has a VM's disk counts as slightly less loaded, because the guest's reads then need no network. Moving the
 VM to its disk is free, whereas moving the primary replica pauses the guest.
 
+If spreading leaves a VM without a host, the VMs are packed tightly instead (`packing`).
+
 A host with a condition or on probation is the last resort, and one that cannot start guests gets none.
 
 Memory is never overcommitted. CPUs are, by up to `CPUS_SHARED` vCPUs per CPU, but no VM has more vCPUs than its host
@@ -24,6 +26,7 @@ import msgspec
 from plasmacloud.base.zones import crowding
 from plasmacloud.common.network_model.nics import is_on_ovn
 from plasmacloud.control.conditions import Condition, Effect
+from plasmacloud.vmc.controller.packing import Item, Packing
 from plasmacloud.vmc.model.cpu_models import lacking_cpu
 from plasmacloud.vmc.model.devices import Devices
 from plasmacloud.vmc.model.host_health import PROBATION, affecting, bridges_used
@@ -66,6 +69,14 @@ class HostCapacity(msgspec.Struct, frozen=True, kw_only=True):
     def on_probation(self) -> bool:
         return bool(self.conditions) and any(each.kind == PROBATION for each in self.conditions)
 
+    @property
+    def free_mib(self) -> int:
+        return self.memory_mib - self.memory_taken_mib
+
+    @property
+    def free_cpus(self) -> int:
+        return self.cpus * CPUS_SHARED - self.cpus_taken
+
     def is_among(self, selectors: tuple[str, ...]) -> bool:
         """Return whether a VM's list of required or preferred hosts includes this host."""
         return not selectors or selects(selectors, self.host, self.zone, self.tags)
@@ -89,6 +100,7 @@ class Demand(msgspec.Struct, frozen=True, kw_only=True):
     pool_hosts: tuple[str, ...] | None = None  # see `PoolRecord.hosts`
     hardware: int = 1
     cpu_model: str = ""
+    cpu_fallbacks: Mapping[str, str] = {}  # see `cpu_models.fallback_models`
     devices: Devices = Devices()
     among: frozenset[str] | None = None  # the hosts that reach its disk, if not all do
     failed_on: tuple[str, ...] = ()  # a host for each failed attempt; those with the fewest are preferred
@@ -106,20 +118,43 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
     vm: str
     host: str = ""
     why: str
+    cpu_model: str = ""  # what the VM boots with there, if not with its own setting
 
 
 def place(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> Mapping[str, Choice]:
     """Return a `Choice` for each VM by name. Each choice reserves its capacity before the next is made."""
-    demands, rooms = sorted(demands, key=_turn), list(rooms)
+    demands, rooms = sorted(demands, key=placement_order), sorted(rooms, key=lambda room: room.host)
     plans = [_place_in_order(demands, rooms)]
     if not all(choice.host for choice in plans[0].values()) and any(demand.disk_hosts for demand in demands):
         # A faster disk for one VM must not leave another without a host.
         plans.append(_place_in_order([msgspec.structs.replace(each, disk_hosts=()) for each in demands], rooms))
+    if len(demands) > 1 and not all(choice.host for choice in plans[-1].values()):
+        plans.append(_pack(demands, rooms))
     return min(plans, key=lambda plan: [not choice.host for choice in plan.values()])
 
 
+def _pack(demands: Sequence[Demand], rooms: Sequence[HostCapacity]) -> dict[str, Choice]:
+    """Place as many VMs as possible, regardless of the load. No guest is restarted in order to fit another."""
+    items = []
+    for demand in demands:
+        ranked = sorted((drawbacks(demand, room, ()), index) for index, room in enumerate(rooms) if fits(demand, room))
+        hosts = tuple(index for _, index in ranked)
+        live = tuple(index for index in hosts if rooms[index].host not in demand.needs_restart_on)
+        items.append(Item(demand.memory_mib, demand.cpus, live or hosts))
+    free = [room.free_mib for room in rooms], [room.free_cpus for room in rooms]
+    packed = Packing(items, *free, [room.vm_overhead_mib for room in rooms]).hosts
+    left, choices = list(rooms), {}
+    for index, demand in enumerate(demands):
+        if (host := packed.get(index)) is None:
+            choices[demand.vm] = Choice(vm=demand.vm, why=_why_nowhere(demand, left))
+        else:
+            left[host] = with_demand(left[host], demand)
+            choices[demand.vm] = assign(demand, rooms[host].host, "this leaves capacity for other VMs that need a host")
+    return choices
+
+
 def _place_in_order(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) -> dict[str, Choice]:
-    free = {room.host: room for room in sorted(rooms, key=lambda room: room.host)}
+    free = {room.host: room for room in rooms}
     choices: dict[str, Choice] = {}
     for demand in demands:
         choice = _choose(demand, tuple(free.values()))
@@ -129,7 +164,7 @@ def _place_in_order(demands: Iterable[Demand], rooms: Iterable[HostCapacity]) ->
     return choices
 
 
-def _turn(demand: Demand) -> tuple[int, bool, int, int, str]:
+def placement_order(demand: Demand) -> tuple[int, bool, int, int, str]:
     """Return the sort key for the placement order."""
     return -demand.priority, not demand.hosts, -demand.memory_mib, -demand.cpus, demand.vm
 
@@ -142,21 +177,34 @@ def _choose(demand: Demand, rooms: Sequence[HostCapacity]) -> Choice:
     disk_host = next((host for host in demand.disk_hosts if any(room.host == host for room in fitting)), "")
     fitting.sort(
         key=lambda room: (
-            bool(conditions_for(demand, room, Effect.MIGRATE)),
-            room.host == demand.avoid,
-            room.host in demand.needs_restart_on,
-            demand.failed_on.count(room.host),
-            bool(conditions_for(demand, room, Effect.AVOID)),
-            _of_its_kind(demand, room),
-            crowding(room.zone, occupied),
-            room.on_probation,
-            not room.is_among(demand.prefer_hosts),
-            room.host != demand.home,
+            drawbacks(demand, room, occupied),
             fullness(with_demand(room, demand)) - (_DISK_ADVANTAGE if room.host == disk_host else 0.0),
             room.host,
         )
     )
-    return Choice(vm=demand.vm, host=fitting[0].host, why=_why_there(demand, fitting, rooms))
+    return assign(demand, fitting[0].host, _why_there(demand, fitting, rooms))
+
+
+def drawbacks(demand: Demand, room: HostCapacity, occupied: Sequence[str]) -> tuple[object, ...]:
+    """Return a sort key with the reasons against a host, other than its load. ``occupied`` is `zones_of_group`."""
+    return (
+        bool(conditions_for(demand, room, Effect.MIGRATE)),
+        room.host == demand.avoid,
+        room.host in demand.needs_restart_on,
+        demand.failed_on.count(room.host),
+        bool(conditions_for(demand, room, Effect.AVOID)),
+        _of_its_kind(demand, room),
+        crowding(room.zone, occupied),
+        room.host in demand.cpu_fallbacks,
+        room.on_probation,
+        not room.is_among(demand.prefer_hosts),
+        room.host != demand.home,
+    )
+
+
+def assign(demand: Demand, host: str, why: str) -> Choice:
+    """Return the choice of a host that fits."""
+    return Choice(vm=demand.vm, host=host, why=why, cpu_model=demand.cpu_fallbacks.get(host, ""))
 
 
 def conditions_for(demand: Demand, room: HostCapacity, effect: Effect) -> list[Condition]:
@@ -184,6 +232,11 @@ def zones_of_group(demand: Demand, hosts: Iterable[HostCapacity]) -> list[str]:
 
 def fits(demand: Demand, room: HostCapacity) -> bool:
     """Return whether the host meets all requirements of the VM."""
+    return demand.memory_mib <= room.free_mib and demand.cpus <= room.free_cpus and suits(demand, room)
+
+
+def suits(demand: Demand, room: HostCapacity) -> bool:
+    """Return whether the host meets those requirements of the VM that do not depend on other VMs."""
     return (
         not room.closed
         and room.is_among(demand.hosts)
@@ -192,16 +245,15 @@ def fits(demand: Demand, room: HostCapacity) -> bool:
         and (room.certificate or not demand.tls)
         and (demand.pool_hosts is None or room.host in demand.pool_hosts)
         and demand.hardware <= room.hardware
-        and provides_cpu_model(room, demand.cpu_model)
+        and provides_cpu(demand, room)
         and demand.cpus <= room.cpus
-        and demand.memory_mib <= room.memory_mib - room.memory_taken_mib
-        and demand.cpus <= room.cpus * CPUS_SHARED - room.cpus_taken
     )
 
 
-def provides_cpu_model(room: HostCapacity, model: str) -> bool:
-    """Return whether the host can run a VM with this setting for its CPU model."""
-    return not model or model in room.cpu_models or not lacking_cpu(model, room.cpu_models, room.cpu_flags)
+def provides_cpu(demand: Demand, room: HostCapacity) -> bool:
+    """Return whether the host provides the VM's CPU model, or one that the VM can fall back to."""
+    model = demand.cpu_model
+    return not model or room.host in demand.cpu_fallbacks or not lacking_cpu(model, room.cpu_models, room.cpu_flags)
 
 
 def _lacks_devices(demand: Demand, room: HostCapacity) -> str:
@@ -237,7 +289,7 @@ def _lack(demand: Demand, room: HostCapacity) -> str:
         return "has no certificate, and the disk requires TLS"
     if demand.hardware > room.hardware:
         return f"does not support hardware version {demand.hardware}"
-    if not provides_cpu_model(room, demand.cpu_model):
+    if not provides_cpu(demand, room):
         return f"does not provide {lacking_cpu(demand.cpu_model, room.cpu_models, room.cpu_flags)}"
     if demand.cpus > room.cpus:
         return f"has {format_cpus(room.cpus)}, {demand.cpus} are needed"

@@ -6,12 +6,16 @@ of release 0.2.0 have no model, which means the same.
 
 A model may be followed by flags, as in ``Icelake-Server-v2,+md-clear,+mds-no``. A single missing feature rules out a
 whole model, and no model has the flags that microcode updates add, so a model alone hides much of a processor.
+
+A model that a user has set is a requirement. One that a VM got by default is a preference: a guest that boots
+discovers its processor again, so it can do without what its next host lacks.
 """
 
 import functools
+import itertools
 import re
-from collections.abc import Iterable
-from typing import Final, Protocol
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, NamedTuple, Protocol
 
 from plasmacloud.base.errors import ConfigError
 
@@ -89,14 +93,59 @@ def default_model(hosts: Iterable[ProvidesModels], *, with_flags: bool = True) -
 
     Hosts that emulate count only if no host has KVM, so that one such host does not impose its old model on all VMs.
     """
-    known = list(hosts)
-    deciding = [host for host in known if host.accelerator == "kvm" or not host.cpu_models] or known
+    deciding = _deciding(list(hosts))
     name = next(iter(shared_models(deciding)), "")
     if not name or not with_flags:
         return name
     shared = set.intersection(*(set(host.cpu_flags) for host in deciding))
     implied = {flag for host in deciding if host.cpu_models[0] == name for flag in host.cpu_implied_flags}
     return ",+".join([name, *sorted(shared - implied)])
+
+
+def _deciding(hosts: Collection[ProvidesModels]) -> Collection[ProvidesModels]:
+    return [host for host in hosts if host.accelerator == "kvm" or not host.cpu_models] or hosts
+
+
+class Processor(NamedTuple):
+    """A hashable `ProvidesModels`, which is equal for hosts of the same kind."""
+
+    cpu_models: tuple[str, ...]
+    cpu_flags: tuple[str, ...]
+    cpu_implied_flags: tuple[str, ...]
+    accelerator: str
+
+
+def fallback_models(model: str, default: str | None, hosts: Mapping[str, Processor]) -> dict[str, str]:
+    """Return the setting with which a VM boots on each host that lacks its ``model``, if that is only a preference.
+
+    ``default`` is `VmSpec.default_cpu_model`. Without it, a model is taken for a preference only if it has flags, and
+    exactly those that some of the hosts would give a new VM.
+    """
+    lacking = {name: it for name, it in hosts.items() if lacking_cpu(model, it.cpu_models, it.cpu_flags)}
+    if not lacking or default not in (model, None):
+        return {}
+    (name, flags), kinds = split_model(model), list(dict.fromkeys(hosts.values()))
+    groups = (kinds, *itertools.combinations_with_replacement(kinds, 2))
+    if default is None and not (flags and any(default_model(group) == model for group in groups)):
+        return {}
+    deciding = [kind for kind in _deciding(kinds) if kind.cpu_models]
+
+    def fallback(host: Processor) -> str:
+        if name in host.cpu_models:
+            return ",+".join([name, *(flag for flag in flags if flag in host.cpu_flags)])
+        return default_model(deciding) or default_model([host])
+
+    return {host: fallback(kind) for host, kind in lacking.items() if kind in deciding}
+
+
+def describe_fallback(preferred: str, actual: str) -> str:
+    """Say how a result of `fallback_models` differs from the VM's setting, or return "" if there is none."""
+    if not actual:
+        return ""
+    (name, _), (actual_name, actual_flags) = split_model(preferred), split_model(actual)
+    if name != actual_name:
+        return f"booted with the CPU model {actual_name}, because its host lacks {name}"
+    return f"booted without {lacking_cpu(preferred, (name,), tuple(actual_flags))}, which its host lacks"
 
 
 def check_model(model: str, hosts: Iterable[ProvidesModels]) -> str:

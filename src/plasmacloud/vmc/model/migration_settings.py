@@ -18,7 +18,7 @@ SETTINGS_KEY: Final = PREFIX + "migration/settings"
 HOST_STOP_KEY: Final = PREFIX + "migration/host-stop"
 AUTO_REPAIR_KEY: Final = PREFIX + "migration/auto-repair"
 MIN_BANDWIDTH: Final = 20 << 20
-"""In bytes per second. At this rate, two passes over a guest's memory fit into the time limit of its migration."""
+"""In bytes per second. Even a lightly loaded guest changes its memory faster than a lower rate could follow."""
 MAX_BANDWIDTH: Final = 1 << 40
 """The limit that stands for none. QEMU's default of 128 MiB/s is below network speed."""
 
@@ -92,8 +92,12 @@ async def write_host_stop(client: "Client", policy: HostStop) -> None:
 
 
 async def read_bandwidth(client: "Client") -> int:
-    """Return `MigrationSettings.bandwidth`. An undecodable record is ignored. Raises `ClientError`."""
-    stored = (await client.get(SETTINGS_KEY)).first
+    """Return `MigrationSettings.bandwidth`. Raises `ClientError`."""
+    return decode_bandwidth((await client.get(SETTINGS_KEY)).first)
+
+
+def decode_bandwidth(stored: "KeyValue | None") -> int:
+    """Return the bandwidth in the record of `SETTINGS_KEY`. An undecodable record is ignored."""
     try:
         return 0 if stored is None else msgspec.json.decode(stored.value, type=MigrationSettings).bandwidth
     except msgspec.MsgspecError:
@@ -105,7 +109,7 @@ async def write_bandwidth(client: "Client", bandwidth: int) -> None:
     if bandwidth and not MIN_BANDWIDTH <= bandwidth <= MAX_BANDWIDTH:
         raise ConfigError(
             f"the bandwidth must be between {format_size(MIN_BANDWIDTH)} and {format_size(MAX_BANDWIDTH)} per second",
-            hint="slower migrations would time out; 0 removes the limit",
+            hint="slower migrations would rarely finish; 0 removes the limit",
         )
     stored = (await client.get(SETTINGS_KEY)).first
     await client.put(SETTINGS_KEY, rewrite(stored, MigrationSettings(bandwidth=bandwidth)))

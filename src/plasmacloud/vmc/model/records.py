@@ -90,6 +90,9 @@ POWER_CUT = "ended by the host"
 HOST_STOPPED = "ended because its host is stopping"
 """The `Report.status` of a guest that its stopping host has powered down before the controller asked for that."""
 
+NOT_CONVERGING = "the guest changes its memory faster than it can be sent"
+"""The beginning of the `Departure.problem` of a migration that would never have ended."""
+
 DISK_STALL, QEMU_STALL = "disk", "qemu"
 """The values of `Report.stall`: disk requests get no reply, or QEMU's monitor does not respond."""
 
@@ -135,6 +138,17 @@ class RunState(Enum):
     ENDED = "ended"  # the process has exited; see `Report.status`
 
 
+class HostSetup(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts about a host's configuration that `plasma doctor` judges."""
+
+    physical_mib: int
+    swap_mib: int = 0
+    is_swapping: bool = False
+    lease_s: int  # its own setting, which the cluster's overrides
+    stop_timeout_s: float
+    link_outages_s: dict[str, float | None] = {}  # by cause: how long a link failure lasts; None if indefinitely
+
+
 class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A host and its capabilities."""
 
@@ -164,6 +178,8 @@ class HostRecord(msgspec.Struct, frozen=True, kw_only=True):
     cpu_implied_flags: tuple[str, ...] = ()  # those of them that its first model includes
     cpu_vendor: str = ""
     vm_overhead_mib: int = 0  # what each VM takes from ``memory_mib`` in addition to its own memory
+    setup: HostSetup | None = None
+    multifd: bool = False  # whether its agent follows `MigrationTarget.channels`
     stopping: bool = False  # this incarnation has been told to stop, and may have stopped; see `controller.host_stops`
     started_ns: int = 0
     # Only API clients read these constants.
@@ -296,6 +312,10 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Incremented by `plasma vm migrate`, which makes a running VM migrate."""
     migrate_to: str = ""
     """The target of the latest migration request. Empty means any host."""
+    unthrottled_migration: int = 0
+    """If it equals ``migrations``, that request is given up rather than slow the guest down."""
+    balance: bool = True
+    """Whether the VM may be migrated merely to even out the load."""
     local_disk: bool = False
     """Whether the disk follows the VM to hosts that run a server of its pool."""
     near_disk: bool = False
@@ -336,6 +356,8 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the VM is a copy, whose DHCP client must not identify itself by the machine ID."""
     cpu_model: str = ""
     """The CPU model that it gets at its next start. Empty or ``host`` passes the host's CPU through."""
+    default_cpu_model: str | None = None
+    """``cpu_model`` is only a preference while it equals this. Releases before 0.6.0 did not record who chose it."""
     devices: Devices = Devices()
     health_check: str = ""
     """``agent``, ``tcp:PORT`` or ``tcp:ADDRESS:PORT``. A guest that stops passing it is reset."""
@@ -469,6 +491,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     next_host: str = ""  # the target of a move, which reserves capacity for the VM
     next_incarnation: str = ""  # during a migration: the incarnation of the target's keeper
     next_generation: int = 0  # the highest generation number reserved by a migration
+    unthrottled_generation: int = 0  # the ``next_generation`` of a migration that must not slow the guest down
     migrations: int = 0  # the last `VmSpec.migrations` that was handled
     stayed: str = ""  # why the last migration did not happen
     drain_attempts: int = 0  # how often a drain has tried to live-migrate this generation
@@ -510,6 +533,7 @@ class MigrationTarget(msgspec.Struct, frozen=True, kw_only=True):
     guest_ca: str = ""  # the CA of this QEMU's certificate
     hardware: int = 1  # the hardware version that this QEMU was started with
     plugged: Plugged | None = None  # and its devices
+    channels: int = 0  # the multifd connections that this QEMU expects; 0 for a single stream
     problem: str = ""
 
 
@@ -522,6 +546,8 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     copied_bytes: int = 0
     left_bytes: int = 0
     throttle_percent: int = 0  # how much auto-converge slows the guest
+    elapsed_ms: int = 0
+    concurrency: float = 1.0  # how many migrations the host was sending meanwhile, on average
     complete: bool = False  # all memory is copied, and the source guest is paused
     stopped_ns: int = 0  # when the source guest was paused
     problem: str = ""  # why the copy failed; the guest keeps running on the source
@@ -536,6 +562,7 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
     from_host: str = ""
     to_host: str = ""
     why: str = ""  # placement's explanation for `to_host`
+    cpu_fallback: str = ""  # how the guest's processor differs from the preferred model
     confirmed: str = ""  # who confirmed the previous host dead, and their reason
     proof: str = ""  # "export": `closed` lists closed NBD exports; "blocklist": a generation and its Ceph clients
     closed: tuple[str, ...] = ()

@@ -360,6 +360,14 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
             see="../cluster/machines.md#reboot-a-host",
         ),
     ] = None
+    balance: Annotated[
+        bool | None,
+        Setting(
+            "Load balancing",
+            "Allow live migrations that only even out the load of the hosts.",
+            Group.AVAILABILITY,
+        ),
+    ] = None
     hosts: Annotated[
         tuple[str, ...] | None,
         Setting(

@@ -15,16 +15,20 @@ _TRANSITIONAL: Final = (Phase.FENCING, Phase.STARTING, Phase.MIGRATING, Phase.ST
 
 def plan(inventory: Inventory) -> tuple[list[PlannedMove], Inventory]:
     """Return all planned moves, and the inventory that would result from them."""
-    moves, inventory = [], once_placed(inventory)
-    while (move := find_move(inventory, Scope())) is not None:
+    moves, inventory = list[PlannedMove](), once_placed(inventory)
+    while (move := find_move(inventory, Scope(pending=moves[-1].then if moves else ()))) is not None:
         moves.append(move)
         inventory = after_move(inventory, move)
     return moves, inventory
 
 
-def next_move(inventory: Inventory, without: Collection[str] = ()) -> PlannedMove | None:
+def next_move(
+    inventory: Inventory, without: Collection[str] = (), previous: PlannedMove | None = None
+) -> PlannedMove | None:
     """Return the next move, ignoring the VMs in ``without``, or None if the layout cannot be improved."""
-    return find_move(once_placed(inventory), Scope(excluded=frozenset(without)))
+    return find_move(
+        once_placed(inventory), Scope(excluded=frozenset(without), pending=previous.then if previous else ())
+    )
 
 
 def vms_in_transition(inventory: Inventory) -> list[str]:

@@ -45,6 +45,7 @@ def discover(view: View, key: str, known: Collection[Goal], now_ns: int) -> Iter
                 _KINDS[move.cause], vm, "vm", origin=CLUSTER, at_ns=move.detected_ns, identity=identity, uuid=move.uuid
             )
             detail = move.why if _KINDS[move.cause] == "relocate" else move.from_host
+            detail = "; ".join(filter(None, (detail, move.cpu_fallback)))
             yield with_goal(task, goal, f"{move.cause}: {detail}" if detail else move.cause)
     elif key.startswith(COPIES) and (copies := record_at(view, key, Copies)) and copies.joining:
         if (

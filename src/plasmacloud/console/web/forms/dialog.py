@@ -31,6 +31,7 @@ def render_dialog(form: Form, scene: PageContext, given: Values) -> Markup:
         el("h2", entry.format(form.title), id="dialog-title"),
         el("p", entry.format(form.about)) if form.about else None,
         el("p", entry.format(form.warning), class_="warning") if form.warning else None,
+        [el("p", each, class_="outlook") for each in form.outlook(scene, entry.values)] if form.outlook else None,
         el("div", basic, class_="fields"),
         el("div", folded, class_="groups") if folded else None,
         el("ul", id="preview", aria_label="Plan", aria_live="polite") if form.preview else None,

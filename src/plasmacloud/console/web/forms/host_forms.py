@@ -2,11 +2,22 @@
 
 from typing import Final
 
-from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, Target, subject
+from plasmacloud.console.web.forms.model import ARGUMENT, Field, Form, Kind, Target, Values, subject
+from plasmacloud.console.web.page_context import PageContext
+from plasmacloud.vmc.service.drain_forecast import forecast_drain
 
 _HOST: Final = subject(in_project=False)
 _NOBODY: Final = "anonymous console user"
 """The operator name that is recorded without sign-in. With sign-in, the API records the user's name."""
+
+
+def _drain_outlook(scene: PageContext, values: Values) -> list[str]:
+    if not scene.sees_cluster or scene.hidden.names:
+        return ["A preview needs a role that can see all VMs."]
+    forecast = forecast_drain(scene.snapshot.inventory, values["name"])
+    staying = [f"{vm} cannot leave now: {choice.why}" for vm, choice in forecast.choices.items() if not choice.host]
+    return [f"{each}." for each in (*forecast.sentences(), *staying)]
+
 
 HOST_FORMS: Final = (
     Form(
@@ -22,6 +33,7 @@ HOST_FORMS: Final = (
             Field("reason", "Reason", option="--reason", body="reason"),
             Field("keep_disks", "Leave its disk replicas in place", Kind.CHECKBOX, "--keep-disks", body="keep_disks"),
         ),
+        outlook=_drain_outlook,
         done="Draining {name}",
     ),
     Form(

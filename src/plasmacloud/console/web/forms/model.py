@@ -133,6 +133,8 @@ class Form:
     headers: Mapping[str, str] = field(default_factory=dict)
     preview: str = ""
     """An API path whose ``summary`` says what the request would do. The dialog shows it as the values change."""
+    outlook: Callable[[PageContext, Values], Iterable[str]] | None = None
+    """Returns sentences about what the request would do, for a form whose fields do not change that."""
     then: str = ""
     """The page to open afterwards."""
     secret: str = ""

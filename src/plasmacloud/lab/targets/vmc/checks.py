@@ -28,7 +28,7 @@ from plasmacloud.lab.targets.vmc.failovers import (
     owner_at,
 )
 from plasmacloud.lab.targets.vmc.observations import GuestProcess
-from plasmacloud.lab.targets.vmc.store_records import ExportSeen, OwnerSeen, ReportSeen
+from plasmacloud.lab.targets.vmc.store_records import DepartureSeen, ExportSeen, OwnerSeen, ReportSeen
 from plasmacloud.sandbox.network.processes import none_runs
 from plasmacloud.verify.checks import Check, Verdict, shorten
 from plasmacloud.verify.statistics import summarize
@@ -217,8 +217,13 @@ def check_unaffected_vms(case: Case, evidence: Evidence, *, everywhere: bool = F
     )
 
 
-def tick_gaps_ms(case: Case, evidence: Evidence, *, everywhere: bool = False) -> list[tuple[int, float]]:
-    """Return (trial, longest gap between ticks) for each VM on the faulted host, or ``everywhere``."""
+def tick_gaps_ms(
+    case: Case, evidence: Evidence, *, everywhere: bool = False, without_copy: bool = False
+) -> list[tuple[int, float]]:
+    """Return (trial, longest gap between ticks) for each VM on the faulted host, or ``everywhere``.
+
+    ``without_copy`` subtracts the time in which a migration copied the VM's memory from that gap.
+    """
     gaps = []
     ends = {trial.number: trial.closed_ns for trial in case.trials}
     for now in evidence.situations:
@@ -227,7 +232,15 @@ def tick_gaps_ms(case: Case, evidence: Evidence, *, everywhere: bool = False) ->
             if (everywhere or now.hits(before.host)) and end_ns is not None:
                 seen = [op.return_ns for op in evidence.ticks.get(vm, []) if now.at_ns < op.return_ns <= end_ns]
                 moments = [now.at_ns, *seen, end_ns]
-                gaps.append((now.trial, max(later - earlier for earlier, later in pairwise(moments)) / 1e6))
+                lengths_ms = sorted((later - earlier) / 1e6 for earlier, later in pairwise(moments))
+                if without_copy:
+                    own = (
+                        it for it in evidence.changes if it.of("departures") == vm and now.at_ns < it.at_ns <= end_ns
+                    )
+                    lengths_ms[-1] -= max(
+                        (it.read(DepartureSeen).elapsed_ms for it in own if not it.deleted), default=0
+                    )
+                gaps.append((now.trial, max(lengths_ms)))
     return gaps
 
 

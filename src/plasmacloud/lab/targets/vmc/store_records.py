@@ -53,6 +53,19 @@ class HostAlive(msgspec.Struct, frozen=True):
     incarnation: str
 
 
+class HostSeen(msgspec.Struct, frozen=True):
+    """The record ``hosts/HOST``."""
+
+    accelerator: str
+    qemu: str
+
+
+class DepartureSeen(msgspec.Struct, frozen=True):
+    """The record ``departures/VM``. ``elapsed_ms`` is QEMU's time for the copy of the memory."""
+
+    elapsed_ms: int = 0
+
+
 class OwnerSeen(msgspec.Struct, frozen=True):
     """The record ``owners/VM``: the host and generation that may run the VM."""
 

@@ -1,5 +1,6 @@
 """Where the VMs run, reduced to what is needed to rate a migration quickly. No I/O."""
 
+import copy
 from collections import Counter
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
@@ -11,12 +12,12 @@ from plasmacloud.vmc.controller.capacity import demand_of_running, demands, host
 from plasmacloud.vmc.controller.drain import should_run_on
 from plasmacloud.vmc.controller.migration import can_migrate, incompatibility, reaches_disk
 from plasmacloud.vmc.controller.placement import (
-    CPUS_SHARED,
     Demand,
     HostCapacity,
     conditions_for,
     fits,
     place,
+    suits,
     with_demand,
     without_demand,
 )
@@ -26,6 +27,18 @@ from plasmacloud.vmc.model.records import Phase
 T = TypeVar("T")
 Steps = Generator[int, None, T]
 """A computation that can be suspended. It yields the work of each step, in units of one VM tried on one host."""
+Moves = tuple[tuple[str, str], ...]
+"""A sequence of migrations, each as a VM and its target."""
+
+
+def complete(steps: Steps[T]) -> T:
+    """Run a computation to its end."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 class Guest(NamedTuple):
@@ -36,6 +49,7 @@ class Guest(NamedTuple):
     demand: Demand
     running: Demand
     reserved: Demand
+    balance: bool = True  # see `VmSpec.balance`
 
 
 class Penalty(NamedTuple):
@@ -57,7 +71,7 @@ class Layout:
         self.inventory = inventory
         self.hosts = {each.host: each for each in host_capacities(inventory)}
         self.guests: dict[str, Guest] = {}
-        self._assigned: dict[str, list[Demand]] = {host: [] for host in self.hosts}
+        self.assigned: dict[str, list[Demand]] = {host: [] for host in self.hosts}
         self._in_zone = Counter[tuple[str, str]]()
         for each in self.hosts.values():
             self._in_zone.update({(each.zone, group): count for group, count in each.spread.items()})
@@ -70,13 +84,15 @@ class Layout:
         name = vm.owner.next_host or vm.owner.host
         if name not in self.hosts or not should_run_on(vm, name):
             return
-        self._assigned[name].append(demand)
+        self.assigned[name].append(demand)
         host = self.inventory.hosts[name]
         if host.closed or host.agent_is_silent or host.lease is None or host.lease.incarnation != vm.owner.incarnation:
             return
         if vm.owner.phase is Phase.RUNNING and vm.matches_spec:
             running = demand_of_running(self.inventory, vm)
-            self.guests[vm.name] = Guest(vm.name, name, demand, running, reservation(vm.spec, vm.owner))
+            self.guests[vm.name] = Guest(
+                vm.name, name, demand, running, reservation(vm.spec, vm.owner), vm.spec.balance
+            )
 
     def penalty(self, guest: Guest, host: str) -> Penalty:
         """Return the rules that a guest would break on this host, if all others stayed where they are."""
@@ -88,13 +104,13 @@ class Layout:
                 in_zone = self._in_zone[there.zone, demand.spread] - (there.zone == self.hosts[guest.host].zone)
         return Penalty(on_host, in_zone, not there.is_among(demand.prefer_hosts), demand.home not in ("", host))
 
-    def accepts(self, guest: Guest, target: str) -> bool:
-        """Return whether a guest can migrate live to this host, and the host is healthy."""
-        there, vm = self.hosts[target], self.inventory.vms[guest.name]
+    def may_migrate(self, guest: Guest, source: str, target: str) -> bool:
+        """Return whether a guest can migrate live to a host if that has capacity, and the host is healthy."""
+        there, vm, hosts = self.hosts[target], self.inventory.vms[guest.name], self.inventory.hosts
         return (
-            target != guest.host
-            and fits(guest.demand, there)
-            and fits(guest.running, there)
+            suits(guest.demand, there)
+            and suits(guest.running, there)
+            and (source == guest.host or not incompatibility(hosts[source], hosts[target], guest.running.cpu_model))
             and not conditions_for(guest.running, there, Effect.AVOID)
             and reaches_disk(self.inventory.hosts[target], vm)
             and can_migrate(vm, self.inventory, target)
@@ -111,21 +127,29 @@ class Layout:
 
     def unprotected(self) -> Steps[dict[str, int]]:
         """Return the priority of each VM that would fit nowhere if its host died."""
-        return _unprotected(self.hosts, self._assigned)
+        return _unprotected(self.hosts, self.assigned)
 
-    def unprotected_after(self, guest: Guest, target: str) -> Steps[dict[str, int]]:
-        """Return `unprotected` for the layout after a migration."""
-        arrived = replace(guest.demand, home="") if target == guest.demand.home else guest.demand
-        changed = {
-            guest.host: [each for each in self._assigned[guest.host] if each.vm != guest.name],
-            target: [*self._assigned[target], arrived],
-        }
-        hosts = self.hosts | {each.host: each for each in self.hosts_after(guest, target)}
-        return _unprotected(hosts, self._assigned | changed)
+    def after(self, moves: Moves) -> "Layout":
+        """Return the layout after these migrations. Its ``inventory`` and its zones' counts stay as they are."""
+        after = copy.copy(self)
+        after.hosts, after.guests, after.assigned = dict(self.hosts), dict(self.guests), dict(self.assigned)
+        for name, target in moves:
+            guest = after.guests[name]
+            demand = replace(guest.demand, home="") if target == guest.demand.home else guest.demand
+            after.hosts[guest.host], after.hosts[target] = after.hosts_after(guest, target)
+            after.assigned[guest.host] = [each for each in after.assigned[guest.host] if each.vm != name]
+            after.assigned[target] = [*after.assigned[target], demand]
+            after.guests[name] = guest._replace(host=target, demand=demand)
+        return after
+
+    def assign(self, demand: Demand, host: str) -> None:
+        """Add a VM that is about to start."""
+        self.hosts[host] = with_demand(self.hosts[host], demand)
+        self.assigned[host] = [*self.assigned[host], demand]
 
     def unprotected_during(self, guest: Guest, target: str) -> Steps[dict[str, int]]:
         """Return `unprotected` for the other hosts' VMs, while both ends of a migration reserve its capacity."""
-        others = {host: vms for host, vms in self._assigned.items() if host not in (guest.host, target)}
+        others = {host: vms for host, vms in self.assigned.items() if host not in (guest.host, target)}
         return _unprotected(self.hosts | {target: self.hosts_after(guest, target)[1]}, others)
 
 
@@ -149,8 +173,8 @@ def _fit_in_any_order(vms: Sequence[Demand], hosts: Iterable[HostCapacity]) -> b
     """
     memory_mib, cpus, slots = max(each.memory_mib for each in vms), max(each.cpus for each in vms), 0
     for host in hosts:
-        by_memory = (host.memory_mib - host.memory_taken_mib) // (memory_mib + host.vm_overhead_mib)
-        count = min(by_memory, (host.cpus * CPUS_SHARED - host.cpus_taken) // cpus)
+        by_memory = host.free_mib // (memory_mib + host.vm_overhead_mib)
+        count = min(by_memory, host.free_cpus // cpus)
         if count > 0 and all(fits(each, host) for each in vms):
             slots += count
             if slots >= len(vms):

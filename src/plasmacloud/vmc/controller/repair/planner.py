@@ -5,9 +5,11 @@ planner. Layouts are ordered by the measures of `Goal`, compared in that order. 
 none before it, whichever goals its caller pursues. There are finitely many layouts, so moves cease when nothing else
 changes, and no caller undoes the moves of another.
 
-The search tries single moves, so it misses an improvement that needs an exchange of two VMs.
+Failover capacity may take several moves (`sequences`), which lower its measure only as a whole. The caller therefore
+passes `PlannedMove.then` to its next search. For the other goals, the search tries single moves.
 """
 
+import functools
 from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Final
@@ -16,11 +18,14 @@ import msgspec
 from msgspec.structs import replace
 
 from plasmacloud.vmc.controller.placement import fullness
-from plasmacloud.vmc.controller.repair.layout import Guest, Layout, Steps
+from plasmacloud.vmc.controller.repair.layout import Guest, Layout, Moves, Steps, complete
+from plasmacloud.vmc.controller.repair.sequences import Rearrangement
 from plasmacloud.vmc.model.inventory import Inventory
 
 TOLERANCE: Final = 0.1
 """Hosts whose loads differ by no more than this are considered balanced."""
+_QUICK_LAYOUTS: Final = 100
+"""A search for failover capacity that needs more layouts comes after the other goals, because it may be hopeless."""
 
 
 class Goal(Enum):
@@ -47,6 +52,8 @@ class Scope(msgspec.Struct, frozen=True, kw_only=True):
 
     A host is doubtful if it is on probation, or if its next drain would have to restart the guest.
     """
+    pending: Moves = ()
+    """The rest of a sequence that has begun. It is continued if it still helps."""
     work_limit: int = 400_000
     """A goal is given up after this much simulation, in the units of `Steps`."""
 
@@ -61,18 +68,30 @@ class PlannedMove(msgspec.Struct, frozen=True, kw_only=True):
     target_full: float
     goal: Goal = Goal.BALANCE
     why: str = ""
+    then: Moves = ()
+
+    @property
+    def throttle(self) -> bool:
+        """Whether the move is important enough to slow a busy guest down."""
+        return self.goal in (Goal.REQUIREMENT, Goal.FAILOVER)
 
 
 def search(layout: Layout, scope: Scope) -> Steps[PlannedMove | None]:
     """Return a move for the most important goal that has one."""
     unprotected: dict[str, int] | None = None
+    quick_limit = min(scope.work_limit, _QUICK_LAYOUTS * len(layout.guests))
     for goal in (each for each in Goal if each in scope.goals):
-        if goal is Goal.FAILOVER and not (unprotected := (yield from layout.unprotected())):
+        if goal is Goal.FAILOVER:
+            unprotected = yield from layout.unprotected()
+            if move := (yield from _restore_failover(layout, scope, unprotected, quick_limit)):
+                return move
             continue
         work, rejected = 0, set[bytes]()
         for guest, target in _candidates(layout, goal, scope):
             yield 1
-            if not _is_useful(layout, goal, guest, target) or not _is_allowed(layout, goal, guest, target, scope):
+            if not (_is_useful(layout, goal, guest, target) and _has_capacity(layout, guest, target)):
+                continue
+            if not _is_allowed(layout, goal, scope, guest, guest.host, target):
                 continue
             if (shape := _shape(guest, target)) in rejected:
                 continue
@@ -84,18 +103,34 @@ def search(layout: Layout, scope: Scope) -> Steps[PlannedMove | None]:
             rejected.add(shape)
             if (work := work + spent) > scope.work_limit:
                 break
+    if Goal.FAILOVER in scope.goals and unprotected and quick_limit < scope.work_limit:
+        return (yield from _restore_failover(layout, scope, unprotected, scope.work_limit))
     return None
 
 
 def find_move(inventory: Inventory, scope: Scope) -> PlannedMove | None:
     """Run `search` to its end."""
-    steps = search(Layout(inventory), scope)
-    try:
-        while True:
-            next(steps)
-    except StopIteration as end:
-        move: PlannedMove | None = end.value
-        return move
+    return complete(search(Layout(inventory), scope))
+
+
+def _restore_failover(
+    layout: Layout, scope: Scope, before: dict[str, int], work_limit: int
+) -> Steps[PlannedMove | None]:
+    """Return a sequence after which more VMs are protected, as judged by the placement that a real failover uses."""
+
+    def helps(moves: Moves) -> Steps[bool]:
+        after = yield from layout.after(moves).unprotected()
+        return sorted(after.values(), reverse=True) < sorted(before.values(), reverse=True)
+
+    if not before:
+        return None
+    movable = {name: guest for name, guest in layout.guests.items() if name not in scope.excluded}
+    options = Rearrangement(layout, movable, functools.partial(_is_allowed, layout, Goal.FAILOVER, scope))
+    if not ((moves := options.remainder(scope.pending)) and (yield from helps(moves))):
+        moves = yield from options.protect(work_limit, helps)
+    if not moves:
+        return None
+    return replace(_describe(layout, Goal.FAILOVER, layout.guests[moves[0][0]], moves[0][1]), then=moves[1:])
 
 
 def after_move(inventory: Inventory, move: PlannedMove) -> Inventory:
@@ -113,8 +148,10 @@ def _candidates(layout: Layout, goal: Goal, scope: Scope) -> Iterator[tuple[Gues
     load = {name: fullness(host) for name, host in layout.hosts.items() if not host.closed}
     targets = sorted(load, key=lambda name: (load[name], name))
     guests = [it for it in layout.guests.values() if it.name not in scope.excluded and _may_help(layout, goal, it)]
-    if goal is Goal.BALANCE:  # The largest VMs even out the load in the fewest moves.
-        for guest in sorted(guests, key=lambda it: (-load[it.host], -it.reserved.memory_mib, -it.reserved.cpus)):
+    if goal is Goal.BALANCE:  # A migration costs as much as the guest has memory.
+        for guest in sorted(
+            guests, key=lambda it: (-load[it.host], it.reserved.memory_mib, it.demand.priority, -it.reserved.cpus)
+        ):
             yield from ((guest, target) for target in targets if load[guest.host] - load[target] > TOLERANCE)
     elif goal is Goal.RETURN:
         yield from ((guest, guest.demand.home) for guest in sorted(guests, key=lambda it: -it.demand.priority))
@@ -134,7 +171,7 @@ def _may_help(layout: Layout, goal: Goal, guest: Guest) -> bool:
             return not layout.hosts[guest.host].is_among(guest.demand.prefer_hosts)
         case Goal.RETURN:
             return guest.demand.home in layout.hosts
-    return True
+    return guest.balance
 
 
 def _is_useful(layout: Layout, goal: Goal, guest: Guest, target: str) -> bool:
@@ -153,10 +190,15 @@ def _is_useful(layout: Layout, goal: Goal, guest: Guest, target: str) -> bool:
     return True
 
 
-def _is_allowed(layout: Layout, goal: Goal, guest: Guest, target: str, scope: Scope) -> bool:
+def _has_capacity(layout: Layout, guest: Guest, target: str) -> bool:
+    size, there = guest.reserved, layout.hosts[target]
+    return target != guest.host and size.memory_mib <= there.free_mib and size.cpus <= there.free_cpus
+
+
+def _is_allowed(layout: Layout, goal: Goal, scope: Scope, guest: Guest, source: str, target: str) -> bool:
     spec = layout.inventory.vms[guest.name].spec
     copies_disk = goal is Goal.BALANCE and spec is not None and spec.local_disk
-    if target in scope.avoided or (scope.unattended and copies_disk) or not layout.accepts(guest, target):
+    if target in scope.avoided or (scope.unattended and copies_disk) or not layout.may_migrate(guest, source, target):
         return False
     if not scope.unattended or target == guest.demand.home:
         return True
@@ -172,9 +214,7 @@ def _protects(layout: Layout, goal: Goal, guest: Guest, target: str, before: dic
     """Return whether a move leaves as much failover capacity as its goal demands."""
     if goal is Goal.REQUIREMENT:
         return True
-    after = yield from layout.unprotected_after(guest, target)
-    if goal is Goal.FAILOVER:
-        return after.keys() < before.keys()
+    after = yield from layout.after(((guest.name, target),)).unprotected()
     if goal in (Goal.SPREAD, Goal.RETURN):  # The stricter test below would keep a full cluster from ever recovering.
         return sorted(after.values(), reverse=True) <= sorted(before.values(), reverse=True)
     if not after.keys() <= before.keys():

@@ -14,7 +14,7 @@ from plasmacloud.vmc.controller.drain import is_moving
 from plasmacloud.vmc.controller.observed_times import FirstSeen, Moment
 from plasmacloud.vmc.controller.ownership import OwnerEditor
 from plasmacloud.vmc.controller.placement import Choice
-from plasmacloud.vmc.controller.repair.layout import Layout, Steps
+from plasmacloud.vmc.controller.repair.layout import Layout, Moves, Steps
 from plasmacloud.vmc.controller.repair.planner import Goal, PlannedMove, Scope, search
 from plasmacloud.vmc.model.inventory import Inventory, Vm
 from plasmacloud.vmc.model.lifecycle import Cause
@@ -74,10 +74,15 @@ class RepairScheduler:
         self._others_moved_s = -math.inf
         self._attempt: _Attempt | None = None
         self._avoided_until_s: dict[tuple[str, str], float] = {}
+        self.pending: Moves = ()  # the sequence in progress, from its latest move on
         self._failures = 0
         self._paused_until_s = -math.inf
         self._inputs: object = None
         self._search: Steps[tuple[PlannedMove | None, list[str]]] | None = None
+
+    @property
+    def is_searching(self) -> bool:
+        return self._search is not None
 
     def observe(self, view: View, inventory: Inventory, now: Moment, *, disturbed: bool) -> list[float]:
         """Decide which goals may be pursued now, and return the delays after which to look again."""
@@ -125,14 +130,17 @@ class RepairScheduler:
         left_s |= {name: max(left_s[name], RETURN_AFTER_S - age_s) for name, age_s in back_s.items()}
         excluded = frozenset(name for name in inventory.vms if left_s.get(name, math.inf) > 0)
         avoided_s = self._avoided_s(inventory, now)
-        scope = Scope(goals=goals, excluded=excluded, avoided=frozenset(avoided_s), unattended=True)
+        scope = Scope(
+            goals=goals, excluded=excluded, avoided=frozenset(avoided_s), unattended=True, pending=self.pending
+        )
         move, staying = self._advance(inventory, scope)
         if move is not None:
+            self.pending = ((move.vm, move.target), *move.then) if move.then else ()
             generation = inventory.vms[move.vm].highest_generation
             self._attempt = _Attempt(move.vm, generation, (move.target, _incarnation(inventory, move.target)))
             cause = Cause.HOST_RETURNED if homes.get(move.vm) == move.target else Cause.REPAIRED
             choice = Choice(vm=move.vm, host=move.target, why=move.why)
-            return [editor.migrate(inventory.vms[move.vm], choice, cause)], []
+            return [editor.migrate(inventory.vms[move.vm], choice, cause, throttle=move.throttle)], []
         if self._search is not None:
             return [], [_SLICE_GAP_S]
         ended = [name for name, age_s in back_s.items() if name in staying or age_s >= RETURN_WITHIN_S]
@@ -159,7 +167,7 @@ class RepairScheduler:
 
     def _advance(self, inventory: Inventory, scope: Scope) -> tuple[PlannedMove | None, list[str]]:
         """Run one slice of `_plan`, and return its result if it has ended in this slice."""
-        if (inputs := (scope, _planner_inputs(inventory))) != self._inputs:
+        if (inputs := (scope, planner_inputs(inventory))) != self._inputs:
             self._inputs, self._search = inputs, _plan(inventory, scope)
         steps, self._search, work = self._search, None, 0
         try:
@@ -187,7 +195,7 @@ def _plan(inventory: Inventory, scope: Scope) -> Steps[tuple[PlannedMove | None,
     return move, [it.name for it in staying if not layout.hosts[it.demand.home].closed]
 
 
-def _planner_inputs(inventory: Inventory) -> object:
+def planner_inputs(inventory: Inventory) -> object:
     """Return what a `Layout` depends on, without the figures that change constantly."""
     vms = [
         (vm.spec, vm.owner, vm.illegible, vm.matches_spec, vm.report and vm.report.plugged)

@@ -1,30 +1,33 @@
 """The source side of a live migration.
 
 QEMU copies all memory, then repeatedly the pages changed since, until the rest is small enough to copy with the guest
-paused. A guest that changes its memory faster than it is copied is throttled (auto-converge). With the return path on,
-QEMU reports completion only after the target has loaded the whole state. If anything fails before that, including a
-refusal of the very last device, the guest keeps running here.
+paused. A guest that changes its memory faster than it is copied is throttled (auto-converge), unless the move is
+optional. With the return path on, QEMU reports completion only after the target has loaded the whole state. If anything
+fails before that, including a refusal of the very last device, the guest keeps running here.
 """
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from plasmacloud.base.logging import get_logger
 from plasmacloud.client import Client, ClientError
 from plasmacloud.vmc.host.agent.tls import HostTls, NoCertificate
 from plasmacloud.vmc.host.protocol import GuestView
+from plasmacloud.vmc.host.qemu.convergence import FIRST_PAUSE_MS, Convergence
 from plasmacloud.vmc.host.qemu.hardware_probe import running_hardware
 from plasmacloud.vmc.host.qemu.monitor import FINAL, GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.host.qemu.multifd import set_channels
 from plasmacloud.vmc.model.migration_settings import MAX_BANDWIDTH, read_bandwidth
 from plasmacloud.vmc.model.records import DEPARTURES, Departure, MigrationTarget, Owner, Phase, encode_record
 
 _PROGRESS_S: Final = 1.0
 _AGAIN_S: Final = 0.1
-_PAUSES_MS: Final = ((0, 50), (5, 300), (10, 2000))
-"""(pass over memory, allowed downtime in ms). Elapsed time says nothing: a large guest's first pass takes minutes."""
 _THROTTLING: Final = {"cpu-throttle-initial": 30, "cpu-throttle-increment": 20, "cpu-throttle-tailslow": True}
 """Auto-converge, in percent of CPU time. Each step takes two passes over memory, so QEMU's steps of 10 are slow."""
 SWITCHOVER_S: Final = 10.0
@@ -39,11 +42,6 @@ log = get_logger("agent")
 def must_pause(accelerator: str, version: tuple[int, ...]) -> bool:
     """Return whether the guest must be paused for the whole migration."""
     return accelerator != "kvm" and version < _LOSES_PAGES
-
-
-def allowed_pause_ms(passes: int) -> int:
-    """Return the allowed downtime for a migration that has begun this many passes over the guest's memory."""
-    return [pause_ms for first_pass, pause_ms in _PAUSES_MS if passes >= first_pass][-1]
 
 
 class OutgoingMigrations:
@@ -87,13 +85,19 @@ class OutgoingMigrations:
         return vm in self._copies
 
     def begin(
-        self, guest: GuestView, arrival: MigrationTarget, before: Departure | None, tasks: asyncio.TaskGroup
+        self,
+        guest: GuestView,
+        arrival: MigrationTarget,
+        before: Departure | None,
+        tasks: asyncio.TaskGroup,
+        *,
+        throttle: bool = True,
     ) -> None:
         """Start migrating the guest to ``arrival``, at most once. ``before`` is the departure record in the store."""
         if guest.vm in self._copies:
             return
         begun = before is not None and (before.uuid, before.generation) == (arrival.uuid, arrival.generation)
-        work = self._give_up if begun else self._copy
+        work = self._give_up if begun else functools.partial(self._copy, throttle=throttle)
         task = tasks.create_task(self._attempt(work, guest, arrival))
         task.add_done_callback(lambda _: self._changed.set())
         self._copies[guest.vm] = (arrival.generation, task)
@@ -113,16 +117,18 @@ class OutgoingMigrations:
         """Cancel a migration started by a previous agent process, since its progress is unknown."""
         with contextlib.suppress(MonitorError):
             async with connect(self._monitor_path(guest)) as monitor:
-                await monitor.execute("migrate_cancel")
+                await _cancel(monitor)
         await self._say(guest, _departure(arrival, self._host, problem="the agent was restarted during the migration"))
 
-    async def _copy(self, guest: GuestView, arrival: MigrationTarget) -> None:
+    async def _copy(self, guest: GuestView, arrival: MigrationTarget, *, throttle: bool) -> None:
         if (hardware := running_hardware(guest)) != arrival.hardware:
             problem = f"{arrival.host} provides hardware version {arrival.hardware}, but the VM runs with {hardware}"
             await self._say(guest, _departure(arrival, self._host, problem=problem))
             return
         await self._say(guest, _departure(arrival, self._host))
-        log.info("starting live migration", vm=guest.vm, to=arrival.host, address=arrival.address)
+        log.info(
+            "starting live migration", vm=guest.vm, to=arrival.host, address=arrival.address, channels=arrival.channels
+        )
         async with connect(self._monitor_path(guest)) as monitor:
             try:
                 credentials = await self._tls.add_for_source(monitor, guest, arrival)
@@ -130,15 +136,19 @@ class OutgoingMigrations:
                 version = (await monitor.execute("query-version"))["qemu"]
                 pause = must_pause(self._accelerator, (version["major"], version["minor"]))
                 await self._limit_bandwidth(monitor)
-                stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause)
-                async for status in _follow(monitor):
-                    await self._say(guest, _read(arrival, self._host, status, stopped_ns))
+                await set_channels(monitor, arrival.channels)
+                stopped_ns = await _begin(monitor, arrival.address, credentials, pause=pause, throttle=throttle)
+                samples = senders = 0
+                async for status in _follow(monitor, throttle=throttle):
+                    samples += 1
+                    senders += sum(not task.done() for _, task in self._copies.values())
+                    departure = _read(arrival, self._host, status, stopped_ns)
+                    await self._say(guest, replace(departure, concurrency=round(senders / samples, 2)))
                     if status.get("status") == "active":
                         await self._limit_bandwidth(monitor)
             except (asyncio.CancelledError, MonitorError):  # It is no longer wanted, or QEMU is blocked in sending.
-                await monitor.break_migration()
                 with contextlib.suppress(MonitorError):
-                    await monitor.execute("migrate_cancel")
+                    await _cancel(monitor)
                 raise
 
     async def _limit_bandwidth(self, monitor: GuestMonitor) -> None:
@@ -163,11 +173,20 @@ class OutgoingMigrations:
                 await asyncio.sleep(_AGAIN_S)
 
 
-async def _begin(monitor: GuestMonitor, address: str, credentials: dict[str, object], *, pause: bool) -> int:
+async def _cancel(monitor: GuestMonitor) -> None:
+    """Cancel the migration. ``migrate_cancel`` alone would wait for multifd channels whose peer does not read."""
+    await monitor.break_migration()
+    await monitor.execute("migrate_cancel")
+
+
+async def _begin(
+    monitor: GuestMonitor, address: str, credentials: dict[str, object], *, pause: bool, throttle: bool = True
+) -> int:
     """Start the migration. Return the time at which the guest was paused, or 0 if it keeps running."""
-    capabilities = [{"capability": name, "state": True} for name in ("events", "auto-converge", "return-path")]
+    states = {"events": True, "return-path": True, "auto-converge": throttle}
+    capabilities = [{"capability": name, "state": state} for name, state in states.items()]
     await monitor.execute("migrate-set-capabilities", {"capabilities": capabilities})
-    limits: dict[str, object] = {"downtime-limit": allowed_pause_ms(0)}
+    limits: dict[str, object] = {"downtime-limit": FIRST_PAUSE_MS}
     limits |= {**_THROTTLING, **credentials}
     await monitor.execute("migrate-set-parameters", limits)
     stopped_ns = 0
@@ -178,13 +197,13 @@ async def _begin(monitor: GuestMonitor, address: str, credentials: dict[str, obj
     return stopped_ns
 
 
-async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
+async def _follow(monitor: GuestMonitor, *, throttle: bool = True) -> AsyncIterator[dict[str, Any]]:
     """Yield the migration status every second, and finally its outcome.
 
-    The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration, and if
-    the target hangs during the switchover.
+    The migration is cancelled if the guest's disk fails, because the guest cannot be resumed during a migration, if
+    the target hangs during the switchover, and if it does not converge.
     """
-    allowed_ms, problem = allowed_pause_ms(0), ""
+    convergence, allowed_ms, problem = Convergence(throttle=throttle), FIRST_PAUSE_MS, ""
     told_s = running_s = time.monotonic()
     while True:
         status = await monitor.migration_status(within_s=_PROGRESS_S)
@@ -199,12 +218,14 @@ async def _follow(monitor: GuestMonitor) -> AsyncIterator[dict[str, Any]]:
                 problem = "the VM's disk could not be reached"
             elif now_s > running_s + SWITCHOVER_S:
                 problem = f"the target did not confirm the switchover within {SWITCHOVER_S:g} s"
+            elif guest == "running":
+                problem = convergence.observe(status, now_s)
             if problem:
-                await monitor.execute("migrate_cancel")
+                await _cancel(monitor)
         if now_s >= told_s + _PROGRESS_S:
             told_s = now_s
             yield status
-        if (pause_ms := allowed_pause_ms(status.get("ram", {}).get("dirty-sync-count", 0))) != allowed_ms:
+        if (pause_ms := convergence.allowed_pause_ms) != allowed_ms:
             allowed_ms = pause_ms
             await monitor.execute("migrate-set-parameters", {"downtime-limit": pause_ms})
 
@@ -229,6 +250,7 @@ def _read(arrival: MigrationTarget, host: str, status: dict[str, Any], stopped_n
         copied_bytes=memory.get("transferred", 0),
         left_bytes=memory.get("remaining", 0),
         throttle_percent=status.get("cpu-throttle-percentage", 0),
+        elapsed_ms=status.get("total-time", 0),
         complete=complete,
         stopped_ns=since_ns if complete else 0,
     )

@@ -17,6 +17,7 @@ import msgspec
 from plasmacloud.base.address import Address, is_loopback
 from plasmacloud.vmc.host.qemu.command_line import UnusableSpecError
 from plasmacloud.vmc.host.qemu.monitor import GuestMonitor, MonitorError, connect
+from plasmacloud.vmc.host.qemu.multifd import set_channels
 from plasmacloud.vmc.model.devices import Plugged
 from plasmacloud.vmc.model.records import Owner, Report, VmSpec
 
@@ -64,7 +65,9 @@ def own_address(listen: str, pool: Address) -> str:
         return str(towards.getsockname()[0])
 
 
-async def listen(path: str, host: str, add_credentials: Callable[[GuestMonitor], Awaitable[dict[str, object]]]) -> str:
+async def listen(
+    path: str, host: str, add_credentials: Callable[[GuestMonitor], Awaitable[dict[str, object]]], channels: int = 0
+) -> str:
     """Make the guest listen for an incoming migration on ``host``, and return the address with its port.
 
     ``path`` is the guest's monitor socket, and ``add_credentials`` returns the TLS parameters. Raises `MonitorError`.
@@ -73,6 +76,7 @@ async def listen(path: str, host: str, add_credentials: Callable[[GuestMonitor],
         status = await monitor.execute("query-migrate")
         if not status.get("socket-address"):  # otherwise a previous agent has done it
             await monitor.execute("migrate-set-parameters", await add_credentials(monitor))
+            await set_channels(monitor, channels)
             await monitor.execute("migrate-incoming", {"uri": f"tcp:{Address(host, 0)}"})
             status = await monitor.execute("query-migrate")
         port = int(status["socket-address"][0]["port"])

@@ -15,6 +15,7 @@ from plasmacloud.vmc.host.agent.networks import tunnel_address
 from plasmacloud.vmc.host.agent.storage_reachability import DiskReach
 from plasmacloud.vmc.host.agent.tls import open_authority
 from plasmacloud.vmc.host.checks.heartbeat import Heartbeat
+from plasmacloud.vmc.host.checks.setup import read_setup
 from plasmacloud.vmc.host.checks.uplinks import plain_bridges
 from plasmacloud.vmc.host.config import AgentConfig
 from plasmacloud.vmc.host.firmware.ovmf import host_features
@@ -120,6 +121,8 @@ class Registration:
             ovn=has_ovn(),
             hardware=hardware,
             features=host_features(),
+            setup=read_setup(host),
+            multifd=True,
             stopping=self._is_stopping(),
             started_ns=self._started_ns,
         )

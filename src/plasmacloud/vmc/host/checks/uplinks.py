@@ -29,6 +29,7 @@ class Link(NamedTuple):
     up: bool = True
     carrier: bool = True
     filters_vlans: bool = False
+    settings: bytes = b""  # the netlink attributes that are specific to its kind
 
 
 def read_links() -> list[Link]:
@@ -57,6 +58,7 @@ def _parse_link(message: bytes) -> Link:
         master=struct.unpack("I", attributes.get(_IFLA_MASTER, bytes(4)))[0],
         up=bool(flags & _IFF_UP),
         carrier=bool(flags & _IFF_LOWER_UP),
+        settings=info.get(_IFLA_INFO_DATA, b""),
         filters_vlans=any(bridge_settings.get(_IFLA_BR_VLAN_FILTERING, b"")),
     )
 

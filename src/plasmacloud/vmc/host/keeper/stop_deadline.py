@@ -46,6 +46,10 @@ class StopDeadline:
         """Return whether the stop has taken as long as it may, so that even shutdowns in progress must end."""
         return now_s >= self._limit_s
 
+    def migration_window_s(self, guest_timeout_s: float) -> float:
+        """Return how long after the beginning of a stop a guest is shut down, unless it has left."""
+        return LEAST_DRAIN_S + max(0.0, self._longest_s - (guest_timeout_s or self._host_timeout_s))
+
     def shutdown_due_s(self, now_s: float, guest_timeout_s: float) -> float | None:
         """Return a guest's time to shut down if it must begin now in order to get all of it, and otherwise None."""
         timeout_s = min(guest_timeout_s or self._host_timeout_s, self._longest_s)

@@ -86,10 +86,13 @@ async def reset(client: "Client", name: str) -> VmSpec:
     return await write_spec(client, name, requested)
 
 
-async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool = False) -> VmSpec:
+async def migrate(
+    client: "Client", name: str, to: str = "", *, with_disk: bool = False, throttle: bool = True
+) -> VmSpec:
     """Live-migrate a running VM to the host ``to``, or by default to any other host. Raises `VmError`.
 
     A migration that is already in progress is cancelled. ``with_disk`` sets `VmSpec.local_disk`.
+    Without ``throttle``, the migration is given up rather than slow the guest down.
     """
     if to and to not in (hosts := (await read_inventory(client)).hosts):
         raise no_such_host(to, hosts)
@@ -100,7 +103,14 @@ async def migrate(client: "Client", name: str, to: str = "", *, with_disk: bool 
         if not spec.running or owner is None or owner.phase not in (Phase.RUNNING, Phase.MIGRATING):
             state = owner.phase.value if owner is not None else Phase.STOPPED.value
             raise VmStopped(f"{name} is {state}; only a running VM can migrate", hint=f"see `plasma vm show {name}`")
-        return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=to, local_disk=with_disk)
+        number = spec.migrations + 1
+        return msgspec.structs.replace(
+            spec,
+            migrations=number,
+            migrate_to=to,
+            local_disk=with_disk,
+            unthrottled_migration=0 if throttle else number,
+        )
 
     written = await update_spec(client, name, migrated)
     return await record_vm_request(client, "migrate", written, f"migration to {to or 'any host'} requested")
@@ -110,7 +120,8 @@ async def stay(client: "Client", name: str) -> VmSpec:
     """Cancel a VM's migration, unless it is too late. Raises `VmError`."""
 
     def stays(spec: VmSpec, owner: Owner | None) -> VmSpec:
-        if owner is None or owner.phase is not Phase.MIGRATING:
+        is_queued = owner is not None and owner.phase is Phase.RUNNING and spec.migrations != owner.migrations
+        if owner is None or not (owner.phase is Phase.MIGRATING or is_queued):
             raise VmError(f"{name} is not migrating", hint=f"see `plasma vm show {name}`")
         return msgspec.structs.replace(spec, migrations=spec.migrations + 1, migrate_to=owner.host)
 

@@ -136,7 +136,8 @@ async def change(
         spec = msgspec.structs.replace(spec, segment=segment or spec.segment)
         spec = keep_nic_address(before, spec)
         if cpu_model is not None:
-            spec = msgspec.structs.replace(spec, cpu_model=check_model(cpu_model, hosts_that_count(now.inventory)))
+            model = check_model(cpu_model, hosts_that_count(now.inventory))
+            spec = msgspec.structs.replace(spec, cpu_model=model, default_cpu_model="")
         if disk_bytes and disk_bytes != before.disk_bytes:
             before_bytes = (copies.size_bytes if copies else 0) or before.disk_bytes
             spec = msgspec.structs.replace(spec, disk_bytes=grown_size("the root disk", disk_bytes, before_bytes))

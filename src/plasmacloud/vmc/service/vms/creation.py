@@ -129,7 +129,7 @@ async def launch_vm(
         of_image = (record.min_memory_mib.get(image, 0), record.default_memory_mib.get(image, 0))
         memory_mib = max(DEFAULT_MEMORY_MIB, large, *of_image)
     hardware = default_version(it.hardware for it in hosts) if new.hardware is None else check_hardware(new.hardware)
-    model, with_flags = new.cpu_model, hardware >= FIRST_FOR_SERVERS
+    default_cpu = default_model(hosts, with_flags=hardware >= FIRST_FOR_SERVERS) if new.cpu_model is None else ""
     wanted = VmSpec(
         name=name,
         uuid=new_uuid([vm.spec.uuid for vm in inventory.vms.values() if vm.spec is not None]),
@@ -147,7 +147,8 @@ async def launch_vm(
         segment=card.segment,
         screen=new.screen,
         hardware=hardware,
-        cpu_model=default_model(hosts, with_flags=with_flags) if model is None else check_model(model, hosts),
+        cpu_model=default_cpu if new.cpu_model is None else check_model(new.cpu_model, hosts),
+        default_cpu_model=default_cpu,
         created_ns=time.time_ns(),
     )
     wanted = configure(wanted, configuration, images=record.images)

@@ -50,8 +50,8 @@ class VmOperations(CloudAccess):
 
         await self._api.call("POST", at("vms", vm, "rename"), object, query={"to": name})
 
-    async def migrate(self, vm: str, to: str, *, with_disk: bool = False) -> VmSpec:
-        query = {"to": to, "with_disk": with_disk}
+    async def migrate(self, vm: str, to: str, *, with_disk: bool = False, throttle: bool = True) -> VmSpec:
+        query = {"to": to, "with_disk": with_disk, "throttle": throttle}
         return await self._stored(await self._api.call("POST", at("vms", vm, "migrate"), VmResponse, query=query))
 
     async def reset(self, vm: str) -> VmSpec:
