@@ -68,6 +68,7 @@ nav:
       - reference/ec2.md
       - reference/ec2-actions.md
       - reference/election-api.md
+      - reference/python.md
       - reference/metrics.md
       - reference/target-file.md
       - reference/scenarios.md
@@ -75,6 +76,7 @@ nav:
   - Contributors:
       - contributing.md
       - contributors/index.md
+      - contributors/decisions.md
       - contributors/chainfire.md
       - contributors/vm-storage.md
       - contributors/ceph.md

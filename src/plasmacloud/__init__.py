@@ -1,3 +1,6 @@
-"""PlasmaCloud: a private cloud that proves its own high availability."""
+"""PlasmaCloud: a private cloud that proves its own high availability.
+
+The manual's page "Public Python names" lists what programs may import. Everything else is internal.
+"""
 
 __version__ = "0.6.0"

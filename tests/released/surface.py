@@ -29,22 +29,9 @@ from plasmacloud import __version__
 HERE = Path(__file__).resolve().parent
 GATEWAY = re.compile(r"\"(/v3/[a-z/-]+)\"")
 EVIDENCE = re.compile(r"\"((?:val13x?|probe)-[\w-]+\.(?:txt|jsonl?|log))\"")
-MODULES = {  # module: names that the documentation shows or that the others take and give; None: its __all__
-    "plasmacloud": ["__version__"],
-    "plasmacloud.client": None,
-    "plasmacloud.base.errors": ["PlasmaError", "ConfigError", "StorageError", "ExitCode"],
-    "plasmacloud.base.tls": ["ClientTls", "TlsFiles"],
-    "plasmacloud.election.backend": ["open_backend"],
-    "plasmacloud.election.candidate": ["SessionCandidate"],
-    "plasmacloud.election.errors": [],  # everything
-    "plasmacloud.election.etcd_keys": ["fence", "lock_name", "epoch_name"],
-    "plasmacloud.election.fencing": ["guarded", "assert_epoch", "FENCE_SQL"],
-    "plasmacloud.election.leadership": ["Epoch", "Role", "Leadership", "Candidate"],
-    "plasmacloud.election.timers": ["Timers"],
-    "plasmacloud.verify.linearizability": ["check", "Result"],
-    "plasmacloud.verify.models": ["Read", "Write", "Cas", "Delete", "Add", "Append", "Insert", "Model"],
-    "plasmacloud.verify.operations": ["Operation", "UNKNOWN"],
-    **surface.PYTHON,
+PUBLIC_NAMES = (HERE.parents[1] / "docs/reference/python.md").read_text()
+MODULES = {  # An empty list stands for all names of the module.
+    module: re.findall(r"`(\w+)`", names) for module, names in re.findall(r"(?m)^\| `([\w.]+)` \|(.*)", PUBLIC_NAMES)
 }
 MADE_BY_USERS = {
     "Client",
@@ -147,8 +134,7 @@ def python_api():
             module = importlib.import_module(path)
         except ImportError:
             continue
-        if names is None:
-            names = module.__all__
+        names = names or getattr(module, "__all__", ())
         names = names or [n for n, v in vars(module).items() if n[0] != "_" and getattr(v, "__module__", "") == path]
         for name in names:
             value = getattr(module, name, None)

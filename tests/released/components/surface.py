@@ -11,14 +11,6 @@ from .common import address, call, http
 from .s3_client import S3
 from .vms import NETWORKS
 
-PYTHON = {  # as MODULES of ../surface.py
-    "plasmacloud.control.loop": ["ElectedLoop"],
-    "plasmacloud.control.reconciler": ["Decision", "Write", "Reconciler"],
-    "plasmacloud.identity.verifier": ["open_verifier"],
-    "plasmacloud.guests.ticker": ["find_flaws"],
-    "plasmacloud.guests.linux": ["parse_console", "inspect_disk"],
-    "plasmacloud.guests.linux.data_volume": ["inspect_volume"],
-}
 VMS = '[vm.web1]\nimage = "ticker"\nrunning = false\nnetwork = "office"\nafter = ["clock"]\n'
 TARGET = 'name = "a"\nstart = "sleep 1"\n'
 ROLES = [
